@@ -46,6 +46,7 @@ from zmesh.state.protocol.crdt import (
     put_versioned,
     shard_of,
 )
+from zmesh.state.protocol.interests import Interests, interest_in
 from zmesh.state.protocol.placement import Placement, PlacementCandidate
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.storage import CommitLog, Crash, Record
@@ -171,7 +172,9 @@ SHARD_OF = {key: shard_of(key) for key in KEYS}
 SHARDS_USED = tuple(dict.fromkeys(SHARD_OF.values()))
 NAMES = (b"red", b"green", b"blue")
 COMMIT_S = 0.002  # that writes are collected
-SETTINGS = AntiEntropySettings(linger_s=3.0, piece_bytes=300)  # a page has two or three items
+SETTINGS = AntiEntropySettings(
+    linger_s=3.0, piece_bytes=300, few_writers=2, few_readers=1
+)  # a page has two or three items
 USED_S = (0.1, 5.0)
 SKEW_MS = 5000  # between clocks, that is allowed for
 TTLS_MS = (0, 0, 0, 0, 2000)
@@ -204,6 +207,7 @@ class StoreProcess(Process):
         self._count = host.run << 32  # tickets: what was said to an earlier process may still come
         self._is_committing = False
         self._rng = host.random("user")
+        self._interests_rng = host.random("interests")
         self._pause_s = self._rng.choice(self.pauses_s)
 
     # -- inputs --------------------------------------------------------------------------------------------------------
@@ -332,12 +336,17 @@ class StoreProcess(Process):
         if self.is_user_active:
             key = rng.choice(KEYS)
             number = SHARD_OF[key]
+            self._perform(self.machine.follow(number, self._choose_interests(key)))
             self._perform(self.machine.observe(number))
             self._meet()
             self.host.after(rng.uniform(*USED_S), self._release, number)
             for _ in range(rng.choice((1, 1, 3))):
                 self._write(key, number)
         self.host.after(rng.expovariate(1.0 / self._pause_s), self._act)
+
+    def _choose_interests(self, key: str) -> Interests:
+        """All changes, none, or those of one key. So a copy often changes between whole and partial."""
+        return self._interests_rng.choice((None, frozenset(), frozenset(), frozenset({interest_in(key)})))
 
     def _release(self, number: int) -> None:
         self.machine.release(self.host.now, number)

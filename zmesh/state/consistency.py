@@ -24,7 +24,7 @@ from zmesh.state.strong.store import StrongStore
 from zmesh.state.values import Versioned
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.store import WeakStore
-from zmesh.state.weak.usage import ShardUse
+from zmesh.state.weak.usage import WHOLE_SHARD, Need, ShardUse
 
 
 class Level(Protocol):
@@ -50,7 +50,10 @@ class Eventual:
     async def _copy(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
         use = self._store.use_of(key)
         wait_s = None if isinstance(timeout_s, DefaultTimeout) else max(timeout_s, MIN_COPY_WAIT_S)
-        return use, await self._store.readable(use, timeout_s=wait_s)
+        return use, await self._store.readable(use, timeout_s=wait_s, need=self._need(key))
+
+    def _need(self, key: str) -> Need:
+        return (key, None)
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         _, shard = await self._copy(state.state_id, timeout_s)
@@ -108,6 +111,10 @@ class Causal(Eventual):
         shard.delete(key)
         self._store.wrote(use, key)
         self._add_seen({use.number: {shard.replica_id: shard.last_counter}})
+
+    def _need(self, key: str) -> Need:
+        """A read waits until the copy has all earlier writes of the shard's writers, whatever their keys."""
+        return WHOLE_SHARD
 
     def _add_seen(self, vectors: Vectors) -> None:
         if unseen := self._past.add(vectors):

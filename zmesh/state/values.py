@@ -83,7 +83,7 @@ class LocalCrdt:
                     yield value
 
     async def count(self, amount: int) -> None:
-        shard = self._store.writable_now(self._use) or await self._store.writable(self._use, self._key)
+        shard = self._store.writable_now(self._use, None) or await self._store.writable(self._use, self._key, None)
         if not shard.count(self._key, amount):
             raise UsageError(
                 f"cannot add {amount:+} to the counter {self._key!r}: each node's total must stay between -2^63 and "
@@ -92,12 +92,14 @@ class LocalCrdt:
         self._store.wrote(self._use, self._key)
 
     async def put(self, name: bytes, value: bytes, ttl_s: float | None) -> None:
-        shard = self._store.writable_now(self._use) or await self._store.writable(self._use, self._key)
+        need = (self._key, name)
+        shard = self._store.writable_now(self._use, need) or await self._store.writable(self._use, self._key, need)
         shard.put(self._key, self._kind, name, value, self._store.stamp(), self._store.expiry(ttl_s))
         self._store.wrote(self._use, self._key)
 
     async def discard(self, name: bytes | None) -> None:
-        shard = self._store.writable_now(self._use) or await self._store.writable(self._use, self._key)
+        need = (self._key, name)
+        shard = self._store.writable_now(self._use, need) or await self._store.writable(self._use, self._key, need)
         if name is None:
             shard.delete(self._key)
         else:
@@ -459,6 +461,7 @@ class Document:
 
     async def _follow(self, doc: pycrdt.Doc[Any]) -> None:
         event = self._store.watchers.add(self.key)
+        self._use.watchers += 1
         try:
             while True:
                 with suppress(MinorityPartition):  # a client that no node answers; it has waited for one
@@ -469,6 +472,7 @@ class Document:
             logger.warning("the shared document %r no longer receives changes from other nodes: %s", self.key, error)
             self._refusal = error
         finally:
+            self._use.watchers -= 1
             self._store.watchers.remove(self.key, event)
 
     def _apply(self, shard: Shard, doc: pycrdt.Doc[Any]) -> None:

@@ -8,6 +8,7 @@ For the weak store:
 
 - ``crdt``: a shard, the delta CRDT that all value types are built on
 - ``anti_entropy``: how the copies of a shard become equal
+- ``interests``: which changes of a shard each observer gets
 - ``anti_entropy_codec``: the encoding of its messages, and of stored rows
 - ``placement``: which nodes store a shard, how shards move, and quorums
 

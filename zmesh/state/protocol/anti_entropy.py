@@ -5,7 +5,7 @@ it is an **observer** at one of the replicas, its home.
 
 1. **Changes are pushed.** After a commit, a replica sends its own writes to the other replicas and to its observers. It
    forwards an observer's writes to all others, and another replica's writes to its observers. So each copy gets each
-   write once.
+   write once. An observer gets only the writes that meet its ``interests``, in batches if there are many observers.
 2. **Copies are compared.** Every 2 s, and on each new connection, two nodes exchange a ``Digest``: the context and the
    hash of each shard that both have. A copy lacks something if the other context has dots that its own has not, or if
    the contexts are equal and the hashes are not.
@@ -30,6 +30,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
+from zlib import crc32
 
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
@@ -51,6 +52,7 @@ from zmesh.state.protocol.crdt import (
     total_of,
     with_siblings,
 )
+from zmesh.state.protocol.interests import Interests, Observers, interest_in_removals
 
 # -- messages, in their wire format ------------------------------------------------------------------------------------
 
@@ -191,6 +193,12 @@ class KeepCopy(Struct, array_like=True, frozen=True, gc=False, tag=11):
     shard: ShardNumber
 
 
+class ObserveSome(Observe, frozen=True, tag=12):
+    """Like ``Observe``, but asks only for the changes that meet these interests. Since version 0.7."""
+
+    interests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
+
+
 Message = (
     Digest
     | PageRequest
@@ -204,6 +212,7 @@ Message = (
     | Unobserve
     | ReplicaIdTransfer
     | KeepCopy
+    | ObserveSome
 )
 
 
@@ -285,6 +294,7 @@ class Download(Struct):
 
     node: str
     deadline: float | None  # for the next page; None while the last one is being committed
+    interests: Interests = None  # the copy's ``announced`` interests when the download began
     total: int = 0  # this copy's hash when the page was requested
     context: CausalContext | None = None  # of the first page: joined when all pages have arrived
     after: Cursor | None = None
@@ -304,7 +314,11 @@ class ShardCopy(Struct):
     used_until: float = 0.0
     home: str = ""  # the replica that this copy observes
     peer_index: int = 0  # determines the next replica to compare with
-    observers: dict[str, None] = field(default_factory=dict)  # nodes whose home is this node
+    observers: Observers = field(default_factory=Observers)  # nodes whose home is this node
+    push_at: float = 0.0  # the earliest time for the next batch of changes to them
+    interests: Interests = None  # of the users on this node
+    announced: Interests = None  # the interests by which the home selects changes
+    is_behind: bool = False  # the interests have grown, and the changes that were left out before are still missing
     # replica ids that no node writes under any more, each with its last write
     free_replica_ids: list[Dot] = field(default_factory=list)
     peers: dict[str, PeerCopy] = field(default_factory=dict)
@@ -315,7 +329,7 @@ class ShardCopy(Struct):
     download_at: float | None = None  # when to fetch missing data if it has not arrived
 
     def recipients(self, source: str, *, needs_acks: bool = False) -> list[str]:
-        """The nodes to which changes from ``source`` must be sent; "" is this node.
+        """The replicas to which changes from ``source`` must be sent; "" is this node.
 
         An observer sends its own changes to its home, which forwards them, or to all replicas if they must acknowledge
         them.
@@ -323,14 +337,34 @@ class ShardCopy(Struct):
         if not self.is_replica and not needs_acks:
             return [] if source else [self.home]
         is_from_replica = source != "" and source not in self.observers
-        nodes = dict.fromkeys(self.observers if is_from_replica else (*self.replicas, *self.observers))
-        nodes.pop(source, None)
-        return list(nodes)
+        return [] if is_from_replica else list(self.replicas)
 
     def lacks(self, node: str) -> bool:
         """Whether that node has data that is missing here."""
         peer = self.peers.get(node)
-        return peer is not None and (peer.may_differ or not self.shard.context.includes(peer.context))
+        if peer is None:
+            return False
+        return peer.may_differ or self.catches_up_with(node) or not self.shard.context.includes(peer.context)
+
+    def catches_up_with(self, node: str) -> bool:
+        """Whether this copy is behind, and that node can list what it has missed."""
+        return self.is_behind and (node in self.replicas if self.is_replica else node == self.home)
+
+    def interests_to_announce(self, few_writers: int) -> Interests:
+        """The users' interests, or everything if that is cheap: a whole copy serves any further key without waiting."""
+        if self.interests is None or (self.interests and len(self.shard.context.vector) <= few_writers):
+            return None
+        return self.interests | {interest_in_removals(self.shard.replica_id)}
+
+    def skips_comparison(self, offset: int) -> bool:
+        """Whether a copy that gets only some changes stays out of this round of comparisons.
+
+        Its comparison fetches the changes of all writers. Rounds are skipped in proportion to their number, so that an
+        observer's cost does not grow with the mesh.
+        """
+        if self.announced is None or self.is_behind or self.home not in self.synchronised:
+            return False
+        return (self.peer_index + offset) % (1 + len(self.shard.context.vector) // WRITERS_PER_ROUND) != 0
 
     def is_known_by(self, node: str) -> bool:
         """Whether that node has reported that it has all data committed here."""
@@ -342,7 +376,7 @@ class ShardCopy(Struct):
 
         A copy that is about to be dropped is compared with all replicas of the shard: they must have everything.
         """
-        if not self.is_replica and self._is_used(now):
+        if not self.is_replica and self.is_used(now):
             return [self.home] if self.home else []
         connected_replicas = [
             node for node in (self.replicas if self.is_replica else self.placed_on) if node in connected
@@ -357,11 +391,11 @@ class ShardCopy(Struct):
         A replica's report counts only if it was made in this epoch: a node that has become a replica since may have
         dropped its copy in between. In epoch 0 there is no agreement on the replicas, and nothing is dropped.
         """
-        if self.is_replica or self._is_used(now) or not self.placed_on or not self.shard.is_clean or not epoch:
+        if self.is_replica or self.is_used(now) or not self.placed_on or not self.shard.is_clean or not epoch:
             return True
         return not all(self.is_safe_with(node, epoch) for node in self.placed_on)
 
-    def _is_used(self, now: float) -> bool:
+    def is_used(self, now: float) -> bool:
         return self.uses > 0 or now < self.used_until
 
     def is_safe_with(self, node: str, epoch: int) -> bool:
@@ -432,11 +466,16 @@ class AntiEntropySettings(Struct, frozen=True):
 
     linger_s: float = 60.0  # how long a copy is kept after its last use
     piece_bytes: int = 192 * 1024  # with a context, a message stays below 256 KiB; a single larger value is sent alone
+    few_writers: int = 8  # up to so many replica ids in a shard, all its changes cost an observer little
+    few_readers: int = 8  # up to so many observers get each change at once
 
 
 DEFAULTS: Final = AntiEntropySettings()
 NOBODY: Final[Mapping[int, tuple[str, ...]]] = MappingProxyType({})
 COMPARE_S: Final = 2.0
+WRITERS_PER_ROUND: Final = 4  # see ``ShardCopy.skips_comparison``
+BATCH_S_PER_READER: Final = 0.005  # a replica with many observers sends them 200 pushes per second and shard
+MAX_BATCH_S: Final = 0.5  # but no change waits longer
 LAG_S: Final = 0.1  # data that a digest shows to be missing is probably on its way
 PAGE_TIMEOUT_S: Final = 5.0
 MAX_DOWNLOADS: Final = 8  # at once: 2 MiB in transit to this node
@@ -460,13 +499,18 @@ class AntiEntropy:
         *,
         is_ephemeral: bool = False,
         may_forward: Callable[[str], bool] = lambda _node: True,
+        supports_interests: Callable[[str], bool] = lambda _node: True,
     ) -> None:
         """``is_ephemeral``: this node stores nothing on disk, so it leaves its ``replica_id`` to another one.
 
         ``may_forward`` returns whether other nodes accept the writes that a replica forwards: an observer prefers such
-        a replica as its home.
+        a replica as its home. ``supports_interests`` is false for nodes before version 0.7, which send all changes.
         """
         self._may_forward = may_forward
+        self._supports_interests = supports_interests
+        # This spreads the observers over the replicas, and their comparisons over time. It depends only on the machine,
+        # so that a client finds the replica id that the previous client has left at its home.
+        self._offset = crc32(node.partition("/")[0].encode())
         self.node = node
         self.copies: dict[int, ShardCopy] = {}
         self._settings = settings
@@ -496,6 +540,7 @@ class AntiEntropy:
             ReadAnswer: self._receive_answer,
             QuorumRefusal: self._receive_refusal,
             Observe: self._receive_observe,
+            ObserveSome: self._receive_observe,
             Unobserve: self._receive_unobserve,
             ReplicaIdTransfer: self._receive_replica_id,
             KeepCopy: self._receive_keep,
@@ -572,7 +617,7 @@ class AntiEntropy:
         """Record that the connection to this node is lost, and there is no newer one."""
         self._connected.pop(node, None)
         for copy in self.copies.values():
-            copy.observers.pop(node, None)
+            copy.observers.discard(node)
             self._forget_peer(now, copy, node)
         return self._take_effects()
 
@@ -580,6 +625,16 @@ class AntiEntropy:
         """Open the shard for a user on this node. Call ``release`` once for each call."""
         copy = self._open(number)
         copy.uses += 1
+        self._find_home(copy)
+        return self._take_effects()
+
+    def follow(self, number: int, interests: Interests) -> list[Effect]:
+        """Set which changes of a shard this node's users need. Until then, they get all.
+
+        If that makes the copy ``is_behind``, a user of a new interest should wait until it has caught up.
+        """
+        copy = self._open(number)
+        copy.interests = interests
         self._find_home(copy)
         return self._take_effects()
 
@@ -649,24 +704,29 @@ class AntiEntropy:
         return self._take_effects()
 
     def handle_timeout(self, now: float) -> list[Effect]:
-        """Compare each copy with its next peer, and continue downloads."""
+        """Compare each copy with its next peer, continue downloads, and send batches of changes."""
         if now >= self._compare_at:
             self._compare_at = now + COMPARE_S
             due: dict[str, list[ShardCopy]] = {}
             for copy in self.copies.values():
                 copy.peer_index += 1
                 self._find_home(copy, is_reminder=True)
+                if self._stays(now, copy) and copy.skips_comparison(self._offset):
+                    continue
                 for node in copy.next_peers(now, self._connected):
                     due.setdefault(node, []).append(copy)
             for node, copies in due.items():
                 self._send_digest(node, copies)
             self._drop_unneeded(now)
         self._continue_downloads(now)
+        for copy in self.copies.values():
+            self._push_to_observers(now, copy)
         return self._take_effects()
 
     def next_deadline(self) -> float:
         copies = self.copies.values()
         times = [copy.download.deadline for copy in copies if copy.download is not None]
+        times += [copy.push_at for copy in copies if copy.observers.unsent]
         if self._downloads < MAX_DOWNLOADS:
             times += [copy.download_at for copy in copies]
         return min((self._compare_at, *(at for at in times if at is not None)))
@@ -697,22 +757,44 @@ class AntiEntropy:
                     carried.append(follow_up.ticket)
                 else:
                     self._announce(copy, follow_up, copy.replicas)
+        if delta and copy.announced is not None and copy.home:
+            self._send_observe(copy)  # the replica id may have changed
         self._push(copy, "", delta, carried)
         for follow_up in follow_ups:
             if isinstance(follow_up, Forward):
                 self._push(copy, follow_up.source, follow_up.delta)
             elif isinstance(follow_up, NextPage):
                 self._request_page(now, copy, follow_up.download)
+        self._push_to_observers(now, copy)
         self._report_synchronised(copy)
         return self._take_effects()
 
     # -- pushing changes -----------------------------------------------------------------------------------------------
 
     def _push(self, copy: ShardCopy, source: str, delta: Delta, tickets: Sequence[int] = ()) -> None:
-        """Send committed changes from ``source`` to all nodes that get them from this one."""
+        """Send committed changes from ``source`` to other replicas, and queue them for the observers."""
         audience = copy.recipients(source, needs_acks=bool(tickets))
-        if audience and delta:
-            self._send_delta(copy, with_siblings(copy.shard, delta), audience, tickets)
+        if not delta or not (audience or copy.observers):
+            return
+        delta = with_siblings(copy.shard, delta)
+        if audience:
+            self._send_delta(copy, delta, audience, tickets)
+        for change in delta if copy.observers else ():
+            copy.observers.queue(source, change)
+
+    def _push_to_observers(self, now: float, copy: ShardCopy) -> None:
+        """Send the queued changes, unless many observers have just had a batch. So a single write is never delayed."""
+        unsent = copy.observers.unsent
+        if not unsent or now < copy.push_at:
+            return
+        if len(unsent) > self._settings.few_readers:
+            copy.push_at = now + min(len(unsent) * BATCH_S_PER_READER, MAX_BATCH_S)
+        for node in list(unsent):
+            self._send_unsent(copy, node)
+
+    def _send_unsent(self, copy: ShardCopy, node: str) -> None:
+        if changes := copy.observers.unsent.pop(node, None):
+            self._send_delta(copy, tuple(changes), (node,))
 
     def _send_delta(self, copy: ShardCopy, delta: Delta, nodes: Iterable[str], tickets: Sequence[int] = ()) -> None:
         """Send a delta in pieces, the tickets with the last one: a connection delivers messages in order.
@@ -777,7 +859,10 @@ class AntiEntropy:
             )
             self._report_synchronised(copy)
             here.append(copy)
-            if copy.lacks(sender) and copy.download is None and copy.download_at is None:
+            self._send_unsent(copy, sender)  # or the answer would make it download them
+            # A partial copy that is about to be dropped must not keep getting ahead of the replicas' last digests.
+            is_wanted = copy.announced is None or self._stays(now, copy) or copy.peers[sender].may_differ
+            if is_wanted and copy.lacks(sender) and copy.download is None and copy.download_at is None:
                 copy.download_at = now + LAG_S if copy.synchronised else now
         if not digest.is_answer:
             self._send_digest(sender, here, is_answer=True)
@@ -825,7 +910,7 @@ class AntiEntropy:
                 copy.download_at = None
                 node = next((node for node in copy.peers if copy.lacks(node)), None)
                 if node is not None and copy.download is None:
-                    copy.download = Download(node, None)
+                    copy.download = Download(node, None, copy.announced)
                     self._downloads += 1
                     self._request_page(now, copy, copy.download)
 
@@ -884,6 +969,8 @@ class AntiEntropy:
             copy.shard.join_context(download.context)
         if download.node in copy.peers and download.is_exact:
             copy.peers[download.node].may_differ = False
+        if copy.catches_up_with(download.node) and download.interests == copy.announced:
+            copy.is_behind = False
         self._end_download(copy)
         if any(copy.lacks(node) for node in copy.peers):
             # the other copy must first commit the removals that it was sent
@@ -965,14 +1052,24 @@ class AntiEntropy:
         copy.placed_on = self._replicas[copy.number]
         copy.is_replica = self.node in replicas
         copy.replicas = tuple(node for node in replicas if node != self.node)
+        if not copy.is_replica and copy.replicas:
+            # The driver connects in this order, and the first replica that is connected becomes the home.
+            first = self._offset % len(copy.replicas)
+            copy.replicas = copy.replicas[first:] + copy.replicas[:first]
         return [node for node in copy.replicas if node not in before]
 
     def _place(self, copy: ShardCopy) -> None:
         new = self._set_replicas(copy)
         for node in [node for node in copy.observers if node in copy.replicas or not copy.is_replica]:
             self._send(node, Unobserve(copy.number))
-            del copy.observers[node]
+            copy.observers.discard(node)
         self._find_home(copy)
+        if copy.is_replica and copy.announced is not None:
+            # Changes were left out, as if a connection had been lost. Only a listing shows all that they have removed.
+            self._set_announced(copy, None)
+            copy.peers.clear()
+            copy.synchronised.clear()
+            new = list(copy.replicas)
         if copy.is_replica:
             for node in new:
                 self._send_digest(node, [copy])
@@ -982,18 +1079,34 @@ class AntiEntropy:
         if copy.is_replica:
             self._leave_home(copy)
             return
-        observe = Observe(copy.number, self._is_ephemeral and not copy.shard.last_counter and not copy.free_replica_ids)
         connected_replicas = [node for node in copy.replicas if node in self._connected]
         connected_replicas = list(filter(self._may_forward, connected_replicas)) or connected_replicas
         if copy.home in connected_replicas:
-            if is_reminder:
-                self._send(copy.home, observe)
+            self._send_observe(copy, is_forced=is_reminder)
             return
         self._leave_home(copy)
         if connected_replicas:
             copy.home = connected_replicas[(copy.peer_index + copy.number) % len(connected_replicas)]
-            self._send(copy.home, observe)
+            self._send_observe(copy, is_forced=True)
             self._send_digest(copy.home, [copy])
+
+    def _send_observe(self, copy: ShardCopy, *, is_forced: bool = False) -> None:
+        """Tell the home which changes to send, if that has changed."""
+        is_supported = self._supports_interests(copy.home)
+        interests = copy.interests_to_announce(self._settings.few_writers) if is_supported else None
+        if is_forced or interests != copy.announced:
+            self._set_announced(copy, interests)
+            is_new = self._is_ephemeral and not copy.shard.last_counter and not copy.free_replica_ids
+            if interests is None:
+                self._send(copy.home, Observe(copy.number, is_new))
+            else:
+                self._send(copy.home, ObserveSome(copy.number, is_new, tuple(sorted(interests))))
+
+    def _set_announced(self, copy: ShardCopy, interests: Interests) -> None:
+        if copy.announced is not None and (interests is None or not interests <= copy.announced):
+            copy.is_behind = True
+            copy.download_at = 0.0
+        copy.announced = interests
 
     def _leave_home(self, copy: ShardCopy) -> None:
         if copy.home:
@@ -1005,7 +1118,11 @@ class AntiEntropy:
         if copy is None or not copy.is_replica:
             self._reply(sender, Unobserve(observe.shard))
         elif sender not in copy.replicas:
-            copy.observers[sender] = None
+            interests = frozenset(observe.interests) if isinstance(observe, ObserveSome) else None
+            if interests is not None and sender not in copy.observers:
+                # The sender may not know that it was forgotten here, and its own next comparison may be minutes away.
+                self._send_digest(sender, [copy])
+            copy.observers.add(sender, interests)
             if observe.is_new:
                 self._give_replica_id(copy, sender)
 
@@ -1015,7 +1132,7 @@ class AntiEntropy:
                 without_copy[sender] = None
         copy = self.copies.get(unobserve.shard)
         if copy is not None:
-            copy.observers.pop(sender, None)
+            copy.observers.discard(sender)
             copy.peers.pop(sender, None)
             copy.asked.pop(sender, None)
             if copy.home == sender:
@@ -1023,6 +1140,10 @@ class AntiEntropy:
 
     def _receive_keep(self, now: float, _sender: str, keep: KeepCopy) -> None:
         self._open(keep.shard).used_until = now + self._settings.linger_s
+
+    def _stays(self, now: float, copy: ShardCopy) -> bool:
+        """Whether a copy is kept even if the replicas have all of its data."""
+        return copy.is_used(now) or not self.epoch
 
     def _drop_unneeded(self, now: float) -> None:
         for copy in [copy for copy in self.copies.values() if not copy.is_needed(now, self.epoch)]:

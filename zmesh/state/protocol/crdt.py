@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import enum
 from bisect import bisect_right
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from heapq import heappop, heappush
 from types import MappingProxyType
@@ -206,8 +206,9 @@ class Shard:
         self._committing: ChangeLog | None = None
         self._committing_delta: Delta = ()
         self._committing_context = self.committed_context
-        # This is a heap of (expiry time, key, dot).
+        # Both are heaps of (expiry time, key, dot). ``find_expired`` moves entries from the first to the second.
         self._expiries: list[tuple[int, str, Dot]] = []
+        self._expired: list[tuple[int, str, Dot]] = []
 
     def restore(self, context: CausalContext, rows: Iterable[tuple[str, Iterable[CrdtItem]]]) -> None:
         """Load the disk's contents: the set of writes seen so far (``context``), and the items of each key."""
@@ -336,26 +337,46 @@ class Shard:
         """Remove all items of a key that this replica has seen, whichever replica wrote them."""
         self.remove(key, list(self.items(key)))
 
+    @property
+    def next_expiry_ms(self) -> int | None:
+        """When ``find_expired`` may next have a result, or None if no item can expire."""
+        return self._expiries[0][0] if self._expiries else None
+
+    def find_expired(self, now_ms: int) -> list[str]:
+        """Return the keys with items that have expired since the last call. Readers already ignore those items."""
+        keys: dict[str, None] = {}
+        for key, item in self._pop_due(self._expiries, now_ms):
+            heappush(self._expired, (item.expires_ms, key, item.dot))
+            keys[key] = None
+        return list(keys)
+
     def expire(self, now_ms: int) -> list[str]:
         """Remove expired items, and return the changed keys.
 
         ``remove`` gives each removal a dot, so that other replicas notice if they miss one. That is unnecessary here,
         because every replica expires the same items by itself.
         """
+        self.find_expired(now_ms)
         keys: dict[str, None] = {}
-        while self._expiries and self._expiries[0][0] <= now_ms:
-            _, key, dot = heappop(self._expiries)
-            key_items = self._keys.get(key)
-            item = key_items.items.get(dot) if key_items is not None else None
-            if key_items is None or item is None or not item.expires_ms:
-                continue
-            if item.expires_ms > now_ms:  # The item was amended with a later expiry.
-                heappush(self._expiries, (item.expires_ms, key, dot))
-                continue
-            self._changes.of(key).drop(dot, self._drop(key, key_items, dot), is_own=True)
+        for key, item in self._pop_due(self._expired, now_ms):
+            key_items = self._keys[key]
+            self._changes.of(key).drop(item.dot, self._drop(key, key_items, item.dot), is_own=True)
             self._tidy(key, key_items)
             keys[key] = None
         return list(keys)
+
+    def _pop_due(self, heap: list[tuple[int, str, Dot]], now_ms: int) -> Iterator[tuple[str, CrdtItem]]:
+        """Pop the entries that are due, and yield those of their items that still exist and have expired."""
+        while heap and heap[0][0] <= now_ms:
+            _, key, dot = heappop(heap)
+            key_items = self._keys.get(key)
+            item = key_items.items.get(dot) if key_items is not None else None
+            if item is None or not item.expires_ms:
+                continue
+            if item.expires_ms > now_ms:  # The item was amended with a later expiry.
+                heappush(self._expiries, (item.expires_ms, key, dot))
+            else:
+                yield key, item
 
     def continue_as(self, last: Dot) -> None:
         """Take over another replica's id, and continue numbering writes after that replica's ``last`` write.

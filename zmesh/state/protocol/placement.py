@@ -12,7 +12,9 @@ replicas from an epoch.
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from functools import lru_cache
 from hashlib import blake2b
+from itertools import chain
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -88,12 +90,13 @@ class EpochPlanner:
         remembered = {node: self._machine_ids[node] for node, _ in epoch.nodes if node in self._machine_ids}
         self._machine_ids = {**remembered, **machine_ids}
         nodes = self._next_nodes(now, epoch, candidates, leaving, excluded_nodes)
+        # Only replicas are awaited. A node without a shard is never sent anything, so it may not have opened its store.
+        if epoch.before and all(ready.get(node, 0) >= epoch.number for node in chain(*replicas_in(epoch.nodes))):
+            return Epoch(epoch.number + 1, epoch.nodes)
         if nodes and nodes != epoch.nodes:
             # The new nodes need a complete source to copy the shards from. If the previous move is unfinished, that
             # source is ``epoch.before``, because ``epoch.nodes`` have not received all the data yet.
             return Epoch(epoch.number + 1, nodes, epoch.before or epoch.nodes)
-        if epoch.before and all(ready.get(candidate.node, 0) >= epoch.number for candidate in epoch.nodes):
-            return Epoch(epoch.number + 1, epoch.nodes)
         return None
 
     def _next_nodes(
@@ -261,9 +264,10 @@ def _scores_of(node: str) -> tuple[bytes, ...]:
     return tuple(digests[at : at + SCORE_BYTES] for at in range(0, len(digests), SCORE_BYTES))
 
 
-def replicas_in(candidates: Iterable[PlacementCandidate]) -> list[tuple[str, ...]]:
+@lru_cache(maxsize=8)  # The planner asks about the same few lists twice per second.
+def replicas_in(candidates: tuple[PlacementCandidate, ...]) -> tuple[tuple[str, ...], ...]:
     """Return, for each shard, the nodes among ``candidates`` that would store it."""
-    return Placement(candidates).all_replicas()
+    return tuple(Placement(candidates).all_replicas())
 
 
 # -- quorums -----------------------------------------------------------------------------------------------------------

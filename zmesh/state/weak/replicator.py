@@ -93,6 +93,8 @@ class Replicator:
         # These callbacks get the digests of *full replicas*, the nodes that may store every key.
         self.on_full_replica_digest: list[Callable[[Digest], None]] = []
         self._connected: dict[str, bool] = {}  # Each connected node maps to whether it has been listed as up.
+        self._checked_version = -1  # of the shard map's members, when ``_connected`` was last compared with them
+        self._ignored: set[str] = set()  # These nodes' last messages were dropped because of the policy.
         self._quorum_answers: dict[int, Callable[[QuorumAnswer], None]] = {}  # by ticket
         self._message_arrived = asyncio.Event()  # set and replaced for each message
         channel.on_lost.append(self._connection_lost)
@@ -131,20 +133,27 @@ class Replicator:
     def connect_partners(self) -> None:
         """Connect to the anti-entropy partners. Disconnect partners that are down, whose links may linger."""
         is_up = self._shard_map.is_up
-        down = [node for node, was_up in self._connected.items() if was_up and not is_up(node)]
-        for node in down:
-            self._connection_lost(node)
-        if self.machine is None:
-            return
-        for node in self.machine.partners:
-            if is_up(node):
+        if self._checked_version != self._shard_map.members_version:
+            self._checked_version = self._shard_map.members_version
+            for node, was_up in list(self._connected.items()):
+                if is_up(node):
+                    self._connected[node] = True
+                elif was_up:
+                    self._connection_lost(node)
+        # Observers are partners too, but their own messages connect them.
+        for node in dict.fromkeys(node for copy in self.copies.values() for node in copy.replicas):
+            if node not in self._connected and is_up(node):
                 self._connect(node)
-                self._connected[node] = True
+
+    def follow(self, use: ShardUse) -> None:
+        """Ask for the changes that the users of a shard need now."""
+        if self.machine is not None:
+            self.perform(self.machine.follow(use.number, use.interests))
 
     def _connect(self, node_id: str) -> None:
         """Notify the machine that another node is connected. The registry may not list that node yet."""
         if self.machine is not None and node_id not in self._connected:
-            self._connected[node_id] = False
+            self._connected[node_id] = self._shard_map.is_up(node_id)
             self.perform(self.machine.connected(self._clock(), node_id))
 
     def _connection_lost(self, node_id: str) -> None:
@@ -165,7 +174,13 @@ class Replicator:
         if isinstance(received, Digest):
             self._use_digest_for_redaction(machine, node_id, received, is_admitted=message is not None)
         if message is None:
+            self._ignored.add(node_id)
             return
+        if node_id in self._ignored:
+            # The next comparison may be minutes away. A new connection begins with one.
+            self._ignored.remove(node_id)
+            self._connection_lost(node_id)
+            self._connect(node_id)
         if self._recovery.incomplete.has(message):
             tickets = (message.ticket,) if isinstance(message, ReadRequest) else message.tickets
             if tickets:

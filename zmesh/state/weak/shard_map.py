@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from itertools import chain, zip_longest
+from operator import attrgetter
 
 from zmesh.base.model import NodeStatus
 from zmesh.base.records import NodeRecord
@@ -11,7 +12,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.anti_entropy import NOBODY
-from zmesh.state.protocol.crdt import shard_of
+from zmesh.state.protocol.crdt import SHARDS, shard_of
 from zmesh.state.protocol.placement import (
     MIN_NODES,
     Epoch,
@@ -55,11 +56,32 @@ class ShardMap:
         self.previous_replicas: ReplicasByShard = ()
         self.fallback_replicas: Mapping[int, tuple[str, ...]] = NOBODY
         self._present_and_previous: ReplicasByShard = ()
+        self._fallback_placement = Placement()
+        self._rights_version = 0
+        # Periodic checks must not scan all members, so these results are kept until ``version`` changes.
+        self._listed_at: Hashable = None
+        self._eligible: list[NodeRecord] = []
+        self._found: list[PlacementCandidate] = []
+        self._updated_at: Hashable = None
 
     # -- nodes, as the registry lists them now -------------------------------------------------------------------------
 
+    @property
+    def members_version(self) -> int:
+        """Grows whenever a member changes."""
+        return self._registry.table.version
+
+    @property
+    def version(self) -> Hashable:
+        """Changes with the members or their rights. This node's rights also depend on its own agents."""
+        return self.members_version, self._rights_version, self._access_check.may_replicate(self._own)
+
+    def rights_changed(self) -> None:
+        """Record that a policy or a role has changed."""
+        self._rights_version += 1
+
     def find_candidates(self) -> list[PlacementCandidate]:
-        """Return the live nodes that may store shards, sorted by name.
+        """Return the live nodes that may store shards, sorted by name. Callers must not modify the list.
 
         Nodes on ephemeral machines could all vanish at once, so they are used only in two cases:
 
@@ -67,11 +89,22 @@ class ShardMap:
         - An eligible node runs an older zmesh version. That version uses ephemeral machines like any other, and all
           nodes must compute the same placement.
         """
-        records = sorted(self._eligible_records(), key=lambda record: record.node_id)
+        self._list_members()
+        return self._found
+
+    def _list_members(self) -> None:
+        if self._listed_at == self.version:
+            return
+        self._listed_at = self.version
+        records = [each for each in self._registry.records_up() if not each.client]
+        if not self._access_check.is_open:
+            records = [each for each in records if self._access_check.may_replicate(each.node_id)]
+        records.sort(key=attrgetter("node_id"))
+        self._eligible = records
         # ``sparse_heartbeats`` serves as a version check: only releases that support ephemeral machines set it.
         if all(record.sparse_heartbeats for record in records):
             records = [record for record in records if not is_ephemeral(record.certificate)] or records
-        return [PlacementCandidate(record.node_id, record.zone) for record in records]
+        self._found = [PlacementCandidate(record.node_id, record.zone) for record in records]
 
     def machine_ids(self) -> MachineIds:
         return {record.node_id: record.machine for record in self._registry.records_up()}
@@ -97,8 +130,8 @@ class ShardMap:
         return not all(is_ephemeral(record.certificate) for record in self._eligible_records())
 
     def _eligible_records(self) -> list[NodeRecord]:
-        records = self._registry.records_up()
-        return [each for each in records if not each.client and self._access_check.may_replicate(each.node_id)]
+        self._list_members()
+        return self._eligible
 
     def excluded_nodes(self) -> list[str]:
         """Return the live nodes that lack permission to store shards."""
@@ -107,7 +140,13 @@ class ShardMap:
 
     def is_up(self, node_id: str) -> bool:
         """Whether the registry lists a node as up. An unresponsive node counts as down."""
-        return any(record.node_id == node_id for record in self._registry.records_up())
+        node = self._registry.table.nodes.get(node_id)
+        return node is not None and node.liveness is NodeStatus.ACTIVE
+
+    def supports_interests(self, node_id: str) -> bool:
+        """Whether a node can send an observer only the changes that it asks for."""
+        node = self._registry.table.nodes.get(node_id)
+        return node is not None and node.record.is_revision_7
 
     def may_answer(self, node_id: str) -> bool:
         """Whether the node is up, or is a dead replica that a node on the same machine can replace."""
@@ -139,15 +178,12 @@ class ShardMap:
 
         The second group is empty unless the shard is moving.
         """
-        previous: tuple[str, ...] = ()
-        if self.epoch and self.epoch.before:
-            previous = Placement(self.epoch.before).replicas(number)
+        previous = self._previous_placement.replicas(number) if self.epoch is not None else ()
         return [self._placement.replicas(number), previous]
 
     def all_quorum_groups(self) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
         """The ``quorum_groups`` of every shard, by shard number."""
-        previous = Placement(self.epoch.before if self.epoch is not None else ())
-        return list(zip(self._placement.all_replicas(), previous.all_replicas(), strict=True))
+        return [(present, previous) for present, previous in map(self.quorum_groups, range(SHARDS))]
 
     def replicas_blocking_move(self) -> list[str]:
         """Return the nodes that are down and so prevent shards from moving to new replicas.
@@ -156,10 +192,9 @@ class ShardMap:
         """
         if self.epoch is None:
             return []
-        up = {record.node_id for record in self._registry.records_up()}
         blocking: set[str] = set()
         for group in self.previous_replicas:
-            down = [node for node in group if node not in up]
+            down = [node for node in group if not self.is_up(node)]
             if len(down) >= majority(group):
                 blocking.update(down)
         return sorted(blocking)
@@ -181,9 +216,13 @@ class ShardMap:
         """Adopt ``epoch``, a new list of the nodes that store shards. Call ``update(force=True)`` afterwards."""
         self.epoch = epoch
         self._placement.move_to(epoch.nodes)
+        self._previous_placement.move_to(epoch.before)
 
     def update(self, *, force: bool = False) -> bool:
         """Recompute the map if the available nodes have changed, or if ``force`` is set. Return True if recomputed."""
+        if not force and self._updated_at == self.version:
+            return False
+        self._updated_at = self.version
         candidates = self.find_candidates()
         chosen = self.choose(candidates)
         if not force and (candidates, chosen) == (self.candidates, self.chosen):
@@ -193,9 +232,9 @@ class ShardMap:
         if self.epoch is None:
             self._placement.move_to(chosen)
             before = tuple(candidates) if len(chosen) < len(candidates) else ()
+            self._previous_placement.move_to(before)
         else:
             before = self.epoch.before
-        self._previous_placement.move_to(before)
         self.replicas = self._placement.all_replicas()
         self.previous_replicas = self._previous_placement.all_replicas() if before else ()
         if self.epoch is not None:
@@ -210,5 +249,6 @@ class ShardMap:
         up = {candidate.node for candidate in candidates}
         pairs = zip_longest(self.replicas, self.previous_replicas, fillvalue=())
         orphaned = [number for number, groups in enumerate(pairs) if up.isdisjoint(chain(*groups))]
-        placement = Placement(self.choose(candidates) if orphaned else ())
-        return {number: placement.replicas(number) for number in orphaned}
+        if orphaned:
+            self._fallback_placement.move_to(self.choose(candidates))
+        return {number: self._fallback_placement.replicas(number) for number in orphaned}

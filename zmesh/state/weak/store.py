@@ -29,17 +29,19 @@ from zmesh.state.weak.recovery import RollbackRecovery
 from zmesh.state.weak.redaction import DiskRedactor
 from zmesh.state.weak.replicator import Replicator
 from zmesh.state.weak.shard_map import ShardMap
-from zmesh.state.weak.usage import KeyWatchers, ShardUse
+from zmesh.state.weak.usage import WHOLE_SHARD, KeyWatchers, Need, ShardUse
 
 FLUSH_S: Final = 3.0  # how long ``flushed`` waits for a disk that fails
 PLACEMENT_S: Final = 0.2  # the interval between checks of which nodes are up
 CONNECT_S: Final = 0.1  # the interval between checks of which connections are needed
 EXPIRE_S: Final = 1.0  # the interval between checks for expired values and idle shards
+EXPIRY_REPORT_S: Final = 0.1  # the minimum interval between checks for expiries that watches must report
 SCRUB_S: Final = 2.0  # the interval between scrubs of unreadable values from the file
-IDLE_S: Final = 60.0  # how long a shard stays unused before it is released
+IDLE_S: Final = 60.0  # how long a shard stays unused before it is released, and a key before its changes stop
 FIRST_S: Final = 10.0  # how long the first reader of a shard waits for another node's copy, if one is up that has it
 CLIENT_S: Final = 10.0  # how long a client, which has no copy of its own, waits for a replica
 VERIFY_S: Final = 1.0  # how long the first writer after a restart waits for that copy, before it takes a fresh id
+CATCH_UP_S: Final = 1.0  # how long a writer waits for the values that it replaces, if its copy has not followed them
 HAND_OVER_S: Final = 10.0  # how long a leaving node waits for its writes to replicate; they also stay in its file
 MAX_TTL_S: Final = 100 * 365 * 86_400.0
 
@@ -140,6 +142,7 @@ class WeakStore:
         self._opening: asyncio.Task[None] | None = None
         self._early: list[tuple[str, bytes]] = []  # messages that arrived before the store was open
         self._restarting_until = 0.0  # until then, the first writer of a shard waits for another node's copy
+        self._age_needs_at = 0.0
         self._is_closed = False
 
         channel.listen(Service.SHARDS, self._receive)
@@ -175,7 +178,11 @@ class WeakStore:
         await self._others_met()
         disk = self._disk
         machine = AntiEntropy(
-            self._own, disk.replica_id, is_ephemeral=disk.is_ephemeral, may_forward=self.access_check.may_replicate
+            self._own,
+            disk.replica_id,
+            is_ephemeral=disk.is_ephemeral,
+            may_forward=self.access_check.may_replicate,
+            supports_interests=self.shard_map.supports_interests,
         )
         machine.restore(disk.shards, disk.last_counters)
         self._recovery.open(disk)
@@ -184,6 +191,7 @@ class WeakStore:
         self.epochs.start()
         await self.epochs.wait_for_lookup()
         self.replicator.open(machine, disk)
+        self._age_needs_at = self._clock() + IDLE_S
         self._apply_rights()
         self.replicator.update_placement(force=True)
         for check, spacing_s in self._periodic_checks():
@@ -226,26 +234,30 @@ class WeakStore:
             raise NotJoined("this node has left the mesh")
         use.is_touched = True
         if use.shard is None:
-            self.replicator.perform(machine.observe(use.number))
+            self.replicator.perform(machine.follow(use.number, use.interests) + machine.observe(use.number))
             use.shard = machine.shard(use.number)
             self.replicator.connect_partners()
         if use.shard is None:
             raise LookupError  # This cannot happen, because an observed shard has a copy.
         return use.shard
 
-    def writable_now(self, use: ShardUse) -> Shard | None:
+    def writable_now(self, use: ShardUse, need: Need | None = WHOLE_SHARD) -> Shard | None:
         """Return the copy to write to, or None if ``writable`` must be awaited, as it always must under a policy."""
         self._thread.check()
-        return use.writable
+        return use.writable if need is None or use.is_following(need) else None
 
-    async def writable(self, use: ShardUse, key: str) -> Shard:
+    async def writable(self, use: ShardUse, key: str, need: Need | None = WHOLE_SHARD) -> Shard:
         """The copy to write this key to. Raises ``Refused``.
+
+        ``need`` names the values that the write replaces. An addition to a counter replaces none.
 
         A client first merges another node's copy, so that it can reuse the replica id of an earlier client. A node that
         has just restarted does so too: if its disk was rolled back, only other nodes know which dots it has used.
         """
         self.access_check.check(Act.WRITE, key)
         await self.open()
+        if need is not None and not use.is_following(need):
+            await self._follow(use, need, CATCH_UP_S)
         shard = self.shard(use)
         if use.writable is None:
             if self._is_transient or self._clock() < self._restarting_until:
@@ -257,20 +269,26 @@ class WeakStore:
                 use.writable = shard
         return shard
 
-    async def readable(self, use: ShardUse, key: str | None = None, timeout_s: float | None = None) -> Shard:
+    async def readable(
+        self, use: ShardUse, key: str | None = None, timeout_s: float | None = None, *, need: Need = WHOLE_SHARD
+    ) -> Shard:
         """The copy to read. The first reader waits until another node's copy has been merged into it, if there is one.
 
         Raises ``MinorityPartition`` on a client if no node answers, and ``Refused`` for a ``key`` that may not be read.
         ``timeout_s`` shortens only a client's wait. A member would continue with its own copy, which may lack the key.
+        With a ``key``, only that key is up to date in the copy. Otherwise ``need`` says what is.
         """
         if key is not None:
             self.access_check.check(Act.READ, key)
+            need = (key, None)
         await self.open()
+        wait_s = CLIENT_S if timeout_s is None else min(timeout_s, CLIENT_S)
+        if not use.is_following(need):
+            await self._follow(use, need, wait_s if self._is_client else FIRST_S)
         shard = self.shard(use)
         is_first = not use.was_read
         if is_first and self.shard_map.previous_replicas:
             await self.replicator.merge_all_replicas(use.number, FIRST_S)
-        wait_s = CLIENT_S if timeout_s is None else min(timeout_s, CLIENT_S)
         if self._is_client and not use.is_synchronised and not await use.wait_until_synchronised(wait_s):
             raise MinorityPartition(
                 f"no replica of this key responded within {wait_s:g} s: start a node that stores it, or try again"
@@ -284,6 +302,25 @@ class WeakStore:
         if use.number in self._recovery.unverified:
             return await self._verify_replica_id(use)
         return shard
+
+    async def _follow(self, use: ShardUse, need: Need, timeout_s: float) -> None:
+        """Ask for the changes that a user needs. If a merged copy has missed some of them, wait until it has them."""
+        need = use.add_need(need)
+        self.shard(use)
+        self.replicator.follow(use)
+        copy = self.copies[use.number]
+        if copy.is_behind and use.is_synchronised:
+            use.was_read = False  # During a move, the home may not have the shard yet.
+            deadline = self._clock() + timeout_s
+            use.watchers += 1  # This keeps the need from being forgotten.
+            try:
+                while copy.is_behind and not self.shard_map.is_alone(use.number) and self._clock() < deadline:
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(PLACEMENT_S):
+                            await self.replicator.wait_for_message()
+            finally:
+                use.watchers -= 1
+        use.needs.add(need)
 
     async def _verify_replica_id(self, use: ShardUse) -> Shard:
         """After a restart, use a new replica id, unless other replicas can confirm the stored id's last counter."""
@@ -388,6 +425,7 @@ class WeakStore:
         self.access_check.policy_changed(candidate.node for candidate in self.shard_map.find_candidates())
 
     def _policy_changed(self) -> None:
+        self.shard_map.rights_changed()
         for use in self.uses:
             use.writable = None
         if self.replicator.machine is not None:
@@ -421,6 +459,7 @@ class WeakStore:
             (self._check_placement, PLACEMENT_S),
             (self.replicator.handle_timeout, 0.0),
             (self._check_partners, CONNECT_S),
+            (self._report_expiries, EXPIRY_REPORT_S),
             (self._expire, EXPIRE_S),
             (self._check_redaction, SCRUB_S),
         )
@@ -434,18 +473,37 @@ class WeakStore:
             self.replicator.connect_partners()
         return inf
 
+    def _report_expiries(self, now: float) -> float:
+        """Wake the watches of keys whose values have just expired."""
+        now_ms = self.wall_ms()
+        due_ms = inf
+        for copy in self.copies.values():
+            if copy.shard.next_expiry_ms is not None:
+                self.watchers.notify(copy.shard.find_expired(now_ms))
+                due_ms = min(due_ms, copy.shard.next_expiry_ms or inf)
+        if due_ms == inf:
+            return inf
+        # The wall clock can jump, so it is also read at each idle check.
+        return min(now + max((due_ms - now_ms) / 1000, EXPIRY_REPORT_S), self._timers.next_idle_check(now))
+
     def _expire(self, now: float) -> float:
-        """Remove expired values, and release idle shards."""
+        """Remove expired values, release idle shards, and stop following keys that are no longer used."""
         machine = self.replicator.machine
         if machine is None or self.replicator.has_left:
             return inf
         before_ms = self.wall_ms() - MAX_SKEW_MS
+        is_aging = now >= self._age_needs_at
+        if is_aging:
+            self._age_needs_at = now + IDLE_S
         for use in self.uses:
             shard = machine.shard(use.number)
-            expired = shard.expire(before_ms) if shard is not None else ()
-            if expired:
-                self.watchers.notify(expired)
+            if shard is not None and shard.next_expiry_ms is not None:
+                self.watchers.notify(shard.find_expired(before_ms))  # ``expire`` would hide them from watches
+            if shard is not None and shard.expire(before_ms):
                 self.committer.schedule()
+            if shard is not None and is_aging and not use.watchers:
+                use.age_needs()
+                self.replicator.follow(use)
             if use.is_touched or use.watchers:
                 use.is_touched = False
                 use.used_at = now

@@ -5,20 +5,29 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from itertools import chain
+from typing import Final, TypeAlias
 
 from zmesh.base.incidents import IncidentLog
 from zmesh.errors import Refused
 from zmesh.security.policy.enforcer import PausedWatches
 from zmesh.state.protocol.crdt import Shard
+from zmesh.state.protocol.interests import Interests, interest_in
 from zmesh.state.weak.access_check import WeakAccessCheck
+
+# What a user needs to be up to date: a key, and either None or the name of the one part that it replaces.
+Need: TypeAlias = tuple[str, bytes | None]
+WHOLE_SHARD: Final[Need] = ("", None)
+MAX_NEEDS: Final = 16  # Each new need may cost a round trip, so a node with more gets the whole shard.
 
 
 class ShardUse:
     """The handle through which users on this node reach one shard. Shared values keep it, to skip the lookup."""
 
     __slots__ = (
+        "earlier_needs",
         "is_synchronised",
         "is_touched",
+        "needs",
         "number",
         "shard",
         "synchronised",
@@ -38,6 +47,35 @@ class ShardUse:
         self.is_synchronised = False  # another node's copy has been merged into this one
         self.was_read = False  # only the first reader of a copy asks all replicas
         self.synchronised: asyncio.Event = asyncio.Event()
+        self.needs: set[Need] = (
+            set()
+        )  # These were used since the last ``age_needs``, and the copy is up to date in them.
+        self.earlier_needs: set[Need] = set()  # These were used in the period before, or are being fetched.
+
+    def is_following(self, need: Need) -> bool:
+        """Whether the copy gets the changes that a user needs, and has the earlier ones."""
+        needs = self.needs
+        return need in needs or WHOLE_SHARD in needs or (need[0], None) in needs
+
+    @property
+    def interests(self) -> Interests:
+        """The changes to ask the shard's home for."""
+        needs = self.needs | self.earlier_needs
+        if WHOLE_SHARD in needs:
+            return None
+        return frozenset(interest_in(*need) for need in needs)
+
+    def add_need(self, need: Need) -> Need:
+        """Count a need among the interests. Returns the need to add to ``needs`` once its changes have arrived."""
+        if len(self.needs) >= MAX_NEEDS or len(self.earlier_needs) >= 2 * MAX_NEEDS:
+            need = WHOLE_SHARD
+        self.earlier_needs.add(need)
+        return need
+
+    def age_needs(self) -> None:
+        """Forget the needs that were not used since the last call."""
+        self.earlier_needs = self.needs
+        self.needs = set()
 
     async def wait_until_synchronised(self, timeout_s: float) -> bool:
         """Wait until another node's copy has been merged into this one. Returns whether that happened in time."""
@@ -53,6 +91,7 @@ class ShardUse:
         self.writable = None
         self.is_synchronised = False
         self.was_read = False
+        self.needs.clear()
         self.synchronised.clear()
 
 

@@ -121,15 +121,15 @@ def go(mesh: Mesh, name: str) -> None:
 def test_a_hundred_programs_leave_what_one_does() -> None:
     mesh = Mesh(HOLDERS, only(NUMBER, *HOLDERS))
     for number in range(100):
-        name = f"c{number}"
+        name = f"c/{number}"
         come(mesh, name)
         mesh.shard(name, NUMBER).count(KEY, 1)
         go(mesh, name)
     for name in HOLDERS:
         shard = mesh.shard(name, NUMBER)
         assert crdt.total(shard.items(KEY)) == 100
-        assert shard.context.vector == {"c0~1": 100}
-        assert list(shard.items(KEY)) == [Dot("c0~1", 100)]
+        assert shard.context.vector == {"c/0~1": 100}
+        assert list(shard.items(KEY)) == [Dot("c/0~1", 100)]
 
 
 def restart(mesh: Mesh, name: str) -> None:
@@ -145,7 +145,7 @@ def restart(mesh: Mesh, name: str) -> None:
 def names_after_restarts() -> int:
     mesh = Mesh(HOLDERS, only(NUMBER, *HOLDERS))
     for number in range(20):
-        name = f"c{number}"
+        name = f"c/{number}"
         come(mesh, name)
         mesh.shard(name, NUMBER).count(KEY, 1)
         go(mesh, name)
