@@ -25,13 +25,12 @@ class Room:
     lines: list[Line] = field(default_factory=list)
 
     @zmesh.function
-    async def post(self, context: zmesh.Context, text: str) -> None:
+    def post(self, context: zmesh.Context, text: str) -> None:
         line = Line(self.lines[-1].number + 1 if self.lines else 1, text)
         self.lines = [*self.lines, line][-KEPT_LINES:]
-        await context.network.topic(f"room.{context.actor_key}", Line).publish(line)
+        context.publish_on_commit(f"room.{context.actor_key}", line)
 
-    # This method is deliberately not ``read_only``, so it waits until a running ``post`` has stored its line.
-    @zmesh.function
+    @zmesh.function(read_only=True)
     def transcript(self) -> list[Line]:
         return self.lines
 

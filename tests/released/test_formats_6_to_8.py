@@ -27,7 +27,7 @@ _spec = importlib.util.spec_from_file_location("store8", PROGRAM)
 store8 = sys.modules["store8"] = importlib.util.module_from_spec(_spec)
 _spec.loader.exec_module(store8)
 
-from store8 import GIFT, NOON, TEA, YEAR_S, Basket, Customer, Order, digest  # noqa: E402
+from store8 import GIFT, NOON, TEA, YEAR_S, Basket, Customer, Order, digest  # noqa: E402  # It needs the path above.
 
 KIB = 1024
 # Above 512 KiB, a value is stored in chunks. Encrypted pages cannot be compressed, so that home has smaller values.

@@ -37,6 +37,16 @@ class Question(NamedTuple):
     timeout_s: float | None = None
 
 
+class DeferredEvent(NamedTuple):
+    """A serialized event that waits until its actor's state is stored."""
+
+    topic: str
+    payload: bytes
+    is_durable: bool
+    is_sealed: bool
+    publish: Callable[[], Awaitable[object]]
+
+
 class ActorCall(msgspec.Struct):
     """One call of an actor's method."""
 
@@ -45,6 +55,7 @@ class ActorCall(msgspec.Struct):
     is_read_only: bool
     instance: Any = None
     deletes_state: bool = False
+    events: list[DeferredEvent] = []
 
 
 class Invocation:

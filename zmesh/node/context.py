@@ -22,7 +22,7 @@ from zmesh.functions.schemas import answer_schema
 from zmesh.functions.signatures import ContextParameter
 
 if TYPE_CHECKING:
-    from zmesh.functions.context import Invocation
+    from zmesh.functions.context import ActorCall, Invocation
     from zmesh.node.network import AgentNetwork
 else:
     AgentNetwork = forward_reference("AgentNetwork")
@@ -112,9 +112,36 @@ class Context(ContextParameter):
         Raises:
             UsageError: The function is not a method of an actor, or the method is read-only.
         """
+        self._writing_actor("delete_state").deletes_state = True
+
+    def publish_on_commit(
+        self,
+        topic: str,
+        value: object,
+        *,
+        key: str = "",
+        retain: bool = False,
+        durable: bool = False,
+        sealed: bool = False,
+    ) -> None:
+        """Publish an event once the actor's state is stored, and not at all if this call fails.
+
+        Subscribers that react to the event therefore see the new state. The value is serialized at once, and the events
+        of one actor are published in order. The options are those of ``Topic.publish``. This works in any thread.
+
+        Raises:
+            UsageError: The function is not a method of an actor, the method is read-only, or an argument is invalid.
+        """
+        from zmesh.functions.context import DeferredEvent
+
+        call = self._writing_actor("publish_on_commit")
+        payload, publish = self._network.topic(topic).prepare(value, key, retain=retain, durable=durable, sealed=sealed)
+        call.events.append(DeferredEvent(topic, payload, durable, sealed, publish))
+
+    def _writing_actor(self, method: str) -> ActorCall:
         if self._call.actor is None or self._call.actor.is_read_only:
-            raise UsageError("context.delete_state() is only available in an actor's methods that are not read-only")
-        self._call.actor.deletes_state = True
+            raise UsageError(f"context.{method}() is only available in an actor's methods that are not read-only")
+        return self._call.actor
 
     @property
     def remaining_s(self) -> float | None:

@@ -62,7 +62,7 @@ from zmesh.security.ca.administration import Outcome
 from zmesh.security.ca.inventory import InventoryListing
 from zmesh.security.crypto.sealing import Unsealed, purpose_of_data
 from zmesh.security.propagation import Reach, Unreached
-from zmesh.topics.decorator import subscriber_options_of
+from zmesh.topics.decorator import subscriber_options_of, warn_of_subscribers_in_actor
 from zmesh.topics.local import LocalTopics
 from zmesh.topics.server import SubscriberServer
 from zmesh.topics.topic import Topic
@@ -265,6 +265,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         if (actor := actor_options_of(function)) is not None:
             if any(option is not None for option in (name, concurrency, agent_id, health)):
                 raise UsageError(f"{actor.name} is an actor, for which serve() has only the option middleware=")
+            warn_of_subscribers_in_actor(function)
             host = await self._functions.serve_actor(function, actor, middleware)
             self._node_on_loop.policy.warn_of([str(options.name) for _, options in actor.methods])
             return host

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Any, Final, Generic, Self, TypeVar
 
@@ -100,12 +101,19 @@ class Topic(Generic[T]):
             checked_group_name(self.name)
         if key != "":
             checked_key(key)
-        options = PLAIN
-        if retain or durable or sealed:
-            if retain and (durable or sealed):
-                raise UsageError("retain=True cannot be combined with durable=True or sealed=True")
-            options = PublishOptions(bool(retain), bool(durable), bool(sealed))
+        options = _checked_options(retain, durable, sealed) if retain or durable or sealed else PLAIN
         await self._backend.publish(self.name, self._pack(value), key, options)
+
+    def prepare(
+        self, value: T, key: str, *, retain: bool, durable: bool, sealed: bool
+    ) -> tuple[bytes, Callable[[], Awaitable[object]]]:
+        """Internal. Check and serialize an event. Return its payload, and the function that publishes it later."""
+        checked_group_name(self.name)
+        if key != "":
+            checked_key(key)
+        payload = self._pack(value)
+        options = _checked_options(retain, durable, sealed)
+        return payload, partial(self._backend.publish, self.name, payload, key, options)
 
     def _pack(self, value: T) -> bytes:
         """Serializing checks no types, so the payload is also decoded, as a subscriber would decode it."""
@@ -157,6 +165,12 @@ class Topic(Generic[T]):
 
     def __repr__(self) -> str:
         return f"<Topic {self.name!r} of {name_of(self._reader.type.annotation)}>"
+
+
+def _checked_options(retain: bool, durable: bool, sealed: bool) -> PublishOptions:
+    if retain and (durable or sealed):
+        raise UsageError("retain=True cannot be combined with durable=True or sealed=True")
+    return PublishOptions(bool(retain), bool(durable), bool(sealed))
 
 
 def _check_class(kind: graph.Type, value: object, decoded: object) -> None:

@@ -7,5 +7,6 @@ turns and leases come from ``zmesh.coordinator.keyed``.
 - ``host``: ``ActorHost``, which routes the calls of one class, and runs them in the turns of their keys.
 - ``server``: the ``FunctionServer`` of one method, and the call behind its ``Context``.
 - ``state``: the encoding of an instance, and its entry in the Raft store.
+- ``events``: the events that a call publishes after its state is stored.
 - ``deadlocks``: the calls that an actor makes, which may end up waiting for that actor.
 """

@@ -34,6 +34,7 @@ from zmesh.errors import (
     UsageError,
 )
 from zmesh.functions.actors.deadlocks import PROBE, key_of
+from zmesh.functions.actors.events import check_event, publish_events
 from zmesh.functions.actors.server import MethodServer
 from zmesh.functions.actors.state import ActorState, Draft, StateCodec
 from zmesh.functions.backends.node_interface import NodeParts
@@ -300,16 +301,29 @@ class ActorHost:
         if message.is_cancelled:
             raise _for_caller(RequestTimeout, f"{AgentKey(self.name, call.key)} did not answer in time")
         data = b"" if call.deletes_state else draft.encode()
-        if data != stored:
+        is_changed = data != stored
+        if is_changed:
             self._check_size(call, len(PACKED_MARK) + len(data))
-            # The turn lasts until the write has ended, even if the caller gives up meanwhile.
-            error = await finished(self._save(call, state, data))
+        for event in call.events:
+            check_event(self._runtime, self.agents[server].agent_id, event)
+        if is_changed or call.events:
+            # The turn lasts until the commit has ended, even if the caller gives up meanwhile.
+            error = await finished(self._commit(call, state, data if is_changed else None))
             if error is not None:
                 raise error
         return reply
 
+    async def _commit(self, call: ActorCall, state: ActorState, data: bytes | None) -> Exception | None:
+        """Store the state if it has changed, and then publish the call's events.
+
+        Returns the error instead of raising it, because nobody would retrieve it after a cancellation.
+        """
+        error = None if data is None else await self._save(call, state, data)
+        if error is None and call.events:
+            await publish_events(self._runtime, AgentKey(self.name, call.key), call.events)
+        return error
+
     async def _save(self, call: ActorCall, state: ActorState, data: bytes) -> Exception | None:
-        """Returns the error instead of raising it, because nobody would retrieve it after a cancellation."""
         budget = self._router.store.budget
         size = len(data) if budget.is_growth(state.cached or None, data) else 0
         try:

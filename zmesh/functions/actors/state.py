@@ -2,6 +2,9 @@
 
 A node caches only the stored bytes, and decodes a new instance for each call. A failed call therefore needs no
 rollback, and neither a read-only method nor the thread of a cancelled call can change what other calls see.
+
+A value that a method has set is stored even if it equals the default, because a deploy may change the default. A method
+that only reads a new actor stores nothing, so looking up unknown keys does not fill the store.
 """
 
 from __future__ import annotations
@@ -10,21 +13,27 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property  # noqa: TID251  # to recognize those of users
-from typing import Any
+from typing import Any, Final
+from weakref import WeakValueDictionary
 
-from msgspec import DecodeError, Raw, msgpack
+from msgspec import UNSET, DecodeError, Raw, Struct, msgpack
 
 from zmesh.coordinator.keyed.states import KeyedStates
 from zmesh.errors import UsageError
 from zmesh.functions.encoding import PACKED_MARK, UNREADABLE, Mismatch, is_json, reader_of
 from zmesh.functions.values.checks import set_class_defaults
-from zmesh.functions.values.graph import CLASS_DEFAULTS, Record
+from zmesh.functions.values.graph import CLASS_DEFAULTS, Record, Type
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation
 from zmesh.state.strong.store import change
 
 Fields = dict[Any, Raw]
+
+# The first bytes of MessagePack's maps and arrays that have items.
+_NON_EMPTY_CONTAINERS: Final = frozenset({*range(0x81, 0x90), *range(0x91, 0xA0), *range(0xDC, 0xE0)})
+# The drafts of actors that have no stored state yet, by the ``id`` of their instances.
+_new_drafts: Final[WeakValueDictionary[int, Draft]] = WeakValueDictionary()
 
 
 class StateCodec:
@@ -48,6 +57,8 @@ class StateCodec:
             if field.is_required:
                 hint = ". A method gets its key from context.actor_key" if field.name == "key" else ""
                 raise UsageError(f"{self._name}.{field.name} needs a default, with which a new actor starts{hint}")
+        self._omits_defaults = _omits_defaults(record, set())
+        _notice_assignments(cls)
 
     def decode(self, data: bytes) -> Any:
         """Raises ``TypeError``."""
@@ -72,9 +83,41 @@ class StateCodec:
     def encode(self, instance: object) -> bytes:
         """Raises ``TypeError``."""
         try:
-            return self._reader.writer.write(instance)
+            data = self._reader.writer.write(instance)
         except Mismatch as error:
             raise TypeError(f"the state of {self._name} cannot be serialized: {error}") from None
+        return bytes(_visit_records(instance, Raw(data), _add_omitted)) if self._omits_defaults else data
+
+
+def _omits_defaults(kind: Type, seen: set[Type]) -> bool:
+    """Whether a type contains a ``Struct`` with ``omit_defaults=True``."""
+    if kind in seen:
+        return False
+    seen.add(kind)
+    if isinstance(kind, Record) and issubclass(kind.cls, Struct) and kind.cls.__struct_config__.omit_defaults:
+        return True
+    return any(_omits_defaults(part, seen) for part in kind.parts())
+
+
+def _add_omitted(value: object, record: Record, fields: Fields) -> None:
+    for field in record.fields:
+        if field.key not in fields and (part := getattr(value, field.name)) is not UNSET:
+            fields[field.key] = Raw(reader_of(field.type.annotation).writer.write(part))
+
+
+def _notice_assignments(cls: Any) -> None:
+    """Make an actor class report assignments to its draft. No comparison can tell that a default was assigned."""
+    assign = cls.__setattr__
+    if assign.__name__ == "assign_and_report":
+        return
+
+    def assign_and_report(instance: object, name: str, value: object) -> None:
+        assign(instance, name, value)
+        draft = _new_drafts.get(id(instance))
+        if draft is not None:
+            draft.assigned.add(name)
+
+    cls.__setattr__ = assign_and_report
 
 
 class Draft:
@@ -91,7 +134,10 @@ class Draft:
         self._attributes = codec.fields.union(getattr(self.instance, "__dict__", ()))
         # Each entry refers to its object, so that no other object gets the same id.
         self._unknown: dict[int, tuple[object, Fields]] = {}
-        if stored and codec.encode(self.instance) != stored:
+        self.assigned: set[str] = set()  # It is filled only for a new actor.
+        if not stored:
+            _new_drafts[id(self.instance)] = self
+        elif codec.encode(self.instance) != stored:
             _visit_records(self.instance, Raw(stored), self._remember_unknown)
 
     def encode(self) -> bytes:
@@ -106,10 +152,18 @@ class Draft:
         data = self._codec.encode(self.instance)
         if self._unknown:
             data = bytes(_visit_records(self.instance, Raw(data), self._restore_unknown))
-        if data == (self._stored or self._codec.encode(cls())):
+        if data == self._stored or (not self._stored and self._is_untouched(data)):
             return self._stored
         self._codec.decode(data)
         return data
+
+    def _is_untouched(self, data: bytes) -> bool:
+        """Whether the method has certainly set no value of a new actor."""
+        if self.assigned & self._codec.fields or data != self._codec.encode(type(self.instance)()):
+            return False
+        # A default that has parts may have been assigned in place, which nothing reports.
+        fields = msgpack.decode(data, type=Fields)
+        return not any(bytes(raw)[0] in _NON_EMPTY_CONTAINERS for raw in fields.values())
 
     def _remember_unknown(self, value: object, record: Record, fields: Fields) -> None:
         unknown = {key: raw for key, raw in fields.items() if key not in record.keys}

@@ -1,0 +1,41 @@
+"""The events of ``Context.publish_on_commit``.
+
+A call cannot fail once its state is stored. So its events are checked before that, and published afterwards.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from zmesh.base.limits import ATTACHMENT_BYTES
+from zmesh.coordinator.keyed.turns import AgentKey
+from zmesh.errors import NetworkError
+from zmesh.functions.context import DeferredEvent
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.validation import checked_payload
+from zmesh.security.policy.rules import Act
+
+logger = logging.getLogger("zmesh.topics")
+
+
+def check_event(runtime: NodeRuntime, agent_id: int, event: DeferredEvent) -> None:
+    """Raises ``MessageTooLarge`` or ``Refused`` if publishing the event would."""
+    checked_payload(event.payload, runtime.max_message_bytes)
+    if event.is_durable:
+        checked_payload(event.payload, ATTACHMENT_BYTES, "the limit for durable messages")
+    runtime.access.check(Act.PUBLISH, event.topic, agent_id)
+    if not event.is_sealed:
+        runtime.access.check_publish_unsealed(event.topic)
+
+
+async def publish_events(runtime: NodeRuntime, actor: AgentKey, events: Iterable[DeferredEvent]) -> None:
+    """Publish events in order. One that fails is logged and counted as lost."""
+    for event in events:
+        try:
+            await event.publish()
+        except NetworkError as error:
+            detail = f"{actor} has stored its state, but could not publish to {event.topic!r}: {error}"
+            logger.error("%s", detail)
+            runtime.losses.record(LossCause.HANDLER_ERROR, "", 0, detail=detail)
