@@ -1,15 +1,17 @@
-"""Measures the idle cost and the convergence of up to 1,000 real nodes on one machine.
+"""Measures the convergence, idle cost, topics and shared state of up to 1,000 real nodes on one machine.
 
 Run: ``python perf/whole_nodes.py --case join/60 --runs 1``. Set ``ZMESH_TRANSPORT=tls`` to measure TLS.
 
-Each node is an ``AgentNetwork`` with its own keys and one agent. Nodes use TCP on loopback, as if they were on separate
-machines. All nodes start at once, with the first node as their seed. The mesh has converged when every node lists all
+Each node is an ``AgentNetwork`` with its own keys, its own machine id and one agent. The ids need ``unshare`` and
+``ip``. All nodes start at once, with the first node as their seed. The mesh has converged when every node lists all
 nodes and agents as active. The measured time excludes enrolling the nodes and importing zmesh.
 
 - ``rest/60``: the CPU time and the memory of an idle node, with one node per process.
 - ``join/60``, ``join/200``: the time to converge, with 1 and with 50 nodes per process.
-- ``thousand``: 1,000 nodes converge, with 80 per process and a heartbeat every 10 s. Then every node answers a request,
-  receives a broadcast, and detects a killed process.
+- ``fleet/40``, ``fleet/400``: the nodes converge, and go through the phases telemetry, commands, counter, watch, lock
+  and quorum of ``harness/fleet.py``. Then every node answers a request, receives a broadcast, and detects a killed
+  process. The descriptors are those of the hub and of one robot, after the commands.
+- ``thousand``: the same for 1,000 nodes, with a heartbeat every 10 s.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
+from harness.fleet import PHASES, Robot, Step
 from harness.runner import (
     OURS,
     Contender,
@@ -32,7 +35,7 @@ from harness.runner import (
     run_interleaved,
     run_script,
 )
-from harness.whole_mesh import HEARD, TIMEOUT_S, Host, WholeMesh, enrolled
+from harness.whole_mesh import HEARD, TIMEOUT_S, Host, WholeMesh, connections_opened, enrolled, separate_machines
 
 import zmesh
 
@@ -40,6 +43,10 @@ GOALS: Final = (
     Goal("rest/60", "cpu_ms_per_second_per_node", "", at_most=3),
     Goal("join/60", "agreed_s", "", at_most=10),
     Goal("join/200", "agreed_s", "", at_most=60),
+    Goal("fleet/40", "descriptors_of_a_robot", "", at_most=150),
+    Goal("fleet/400", "told_s", "", at_most=4),
+    Goal("thousand", "descriptors_of_a_robot", "", at_most=200),
+    Goal("thousand", "lost", "", at_most=0),
 )
 GONE: Final = zmesh.NodeStatus.DISCONNECTED
 SETTLE_S: Final = 5.0
@@ -66,6 +73,14 @@ async def converge(host: Host, nodes: int) -> float:
 
     await asyncio.gather(*map(one, host.configs))
     return time.monotonic()
+
+
+async def run_step(host: Host, step: Step, nodes: int) -> int:
+    """Run one step of a phase on this process's robots. Return how much they have lost."""
+    for number, network in host.networks.items():
+        if number not in host.robots:
+            host.robots[number] = Robot(network, number, nodes, TIMEOUT_S / 2)
+    return sum(await asyncio.gather(*map(step, host.robots.values())))
 
 
 async def request_each_node(host: Host, nodes: int) -> float:
@@ -119,10 +134,12 @@ def _used_since(mesh: WholeMesh, before: Mapping[str, float]) -> dict[str, float
 
 def _joined(mesh: WholeMesh) -> dict[str, float]:
     before = mesh.cpu_ms()
+    opened_before = connections_opened()
     agreed_s = _timed(mesh, converge, mesh.nodes)
     used = _used_since(mesh, before)
     return {
         "agreed_s": agreed_s,
+        "connections_per_node": (connections_opened() - opened_before) / mesh.nodes,
         "cpu_ms_per_node": used["all"],
         "of_the_loop_ms": used["loop"],
         "of_libzmq_ms": used["libzmq"],
@@ -135,6 +152,22 @@ def _at_rest(mesh: WholeMesh) -> dict[str, float]:
     time.sleep(REST_S)
     used, took_s = _used_since(mesh, before), time.monotonic() - began
     return {"cpu_ms_per_second_per_node": used["all"] / took_s, "pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
+
+
+def run_phases(mesh: WholeMesh) -> dict[str, float]:
+    """Measure the duration of each phase, what was lost, and the descriptors that the topics need."""
+    measured = {"lost": 0.0}
+    for phase, steps in PHASES.items():
+        began = time.monotonic()
+        lost = sum(sum(mesh.ask(run_step, step, mesh.nodes)) for step in steps)
+        measured[f"{phase}_s"] = time.monotonic() - began
+        measured["lost"] += lost
+        hub, robot = mesh.descriptors()
+        if phase == "commands":
+            measured |= {"descriptors_of_the_hub": hub, "descriptors_of_a_robot": robot}
+        outcome = f"{lost} lost; the hub has {hub} descriptors, and a robot {robot}"
+        print(f"  {mesh.nodes} nodes, {phase}: {measured[f'{phase}_s']:.1f} s, {outcome}", flush=True)
+    return measured
 
 
 def use(mesh: WholeMesh) -> dict[str, float]:
@@ -159,9 +192,13 @@ def join(nodes: int, per_process: int, settings: Settings) -> Measured:
         return _joined(mesh)
 
 
+def fleet(nodes: int, per_process: int, settings: Settings) -> Measured:
+    with enrolled(nodes, per_process, settings) as mesh:
+        return _joined(mesh) | run_phases(mesh) | use(mesh) | {"pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
+
+
 def thousand(nodes: int, per_process: int, settings: Settings) -> Measured:
-    with enrolled(nodes, per_process, {**settings, "timings": SLOW}) as mesh:
-        return _joined(mesh) | use(mesh) | {"pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
+    return fleet(nodes, per_process, {**settings, "timings": SLOW})
 
 
 # This maps each case to (benchmark function, number of nodes, nodes per process).
@@ -169,7 +206,9 @@ CASES: Final = {
     "rest/60": (rest, 60, 1),
     "join/60": (join, 60, 1),
     "join/200": (join, 200, 50),
-    "thousand": (thousand, 1000, 80),
+    "fleet/40": (fleet, 40, 10),
+    "fleet/400": (fleet, 400, 25),
+    "thousand": (thousand, 1000, 50),
 }
 
 
@@ -177,10 +216,15 @@ def main(argv: list[str]) -> int:
     parser = benchmark_parser(__doc__)
     parser.add_argument("--nodes", type=at_least(2), help="override the case's number of nodes")
     parser.add_argument("--per-process", type=at_least(1), help="override the case's nodes per process")
-    parser.add_argument("--ordinary", action="store_true", help="use Unix sockets, and listen on all interfaces")
+    parser.add_argument("--ordinary", action="store_true", help="run all nodes as one machine, with Unix sockets")
     options = parser.parse_args(argv)
     logging.getLogger("zmesh").setLevel(logging.ERROR)
-    settings = {"listen": "tcp://*:0"} if options.ordinary else {"listen": "tcp://127.0.0.1:0", "unix_sockets": False}
+    settings: Settings = {"listen": "tcp://*:0"}
+    if not options.ordinary:
+        address = separate_machines()
+        if address is None:
+            print("This system offers no network namespace, so all nodes have the same machine id.")
+        settings = {"listen": f"tcp://{address or '127.0.0.1'}:0", "unix_sockets": False}
     results = Results(() if options.nodes else GOALS, options)
     for case, (measure, nodes, per_process) in CASES.items():
         if results.wants(case):

@@ -2,6 +2,9 @@
 
 The benchmark imports zmesh and then forks child processes. Each child runs its nodes on one event loop, and executes
 commands from the parent. A command is a coroutine function that takes the child's ``Host`` object.
+
+Nodes on different machines do not dial each other's loopback addresses. So the benchmark runs in a network namespace
+of its own, where all nodes listen on one private address.
 """
 
 from __future__ import annotations
@@ -10,7 +13,9 @@ import asyncio
 import contextlib
 import gc
 import os
+import shutil
 import signal
+import subprocess
 import sys
 import time
 import traceback
@@ -22,17 +27,53 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 import zmesh
+from harness.fleet import Robot
 from harness.runner import SideFailed
-from zmesh.node.real_environment import take_identity
+from zmesh.base.records import NodeRecord
+from zmesh.node.real_environment import OpenZmqEnvironment, take_identity
 from zmesh.state.lazy_start import load_state
 
 TIMEOUT_S: Final = 600.0  # timeout of one command
 # This many processes request certificates for their nodes at the same time.
 ENROLLED_AT_ONCE: Final = 4
 HEARD: Final = b"to all"
+ADDRESS: Final = "10.77.0.1"
+# This variable is set inside the benchmark's network namespace.
+ISOLATED: Final = "ZMESH_PERF_ISOLATED"
 
 Command = Callable[..., Awaitable[Any]]
+
+
+def separate_machines() -> str | None:
+    """Restart the script in a network namespace, and give each node its own machine id. Return the nodes' address.
+
+    Return None if this system offers no namespace.
+    """
+    if ISOLATED not in os.environ:
+        ip = shutil.which("ip", path=f"{os.environ['PATH']}:/usr/sbin:/sbin")
+        setup = f'{ip} link set lo up && {ip} address add {ADDRESS}/32 dev lo && exec "$@"'
+        unshare = ["unshare", "--map-root-user", "--net", "sh", "-c", setup, "sh"]
+        if not ip or not shutil.which("unshare") or subprocess.run([*unshare, "true"], timeout=30).returncode:
+            return None
+        os.execvpe("unshare", [*unshare, sys.executable, *sys.argv], os.environ | {ISOLATED: "1"})
+    make_record = OpenZmqEnvironment.make_record
+
+    def on_own_machine(self: OpenZmqEnvironment) -> NodeRecord:
+        record = make_record(self)
+        return replace(record, machine=record.node_id)
+
+    OpenZmqEnvironment.make_record = on_own_machine  # type: ignore[method-assign]  # no setting changes a machine's id
+    return ADDRESS
+
+
+def connections_opened() -> int:
+    """Return how many TCP connections have been opened in this network namespace."""
+    lines = Path("/proc/net/snmp").read_text().splitlines()
+    names, values = (line.split() for line in lines if line.startswith("Tcp:"))
+    return int(values[names.index("ActiveOpens")])
 
 
 class Host:
@@ -45,6 +86,7 @@ class Host:
         }
         self.networks: dict[int, zmesh.AgentNetwork] = {}
         self.agents: dict[int, zmesh.Agent] = {}
+        self.robots: dict[int, Robot] = {}
         self.heard = {number: asyncio.Event() for number in numbers}
 
     async def start(self, number: int) -> None:
@@ -145,6 +187,11 @@ class WholeMesh:
                     name = "loop" if thread.name == str(pid) else "libzmq" if is_zeromq else "other"
                     used[name] += int((thread / "schedstat").read_text().split()[0]) / 1e6
         return used
+
+    def descriptors(self) -> tuple[int, int]:
+        """Return the number of open file descriptors of the first node and of the last one."""
+        first, *_, last = (sum(1 for _ in Path(f"/proc/{pid}/fd").iterdir()) for pid in self.pipes)
+        return first, last
 
     def pss_mb(self) -> float:
         """Return the total memory of all processes. A shared page is divided among the processes that use it (PSS)."""
