@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, user_path
-from zmesh.base.process.private_sockets import OWN_CLEANUP, bind_privately, is_of_this_user
+from zmesh.base.process.open_files import Acceptor
+from zmesh.base.process.private_sockets import bind_privately, is_of_this_user
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import NetworkError
 from zmesh.gateway.services.authorization import AuthorizedRequest
@@ -37,6 +38,7 @@ logger = logging.getLogger("zmesh.door")
 
 MAX_CONNECTIONS: Final = 100  # at the same time; each may send a payload of 64 MiB
 REPORTS_PER_READ: Final = 100  # reports that one thread call reads
+BACKLOG: Final = 100
 JOIN_FLAGS: Final = ("bootstrap", "discover", "mdns", "strong")  # flags about how to join, useless to a joined node
 
 
@@ -59,7 +61,7 @@ async def serving_commands(
         yield
         return
     commands = _CommandServer(network, agent, why_not_ready)
-    server = await asyncio.start_unix_server(commands.serve, sock=listener, **OWN_CLEANUP)
+    server = Acceptor.of_streams(listener, commands.serve, BACKLOG)
     try:
         yield
     finally:

@@ -21,12 +21,13 @@ from msgspec.structs import replace
 
 import zmesh
 from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
+from zmesh.base.incidents import LatenessCause, Shortage, lateness_cause
 from zmesh.base.model import NodeStatus, show_count
 from zmesh.base.process.portability import open_descriptors
 from zmesh.base.process.tasks import query_each
 from zmesh.base.records import addresses_of, contact_of
 from zmesh.errors import ConfigurationError, JournalError, KeystoreError, NetworkError, RequestTimeout, UsageError
-from zmesh.tools.framework.command_socket import describe_unresponsive_node
+from zmesh.tools.framework.command_socket import OUT_OF_FILES, describe_unresponsive_node
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import LIST_ALL, Argument, ClientSettings, Reports, keystore_of, network_command
@@ -155,7 +156,7 @@ async def doctor(context: CommandContext, addresses: Sequence[str] = (), every: 
         advice = (
             "the node is suspended, or a handler is blocking it: check its log, and restart it if it stays unresponsive"
         )
-        yield Finding(False, silence, advice).report()
+        yield Finding(False, silence, "" if silence.endswith(OUT_OF_FILES) else advice).report()
     may_summarize = len(context.network.registry.nodes()) > MAX_LISTED and not every
     found: list[Finding] = []
     async for finding in _findings(context.network, addresses):
@@ -338,6 +339,10 @@ async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding 
     except UsageError:
         pass
     except NetworkError as error:
+        if not node.is_client and (cause := _lateness_cause(network, node.node_id)):
+            kind, clause = cause
+            text = f"{node.node_id} does not respond to status requests, probably because {clause} [{kind}]"
+            return Finding(False, text, subject=node.node_id, cause=f"the problem {kind}")
         advice = (
             "the node's event loop is blocked, or the network is dropping its messages: check its log, open all its "
             "ports, and test the path MTU with 'ping -M do -s 1472'"
@@ -346,6 +351,17 @@ async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding 
         return None if node.is_client else Finding(False, text, advice, subject=node.node_id, cause="no response")
     text = f"{node.node_id} was not checked: it runs an older version of zmesh that does not report its problems"
     return None if node.is_client else Finding(None, text, subject=node.node_id, cause="not checked")
+
+
+def _lateness_cause(network: AgentNetwork, node_id: str) -> LatenessCause | None:
+    """The shortage of descriptors or CPU time that explains why a node does not answer, if there is one."""
+    records = {record.node_id: record for record in network.registry.records_up()}
+    is_overloaded = any(
+        problem.kind == zmesh.IncidentKind.OVERLOADED and problem.source == network.node_id
+        for problem in network.problems()
+    )
+    own = records[network.node_id].shortage | (Shortage.CPU if is_overloaded else Shortage.NONE)
+    return lateness_cause(own, records.get(node_id))
 
 
 def _deduplicated(problems: Sequence[Incident]) -> Iterator[Incident]:
@@ -541,6 +557,9 @@ async def dialling(network: AgentNetwork) -> list[Finding]:
     if not (check.reached_by or check.failures or info.relays) and not _outer(info.addresses):
         advice = "connect the machine to a network, or start the node without --listen tcp://127.0.0.1"
         return [Finding(False, "only programs on this machine can connect to this node", advice)]
+    explained = [name for name in check.failures if _lateness_cause(network, name)]  # ``problems`` names the cause
+    failures = {name: failure for name, failure in check.failures.items() if name not in explained}
+    check = replace(check, failures=failures, unanswered=(*check.unanswered, *explained))
     failed = [node for node in nodes if node.node_id in check.failures]
     answers = await asyncio.gather(*(_ask(network, node) for node in failed))
     served = [answer.node_id for answer in answers if isinstance(answer, zmesh.NodeActivity)]
@@ -673,7 +692,9 @@ async def blocked_ports(network: AgentNetwork) -> list[Finding]:
         elif node.address:
             peers.append(node)
     peers.sort(key=lambda node: (node.node_id not in troubled, bool(node.relay), bool(node.connection)))
-    found = await asyncio.gather(*(_blocked(node, tls_offsets.get(node.node_id)) for node in peers[:PROBED_AT_ONCE]))
+    # A node without descriptors ignores connections, and a timeout proves nothing under overload.
+    sample = [node for node in peers[:PROBED_AT_ONCE] if _lateness_cause(network, node.node_id) is None]
+    found = await asyncio.gather(*(_blocked(node, tls_offsets.get(node.node_id)) for node in sample))
     return [finding for finding in found if finding is not None]
 
 
@@ -716,7 +737,10 @@ MUTE: Final = "a program is listening, but does not respond"
 UNREACHABLE: Final = "there is no route to this machine"
 ADVICE: Final = {
     REFUSED: "start 'zmesh-node' on that machine, and check that it listens on this port",
-    SILENT: "a firewall is probably blocking the connection: open the node's port and the next three (TCP)",
+    SILENT: (
+        "a firewall is probably blocking the connection: open the node's port and the next three (TCP). If the node "
+        "has logged no_more_files, raise its `ulimit -n` instead"
+    ),
     FOREIGN: "check which port 'zmesh-node' prints on that machine at startup",
     MUTE: (
         "if that program is the node, it is hung or suspended (as by Ctrl-Z); otherwise, check which port the node "

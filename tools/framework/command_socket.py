@@ -10,11 +10,14 @@ from pathlib import Path
 from typing import Any, Final
 
 from zmesh.base.config import NetworkConfig
-from zmesh.base.process.portability import PeerProcess, is_process_stopped, socket_path
+from zmesh.base.process.portability import PeerProcess, is_process_out_of_files, is_process_stopped, socket_path
 from zmesh.base.process.private_sockets import is_unresponsive
 
 SOCKET_NAME: Final = "door"  # in the directory of a node; other versions of zmesh expect this name
 UNRESPONSIVE_S: Final = 3.0  # a node that is silent for this long is stopped, or blocked by a handler
+OUT_OF_FILES: Final = (
+    "has reached its limit of open files [no_more_files]: close some, or restart it with a higher `ulimit -n`"
+)
 
 
 def command_socket_path(config: NetworkConfig, node_id: str) -> Path:
@@ -28,6 +31,8 @@ def describe_unresponsive_node(config: NetworkConfig) -> str:
 
     keystore = Keystore(config.home, config.mesh_name)
     for node in keystore.running() if keystore.exists() else ():
+        if is_process_out_of_files(node.pid):
+            return f"the node {node.node_id!r} on this machine (process {node.pid}) {OUT_OF_FILES}"
         try:
             with (
                 socket_path(command_socket_path(config, node.node_id)) as name,

@@ -10,13 +10,16 @@ from __future__ import annotations
 import enum
 from collections import Counter
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.model import message_sources
 from zmesh.base.public import exported_from
+
+if TYPE_CHECKING:
+    from zmesh.base.records import NodeRecord
 
 UNKNOWN: Final = "an unknown address"
 # For each kind of incident, the log remembers at most this many sources (node names or addresses). Without a limit, an
@@ -362,11 +365,39 @@ class Incident(Struct, frozen=True, kw_only=True):
     """Whether this is an ongoing fault, which ``AgentNetwork.problems`` lists until the fault ends."""
 
 
+class Shortage(enum.IntFlag):
+    """The resources that a node lacks."""
+
+    NONE = 0
+    FILES = 1  # it has reached its limit of open files, or nearly
+    CPU = 2
+
+
+LatenessCause = tuple[IncidentKind, str]  # a kind, and a clause with the cause and its remedy
+
+
+def lateness_cause(own: int, peer: NodeRecord | None) -> LatenessCause | None:
+    """The ``Shortage`` of this node or of a peer that explains why the peer answers late, if there is one."""
+    nodes = [("this node", own)] if peer is None else [("this node", own), (peer.node_id, peer.shortage)]
+    for name, shortage in nodes:
+        if shortage & Shortage.FILES:
+            remedy = "close some, or raise the limit with `ulimit -n`"
+            return IncidentKind.NO_MORE_FILES, f"{name} is at or near its limit of open files: {remedy}"
+        if shortage & Shortage.CPU:
+            remedy = "run fewer processes on its machine, or raise its CPU limit"
+            return IncidentKind.OVERLOADED, f"the CPUs of {name} are overloaded: {remedy}"
+    return None
+
+
 class IncidentLog:
     """Counts all incidents, but reports only the first for each kind and source, so that repeats do not flood the log.
 
     Call ``report`` for a single event. For an ongoing fault, call ``begin`` and later ``end``. Only ``problems`` and
     ``counts`` are thread-safe.
+
+    Some faults are inferred from lateness alone, such as a blocked port. A node that lacks CPU time or descriptors
+    looks the same, so their callers also pass the ``symptom`` that they have observed. While ``lateness_cause`` knows
+    of such a shortage, the incident has the shortage's kind, and names it instead of the suspected fault.
     """
 
     def __init__(self, notify: Callable[[Incident], None]) -> None:
@@ -379,20 +410,24 @@ class IncidentLog:
         self._nameless: dict[IncidentKind, str] = {}
         # These are the ongoing faults, by kind and then by source.
         self._lasting: dict[IncidentKind, dict[str, Incident]] = {}
+        # These are the reasons and symptoms of the ongoing faults that are shown as a shortage.
+        self._explained: dict[tuple[IncidentKind, str], tuple[str, str]] = {}
+        self.lateness_cause: Callable[[str], LatenessCause | None] = lambda source: None
 
-    def report(self, kind: IncidentKind, *, source: str, reason: str, always: bool = False) -> bool:
+    def report(self, kind: IncidentKind, *, source: str, reason: str, always: bool = False, symptom: str = "") -> bool:
         """Count an incident, and report it unless it is a repeat. Return whether it was reported.
 
         A repeat has the same kind and source as an earlier incident. ``always=True`` skips both the counting and the
         check for repeats, and is for callers that do their own deduplication.
         """
+        kind, reason = self._diagnose(kind, source, reason, symptom)
         if always:
             self._notify(Incident(kind=str(kind), reason=reason, source=source, count=1))
             return True
         self._counts[kind] += 1
         return self._report_if_new(kind, source, reason)
 
-    def begin(self, kind: IncidentKind, *, source: str, reason: str, is_quiet: bool = False) -> None:
+    def begin(self, kind: IncidentKind, *, source: str, reason: str, is_quiet: bool = False, symptom: str = "") -> None:
         """Report an ongoing fault. ``problems`` lists the fault until ``end`` is called.
 
         If the fault has already been reported, this only updates its reason.
@@ -400,16 +435,24 @@ class IncidentLog:
         ``is_quiet=True`` lists the fault without reporting it. Use this for faults that do not affect this node.
         """
         lasting = self._lasting.setdefault(kind, {})
+        shown = kind
+        if source not in lasting or lasting[source].kind != kind:  # a fault that began before the shortage stays
+            suspected = reason
+            shown, reason = self._diagnose(kind, source, reason, symptom)
+            if source in lasting and lasting[source].kind != shown:
+                self.end(kind, source=source)
+            if shown != kind and (source in lasting or len(lasting) < MAX_SOURCES):
+                self._explained[kind, source] = suspected, symptom
         if source in lasting and (is_quiet or lasting[source].count):
             lasting[source] = replace(lasting[source], reason=reason)
         elif source in lasting or len(lasting) < MAX_SOURCES:
             count = 0
             if not is_quiet:
-                self._counts[kind] += 1
-                count = self._counts[kind]
+                self._counts[shown] += 1
+                count = self._counts[shown]
             wall_ms, _ = message_sources.get()
             lasting[source] = Incident(
-                kind=str(kind), reason=reason, source=source, count=count, at_ms=wall_ms(), is_lasting=True
+                kind=str(shown), reason=reason, source=source, count=count, at_ms=wall_ms(), is_lasting=True
             )
             if not is_quiet:
                 self._notify(lasting[source])
@@ -417,6 +460,16 @@ class IncidentLog:
     def end(self, kind: IncidentKind, *, source: str) -> None:
         """End an ongoing fault, if there is one. If the fault recurs, ``begin`` reports it again."""
         self._lasting.get(kind, {}).pop(source, None)
+        self._explained.pop((kind, source), None)
+
+    def diagnose_again(self) -> None:
+        """Report the faults that have outlasted the shortage that seemed to explain them. Call this regularly."""
+        for (kind, source), (reason, symptom) in list(self._explained.items()):
+            self.begin(kind, source=source, reason=reason, symptom=symptom)
+
+    def _diagnose(self, kind: IncidentKind, source: str, reason: str, symptom: str) -> tuple[IncidentKind, str]:
+        cause = self.lateness_cause(source) if symptom else None
+        return (kind, reason) if cause is None else (cause[0], f"{symptom}, probably because {cause[1]}")
 
     def problems(self) -> list[Incident]:
         """Return the ongoing faults. This method is thread-safe."""

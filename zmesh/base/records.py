@@ -180,6 +180,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     subscriptions: _GroupList = ()
     # A node that subscribes to one of these groups connects to this publisher without waiting for an invitation.
     publications: _GroupList = ()
+    shortage: Count = 0  # an ``incidents.Shortage``: why the node may answer late, or not at all
 
     @property
     def is_revision_7(self) -> bool:
@@ -220,6 +221,7 @@ class RecordChanges(TypedDict, total=False):
     replicas: tuple[str, ...]
     busy_limit_s: int
     serves_functions: bool
+    shortage: int
 
 
 class Contact(Struct, array_like=True, frozen=True):

@@ -141,7 +141,8 @@ class AdaptiveLease:
             f"slow, and failover to another node would take {self._lease.validity_s:g} s: look for a blocked event "
             "loop, a slow disk or a slow connection, on this node and on the leader (see 'zmesh raft status')"
         )
-        self._incidents.report(IncidentKind.SLOW_LEASE, source=self._name, reason=reason)
+        symptom = f"the Raft store is slow to renew the lease of {self._name}"
+        self._incidents.report(IncidentKind.SLOW_LEASE, source=self._name, reason=reason, symptom=symptom)
 
 
 class LeaseValidityTable:

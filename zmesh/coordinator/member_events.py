@@ -25,6 +25,7 @@ from zmesh.registry.control_events import (
     PolicyNotice,
     RelaysNotice,
     RolesNotice,
+    ShortageNotice,
 )
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.signed import PolicyOrder
@@ -127,7 +128,7 @@ class MemberEventHandler:
             self._expel(notice.node_id, notice.reason)
         elif isinstance(notice, PolicyNotice):
             self._take_policy(notice.order)
-        elif not isinstance(notice, RolesNotice | RelaysNotice):  # which ``on_notice`` has handled
+        elif not isinstance(notice, RolesNotice | RelaysNotice | ShortageNotice):  # ``on_notice`` has handled them
             self._incident(notice)
 
     def _handle_peer(self, notice: PeerNotice) -> None:

@@ -30,6 +30,7 @@ from zmesh import AddressInUse, AgentNetwork, ConfigurationError, IncidentKind
 from zmesh.base.config import parse_peer_address
 from zmesh.base.process.memory import rare_collections
 from zmesh.base.process.network_interfaces import mdns_host_names
+from zmesh.base.process.open_files import Acceptor
 from zmesh.base.process.port_conflicts import create_listener
 from zmesh.base.process.portability import limit_unacknowledged
 from zmesh.base.process.tasks import Tasks, cancel_and_wait
@@ -182,6 +183,7 @@ class _Server(uvicorn.Server):
     def __init__(self, config: uvicorn.Config, tasks: Tasks) -> None:
         super().__init__(config)
         self._tasks = tasks
+        self._acceptors: list[Acceptor] = []
         self._accepting: list[asyncio.Task[None]] = []
         self._handshakes: set[asyncio.Task[None]] = set()
         self.listening: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -193,13 +195,12 @@ class _Server(uvicorn.Server):
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Listen like uvicorn, but limit the TLS handshakes. uvicorn would start any number, and give each a minute."""
         await super().startup(sockets=[])
-        loop = asyncio.get_running_loop()
         context = self.config.ssl
         idle = IdleConnections()
         connect = partial(_HttpConnection, idle, config=self.config, server_state=self.server_state, app_state={})
         for each in sockets or []:
             if context is None:
-                self.servers.append(await loop.create_server(connect, sock=each, backlog=BACKLOG))
+                self._acceptors.append(Acceptor(each, connect, BACKLOG))
             else:
                 each.setblocking(False)
                 accept = partial(self._accept, each, context, connect)
@@ -234,6 +235,8 @@ class _Server(uvicorn.Server):
             task.add_done_callback(end)
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        for acceptor in self._acceptors:
+            acceptor.close()
         await cancel_and_wait(self._accepting)
         await asyncio.sleep(0)  # a started handshake closes its socket itself
         for task in self._handshakes:

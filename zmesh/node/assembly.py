@@ -48,7 +48,7 @@ from zmesh.node.files.file_service import FileService
 from zmesh.node.joining import Joiner
 from zmesh.node.own_record import OwnRecord
 from zmesh.node.peer_finder import PeerFinder
-from zmesh.registry.control_events import ControlNotice, PeerNotice, RelaysNotice, RolesNotice
+from zmesh.registry.control_events import ControlNotice, PeerNotice, RelaysNotice, RolesNotice, ShortageNotice
 from zmesh.registry.registry import Registry
 from zmesh.security import Verifier
 from zmesh.security.crypto.sealing import Sealer
@@ -657,6 +657,8 @@ class Node:
         if isinstance(notice, RolesNotice):
             self._role_changes = notice.changes
             self.access.rights_changed()
+        elif isinstance(notice, ShortageNotice):
+            self.own_record.change(shortage=notice.shortage)
         elif isinstance(notice, RelaysNotice):
             self.own_record.apply_relays(notice)
         elif isinstance(notice, PeerNotice):

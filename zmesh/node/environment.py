@@ -214,6 +214,12 @@ class ControlPlaneApi(Protocol):
     def longest_stall_s(self) -> float:
         """Return an upper bound on this node's longest stall: a period in which it was unable to send heartbeats."""
 
+    def shortage(self) -> int:
+        """Return the ``Shortage`` that this node has now."""
+
+    def cpu_wait_s(self) -> float:
+        """Return the total time for which the calling thread has waited for a CPU, or 0 if that is unknown."""
+
     def awaited(self) -> set[str]:
         """Return the names or addresses of the nodes that are expected to appear in the registry soon.
 

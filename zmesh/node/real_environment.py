@@ -77,7 +77,7 @@ from zmesh.state.storage import StateStorage, VoterMemory
 from zmesh.transport.connections import NodeTransports
 from zmesh.transport.interfaces import SharedPlaneState
 from zmesh.transport.tls import tls_socket
-from zmesh.transport.zeromq import BoundSockets, bind_port_block, endpoint, scale_handshake_timeout
+from zmesh.transport.zeromq import BoundSockets, bind_port_block, endpoint, new_context, scale_handshake_timeout
 
 logger = logging.getLogger("zmesh.zeromq.planes")
 
@@ -125,7 +125,7 @@ class OpenZmqEnvironment:
         keep_freed_memory()
         self._config = config
         self._home = home
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context: zmq.Context[zmq.Socket[bytes]] = new_context()
         self._opened = contextlib.ExitStack()  # for ``abort``
         self._opened.callback(self._context.destroy, 0)
         try:

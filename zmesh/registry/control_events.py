@@ -55,4 +55,19 @@ class RelaysNotice(Struct, frozen=True):
     via: tuple[RelayAddress, ...]
 
 
-ControlNotice = PeerNotice | RolesNotice | RelaysNotice | Incident | IncarnationNotice | ExpelledNotice | PolicyNotice
+class ShortageNotice(Struct, frozen=True):
+    """This node's record must announce this ``Shortage``."""
+
+    shortage: int
+
+
+ControlNotice = (
+    ShortageNotice
+    | PeerNotice
+    | RolesNotice
+    | RelaysNotice
+    | Incident
+    | IncarnationNotice
+    | ExpelledNotice
+    | PolicyNotice
+)

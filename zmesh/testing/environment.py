@@ -655,6 +655,12 @@ class SimulatedControl:
         """The loads in that node's last heartbeat."""
         return self._process.loads.get(node_id, ())
 
+    def shortage(self) -> int:
+        return self._process.record.shortage
+
+    def cpu_wait_s(self) -> float:
+        return 0.0
+
     def longest_stall_s(self) -> float:
         return float("inf")
 

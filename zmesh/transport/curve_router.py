@@ -22,6 +22,7 @@ from zmesh.base.process.portability import tcp_counters
 from zmesh.errors import AddressInUse, NetworkError, Refused
 from zmesh.security.crypto.keys import z85_encode
 from zmesh.transport import zeromq
+from zmesh.transport.listener_guard import ListenerGuard
 from zmesh.transport.zeromq import NOBLOCK, SNDMORE_NOBLOCK, AcceptedConnection, SocketMonitor, has_input
 
 # ZeroMQ silently closes a connection that sends a larger frame.
@@ -41,6 +42,7 @@ SIZE_CHECK_S: Final = 0.25
 SIZE_CHECK_S_PER_CONNECTION: Final = 0.001
 # This many bytes per size check are ignored, because they may be ZeroMQ's own heartbeats and not part of a message.
 HEARTBEAT_BYTES: Final = 1024
+FILES_CHECK_S: Final = 1.0
 
 
 class ConnectionListener(Protocol):
@@ -142,7 +144,7 @@ class CurveRouter:
         self._size_check: asyncio.Handle | None = None
         self._ended: list[CurveConnection] = []
         self._next_read: asyncio.Handle | None = None
-        self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
+        self._context: zmq.Context[zmq.Socket[bytes]] = zeromq.new_context()
         self._zap = self._context.socket(zmq.ROUTER)
         self._zap.bind(zeromq.ZAP_ENDPOINT)
         self._socket = zeromq.server_socket(self._context, zmq.ROUTER, secret_key, "zmesh.gateway")
@@ -157,7 +159,7 @@ class CurveRouter:
         self._send: Callable[..., Any] = super(zmq.Socket, self._socket).send
         # Watch for NO_DETAIL too: ZeroMQ reports that event if a client without CURVE hangs up during the handshake.
         failures = zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL | zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL
-        events = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | failures
+        events = zmq.EVENT_LISTENING | zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | failures
         self._monitor = SocketMonitor(self._context, self._socket, events)
         self.endpoint = self._bind(host, port)
         self.port = int(self.endpoint.rpartition(":")[2])
@@ -171,12 +173,18 @@ class CurveRouter:
             self._loop.add_reader(socket.fileno(), read)
             # Read once now, because an edge-triggered descriptor does not signal events that are already pending.
             read()
+        self._guard = ListenerGuard(lambda: {self._monitor.listener: self.port})
+        self._files_check = self._loop.call_later(FILES_CHECK_S, self._check_files)
+
+    def _check_files(self) -> None:
+        self._files_check = self._loop.call_later(FILES_CHECK_S, self._check_files)
+        self._guard.check()
 
     def _bind(self, host: str, port: int) -> str:
         try:
             if port and has_hidden_conflict(host, port):
                 raise zmq.ZMQError(errno.EADDRINUSE)
-            self._socket.bind(zeromq.endpoint(host, port))
+            zeromq.bind(self._socket, host, port)
         except zmq.ZMQError as error:
             self._monitor.close()
             self._context.destroy(0)
@@ -192,9 +200,10 @@ class CurveRouter:
         self._release_ended()
         for socket in self._readers:
             self._loop.remove_reader(socket.fileno())
-        for handle in (self._next_read, self._size_check):
+        for handle in (self._next_read, self._size_check, self._files_check):
             if handle is not None:
                 handle.cancel()
+        self._guard.close()
         self._monitor.close()
         self._context.destroy(LINGER_MS)
 

@@ -26,7 +26,7 @@ from msgspec import Struct
 from zmesh.base.config import DEFAULT_PORT, PORTS_PER_NODE
 from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES, MAX_PART_BYTES
 from zmesh.base.process.forks import listening_ports, peer_endpoints
-from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
+from zmesh.base.process.open_files import is_caused_by_file_limit, is_near_file_limit, too_many_files
 from zmesh.base.process.port_conflicts import has_hidden_conflict
 from zmesh.errors import AddressInUse, ConfigurationError, ProtocolViolation
 from zmesh.security import Identity
@@ -70,6 +70,7 @@ CLIENT_OPTIONS: Final = KEEPALIVE | {
     zmq.RECONNECT_IVL_MAX: 3000,  # ms; by default, ZeroMQ retries at the first interval for ever
     zmq.CONNECT_TIMEOUT: 3000,
 }
+CONTEXT_FILES: Final = 16  # a context needs up to 8, and its owner more than this in any case
 
 
 class NoMoreFiles(OSError):
@@ -77,6 +78,14 @@ class NoMoreFiles(OSError):
 
     def __init__(self) -> None:
         super().__init__(too_many_files())
+        self.errno = errno.EMFILE
+
+
+def new_context() -> zmq.Context[zmq.Socket[bytes]]:
+    """Raises ``NoMoreFiles``. libzmq aborts the process if it cannot open the descriptors of a context's threads."""
+    if is_near_file_limit(CONTEXT_FILES):
+        raise NoMoreFiles
+    return zmq.Context()
 
 
 @contextmanager
@@ -223,7 +232,8 @@ _FAILED = int(
 )
 _ENDED = int(zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_DISCONNECTED) | _FAILED
 DIALLER_EVENTS = int(zmq.EVENT_CONNECT_RETRIED) | _ENDED
-LISTENER_EVENTS = int(zmq.EVENT_ACCEPTED) | _ENDED
+_LISTENING = int(zmq.EVENT_LISTENING)
+LISTENER_EVENTS = int(zmq.EVENT_ACCEPTED) | _LISTENING | _ENDED
 
 _names = itertools.count()
 _HEADER = struct.Struct("=Hi")
@@ -250,6 +260,7 @@ class SocketMonitor:
     def __init__(self, context: zmq.Context[zmq.Socket[bytes]], monitored: zmq.Socket[bytes], events: int) -> None:
         endpoint = f"inproc://zmesh.monitor.{next(_names)}"
         self._monitored = monitored
+        self.listener = -1  # the listening descriptor, once ``events`` has read it
         monitored.monitor(endpoint, events)
         self.reader = context.socket(zmq.PAIR)
         self.reader.setsockopt(zmq.RCVHWM, 0)  # otherwise a flood of unknown clients blocks libzmq's I/O thread
@@ -262,7 +273,10 @@ class SocketMonitor:
         while has_input(self.reader):
             event, value = _HEADER.unpack(self.reader.recv())
             self.reader.recv()  # the endpoint, which is known already
-            found.append(MonitorEvent(event, value))
+            if event == _LISTENING:
+                self.listener = value
+            else:
+                found.append(MonitorEvent(event, value))
         return found
 
     def close(self) -> None:
@@ -901,6 +915,13 @@ def server_socket(context: zmq.Context[zmq.Socket[bytes]], kind: int, secret: by
     return bound
 
 
+def bind(bound: zmq.Socket[bytes], host: str, port: int) -> None:
+    """Raises ``zmq.ZMQError``. libzmq aborts the process if it has no descriptor with which to list the interfaces."""
+    if is_near_file_limit():
+        raise zmq.ZMQError(errno.EMFILE)
+    bound.bind(endpoint(host, port))
+
+
 def _try_bind(sockets: BoundSockets, host: str) -> int | None:
     """Bind all four sockets. Returns the first port that is in use, if any.
 
@@ -911,7 +932,7 @@ def _try_bind(sockets: BoundSockets, host: str) -> int | None:
         if has_hidden_conflict(host, port):
             return port
         try:
-            bound.bind(endpoint(host, port))
+            bind(bound, host, port)
         except zmq.ZMQError as error:
             if error.errno == errno.EADDRINUSE:
                 return port
@@ -925,6 +946,8 @@ def explain_bind_error(error: zmq.ZMQError, host: str, port: int) -> Configurati
         return ConfigurationError(
             f"cannot listen on {host}: this machine has no such address (see `ip address`, or `ifconfig` on a Mac)"
         )
+    if error.errno == errno.EMFILE:
+        return ConfigurationError(f"cannot listen on {endpoint(host, port)}: {too_many_files()}")
     if error.errno == errno.EACCES:
         return ConfigurationError(f"cannot listen on port {port}: ports below 1024 need root, so choose a higher one")
     return ConfigurationError(f"cannot listen on {endpoint(host, port)}: {error.strerror}")

@@ -13,6 +13,7 @@ from tests.support.directed import DirectedMesh, directed
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import agents, link_of, node_of, until
 from zmesh import IncidentKind
+from zmesh.base.incidents import Shortage
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.gateway.services.mesh_view import MeshSampler
 from zmesh.messaging.protocol.frames import ActivityReport, AskActivity, decode_control, encode_control
@@ -51,6 +52,31 @@ def picky(message: zmesh.AgentMessage) -> bytes:
 
 
 # -- links -------------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("name", "shortage", "kind"),
+    [("a", Shortage.CPU, "overloaded"), ("b", Shortage.CPU, "overloaded"), ("b", Shortage.FILES, "no_more_files")],
+)
+@simulated
+async def test_a_shortage_at_either_end_explains_a_stalled_link_while_it_lasts(mesh, name, shortage, kind) -> None:
+    a, b = await mesh.pair()
+    seven, _ = await agents(a, b, b_handler=picky)
+    record = node_of({"a": a, "b": b}[name]).own_record
+    record.change(shortage=int(shortage))
+    swallow(mesh, "b", DataFrame)
+    await seven.send(9, b"hello")
+    await until(lambda: kinds(a), "a has noticed", 15.0)
+    assert kinds(a) == [(kind, "b")]
+    assert [incident.kind for incident in a.past_incidents()] == [kind]
+    found = await faults(a)
+    assert len(found) == 2
+    assert not [text for text in found if "probably because" not in text or "firewall" in text]
+    record.change(shortage=0)
+    await until(lambda: kinds(a) == [("link_stalled", "b")], "the fault has outlasted the shortage", 5.0)
+    record.change(shortage=int(shortage))
+    await asyncio.sleep(3)
+    assert kinds(a) == [("link_stalled", "b")]
 
 
 @pytest.mark.sweep

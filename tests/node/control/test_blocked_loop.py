@@ -23,11 +23,15 @@ async def test_code_that_blocks_the_loop_is_a_problem_until_the_loop_has_been_fr
     thread.start()
     begun.wait()
     watch = BlockedLoopDetector(log, state, thread.ident, least_wait_s=0.0)
+    for _ in range(3 * BLOCKED_CHECKS):
+        watch.check(slowdown=4.0)
+    under_overload = log.problems()
     for _ in range(BLOCKED_CHECKS + 2 * FREE_S):
         watch.check()
     found = log.problems()
     release.set()
     thread.join()
+    assert under_overload == []
     assert [problem.source.rpartition(" ")[2] for problem in found] == ["(wait_for_a_slow_service)"]
     for _ in range(FREE_S):
         assert log.problems()

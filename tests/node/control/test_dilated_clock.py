@@ -13,7 +13,7 @@ import zmq
 
 from tests.node.control.mesh import PATIENCE_S, Mesh, Node, wait_for, wait_until_all_see_all, wait_until_connected
 from zmesh.base.config import Timings
-from zmesh.base.incidents import IncidentLog
+from zmesh.base.incidents import IncidentKind, IncidentLog, Shortage, lateness_cause
 from zmesh.base.process.portability import run_queue_waits
 from zmesh.node.control.connections import CONNECT_TIMEOUT_S, ControlLinks, Reactor
 from zmesh.node.control.dilated_clock import DilatedClock, OverloadReporter
@@ -163,3 +163,34 @@ def test_lasting_overload_is_a_problem_until_it_has_clearly_ended(least_wait_s: 
         assert problems(began + after_s, 3.0) == problems(began + 50, 1.5) == ["overloaded"]
         assert "3 times as long" in incidents.problems()[0].reason
         assert problems(began + 51, 1.4) == []
+
+
+def test_overload_explains_lateness_at_once_and_for_15_s_afterwards() -> None:
+    reporter = OverloadReporter(IncidentLog(lambda _incident: None), "desk", 0.0)
+
+    def state(now: float, slowdown: float) -> tuple[bool, bool]:
+        reporter.check(now, slowdown)
+        return reporter.explains_lateness, reporter.is_lasting
+
+    assert state(99, 1.9) == (False, False)
+    assert state(100, 2.0) == (True, False)
+    assert state(105, 2.0) == state(130, 1.5) == state(144, 1.0) == (True, True)
+    assert state(145, 1.0) == (False, False)
+
+
+def test_a_fault_that_is_reported_once_appears_when_the_overload_has_ended() -> None:
+    reported = []
+    incidents = IncidentLog(reported.append)
+    incidents.lateness_cause = lambda _source: lateness_cause(Shortage.CPU, None)
+    for name in ("gone", "hidden"):
+        incidents.begin(IncidentKind.NOT_DIALLED, source=name, reason="open a port", symptom=f"{name} is late")
+    incidents.report(IncidentKind.SLOW_LEASE, source="lease", reason="look for a blocked loop", symptom="it is slow")
+    incidents.diagnose_again()
+    assert [incident.kind for incident in reported] == ["overloaded"] * 3
+    incidents.end(IncidentKind.NOT_DIALLED, source="gone")
+    incidents.lateness_cause = lambda _source: None
+    incidents.diagnose_again()
+    assert [(each.kind, each.source, each.reason) for each in reported[3:]] == [
+        ("not_dialled", "hidden", "open a port")
+    ]
+    assert incidents.problems() == reported[3:]

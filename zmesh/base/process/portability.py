@@ -20,6 +20,7 @@ import stat
 import struct
 import sys
 import time
+from array import array
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
@@ -156,6 +157,25 @@ def limit_unacknowledged(connection: Any, timeout_ms: int) -> None:
     elif sys.platform == "darwin":
         for option in (_MACOS_RXT_CONNDROPTIME, _MACOS_PERSIST_TIMEOUT):
             _set_option(connection, socket.IPPROTO_TCP, option, math.ceil(timeout_ms / 1000))
+
+
+_SO_ATTACH_FILTER: Final = 26  # asm-generic/socket.h
+_SO_DETACH_FILTER: Final = 27
+# Classic BPF, which gets the TCP header: load the flags; if SYN is set, drop the segment, and else keep it.
+_DROP_SYN: Final = ((0x30, 0, 0, 13), (0x45, 0, 1, 0x02), (0x06, 0, 0, 0), (0x06, 0, 0, 0xFFFFFFFF))
+
+
+def drop_connection_requests(listener: socket.socket, *, is_on: bool) -> None:
+    """Make a TCP listener ignore new connections, or accept them again. Does nothing on other systems than Linux."""
+    if sys.platform != "linux":
+        return
+    if not is_on:
+        listener.setsockopt(socket.SOL_SOCKET, _SO_DETACH_FILTER, 0)
+        return
+    program = array("B", b"".join(struct.pack("HBBI", *instruction) for instruction in _DROP_SYN))
+    listener.setsockopt(
+        socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(_DROP_SYN), program.buffer_info()[0])
+    )
 
 
 class TcpCounters(NamedTuple):
@@ -472,10 +492,21 @@ def is_forked() -> bool:
     return state.is_forked if state is not None else os.getpid() != _IMPORTED_IN
 
 
+_FILES_FOR_A_COMMAND: Final = 8
+
+
 def is_process_stopped(pid: int) -> bool:
     """Whether a signal has stopped the process, as Ctrl-Z does. False if that cannot be seen from here."""
     state = _state_of(pid) if pid else None
     return state is not None and state.is_stopped
+
+
+def is_process_out_of_files(pid: int) -> bool:
+    """Whether a process of this user has used up nearly all its descriptors. False if the system does not tell."""
+    with suppress(OSError, ValueError, IndexError):
+        limit = int((PROC / f"{pid}/limits").read_text().partition("Max open files")[2].split()[0])
+        return len(os.listdir(PROC / f"{pid}/fd")) >= limit - _FILES_FOR_A_COMMAND
+    return False
 
 
 def process_parents() -> dict[int, int]:

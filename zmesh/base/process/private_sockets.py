@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import os
 import socket
-import sys
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 from zmesh.base.process.portability import PeerProcess, is_process_stopped, socket_path
-
-# From Python 3.13 on, asyncio removes the socket by the short name that it was bound to, which no longer exists then.
-OWN_CLEANUP: Final[dict[str, Any]] = {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
 
 
 def bind_privately(path: Path) -> socket.socket:

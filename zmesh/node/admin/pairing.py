@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from typing import Annotated, Final, TypeVar
 
@@ -19,6 +20,8 @@ from msgspec import Meta
 from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import outcome
+from zmesh.base.process.open_files import Acceptor
+from zmesh.base.process.port_conflicts import create_listener
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.errors import InvitationError, NetworkError
@@ -39,6 +42,7 @@ from zmesh.transport.interfaces import endpoint_of
 
 logger = logging.getLogger("zmesh")
 
+BACKLOG: Final = 100
 MAX_GUESTS: Final = 8  # limits the connections that strangers can keep open
 ANSWER_S: Final = 10.0  # for an answer that needs no user
 TYPING_S: Final = 600.0  # time for the user to go to the other machine
@@ -85,7 +89,7 @@ class _PairingConnection:
 
     @property
     def peer_host(self) -> str:
-        return str(self._writer.get_extra_info("peername")[0])
+        return str(self._writer.get_extra_info("peername")[0]).removeprefix("::ffff:")
 
     async def send(self, frame: msgspec.Struct) -> None:
         data = msgspec.msgpack.encode(frame)
@@ -159,17 +163,20 @@ class PairingListener:
         self._hello = hello
         self._invite = invite
         self._asked = asked
-        self._server: asyncio.Server | None = None
+        self._server: Acceptor | None = None
         self._guests: dict[asyncio.Task[None], _PairingConnection] = {}
 
     async def open(self, host: str, port: int) -> int:
         """Listen on this port, or on any other if it is in use. Returns the port. Raises ``OSError``."""
-        listen_on = None if host == "*" else host
+        is_dual_stack = host == "*" and socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if is_dual_stack or ":" in host else socket.AF_INET
+        listen_on = "" if host == "*" else host
         try:
-            self._server = await asyncio.start_server(self._serve, listen_on, port)
+            listener = create_listener((listen_on, port), family, BACKLOG, is_dual_stack)
         except OSError:
-            self._server = await asyncio.start_server(self._serve, listen_on or "0.0.0.0", 0)
-        found: int = self._server.sockets[0].getsockname()[1]
+            listener = create_listener((listen_on, 0), family, BACKLOG, is_dual_stack)
+        self._server = Acceptor.of_streams(listener, self._serve, BACKLOG)
+        found: int = listener.getsockname()[1]
         return found
 
     async def close(self) -> None:

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from zmesh.base.incidents import IncidentKind
+from zmesh.base.incidents import IncidentKind, Shortage, lateness_cause
 from zmesh.base.records import replica_warning
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
 from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
@@ -49,7 +49,11 @@ class StallDetector:
         self._discovery_states = discovery_states
         self._links = LinkWatch(runtime, plane.links, registry, control)
         self._feeds = FeedWatch(runtime, subscriptions, registry)
-        self._loop = LoopWatch(runtime, registry)
+        self._loop = LoopWatch(runtime, registry, control)
+        nodes = registry.table.nodes
+        runtime.incidents.lateness_cause = lambda name: lateness_cause(
+            control.shortage(), nodes[name].record if name in nodes else None
+        )
         self._agents = AgentWatch(runtime, plane.mailboxes, registry)
         for check in (self._links.check, self._feeds.check, self._agents.check):
             runtime.timers.add(check, CHECK_INTERVAL_S)
@@ -132,10 +136,11 @@ class LinkWatch:
         if stall.waited_s >= self._limit_s:
             reason = (
                 f"messages to {node_id} are not getting through: it sends heartbeats, but has acknowledged nothing "
-                f"for {stall.waited_s:.0f} s. Its event loop may be blocked; {BY_MTU}; or a firewall may be blocking "
-                "some of the four ports of either node"
+                f"for {stall.waited_s:.0f} s. Its event loop may be blocked, or its CPUs overloaded; {BY_MTU}; or a "
+                "firewall may be blocking some of the four ports of either node"
             )
-            self._incidents.begin(IncidentKind.LINK_STALLED, source=node_id, reason=reason)
+            symptom = f"{node_id} has acknowledged no message for {stall.waited_s:.0f} s"
+            self._incidents.begin(IncidentKind.LINK_STALLED, source=node_id, reason=reason, symptom=symptom)
 
 
 # -- messages to groups ------------------------------------------------------------------------------------------------
@@ -179,9 +184,13 @@ class FeedWatch:
             elif gaps.waited_s >= self._limit_s:
                 reason = (
                     f"messages that {node_id} publishes are not arriving, although its heartbeats are: a firewall may "
-                    f"be blocking the last of its four ports; {BY_MTU}; or its event loop may be blocked"
+                    f"be blocking the last of its four ports; {BY_MTU}; or its event loop may be blocked, or its CPUs "
+                    "overloaded"
                 )
-                self._runtime.incidents.begin(IncidentKind.GROUPS_STALLED, source=node_id, reason=reason)
+                symptom = f"messages that {node_id} publishes are not arriving"
+                self._runtime.incidents.begin(
+                    IncidentKind.GROUPS_STALLED, source=node_id, reason=reason, symptom=symptom
+                )
         return now if self._gaps or self._lacking else inf
 
     def _stalled_peers(self) -> dict[str, None]:
@@ -213,9 +222,11 @@ CHECKS_PER_BLOCK: Final = 8  # meanwhile, within that length: more would add to 
 
 
 class LoopWatch:
-    """Finds an event loop that is blocked again and again, each time for a moment."""
+    """Finds an event loop that is blocked again and again, each time for a moment. Waiting for a CPU is no block."""
 
-    def __init__(self, runtime: NodeRuntime, registry: Registry) -> None:
+    def __init__(self, runtime: NodeRuntime, registry: Registry, control: ControlPlaneApi) -> None:
+        self._control = control
+        self._cpu_wait_s = control.cpu_wait_s()
         self._runtime = runtime
         self._registry = registry
         self._limit_s = runtime.with_min_wait(BLOCKED_SHARE * LOOP_WINDOW_S)
@@ -223,7 +234,13 @@ class LoopWatch:
         self._check_at = 0.0
 
     def record_delay(self, now: float, late_s: float) -> None:
-        if MIN_BLOCK_S < late_s < MAX_BLOCK_S:
+        if not MIN_BLOCK_S < late_s < MAX_BLOCK_S:
+            return
+        before_s = self._cpu_wait_s
+        self._cpu_wait_s = max(before_s, self._control.cpu_wait_s())
+        late_s -= self._cpu_wait_s - before_s
+        # Under a heavy overload, the loop also waits for the GIL while the thread that holds it waits for a CPU.
+        if late_s > MIN_BLOCK_S and not self._control.shortage() & Shortage.CPU:
             self._blocks.append((now, late_s))
 
     def check(self, now: float) -> float:

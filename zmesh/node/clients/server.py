@@ -15,8 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.process.forks import direct_descriptors
-from zmesh.base.process.open_files import file_limit
-from zmesh.base.process.private_sockets import OWN_CLEANUP, bind_privately, is_of_this_user
+from zmesh.base.process.open_files import Acceptor, file_limit
+from zmesh.base.process.private_sockets import bind_privately, is_of_this_user
 from zmesh.errors import InternalError, NetworkError, ProtocolViolation, RequestTimeout, UnknownFunction
 from zmesh.functions.catalog import timed_out
 from zmesh.functions.service import FunctionService
@@ -127,9 +127,7 @@ class ClientServer:
             return
         descriptor = listener.fileno()
         self._listener.callback(path.unlink, missing_ok=True)
-        connection = partial(ClientConnection, self)
-        server = await self.runtime.loop.create_unix_server(connection, sock=listener, backlog=BACKLOG, **OWN_CLEANUP)
-        self._listener.callback(server.close)
+        self._listener.callback(Acceptor(listener, partial(ClientConnection, self), BACKLOG).close)
         direct_descriptors.add(descriptor)
         self._listener.callback(direct_descriptors.discard, descriptor)
         _listening.add(self)

@@ -11,6 +11,7 @@ it an introduction. The *CURVE handshake* is ZeroMQ's own, at the start of every
 - ``thread``: ``ControlPlane``, the loop of the thread, and the detectors of a stalled thread or event loop; start here
 - ``context``: what the parts below share
 - ``dilated_clock``: their clock, which runs slower under overload
+- ``shortages``: reports a lack of file descriptors or CPU time
 - ``admission``: which keys may connect, and reports of clients that may not
 - ``handshake``: both sides of the handshake, and the enrolment of a new machine
 - ``membership``: drives the membership protocol

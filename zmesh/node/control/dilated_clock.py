@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
@@ -16,6 +17,7 @@ FALL_HALF_LIFE_S: Final = 3.0  # longer: when this node has caught up, its neigh
 OVERLOADED_SLOWDOWN: Final = 2.0
 RECOVERED_SLOWDOWN: Final = 1.5  # lower, so that a load near the threshold is one incident
 MIN_OVERLOAD_S: Final = 5.0  # shorter bursts are normal, as when many workers start
+AFTERMATH_S: Final = 15.0  # after an overload, for the timeouts that it has caused to be resolved
 
 
 class DilatedClock:
@@ -93,9 +95,16 @@ class OverloadReporter:
         self._node_id = node_id
         self._min_overload_s = max(MIN_OVERLOAD_S, least_wait_s)
         self._overloaded_since: float | None = None
+        self._explains_until = -inf
+        self.explains_lateness = False  # the CPUs are overloaded, or were a moment ago
+        self.is_lasting = False  # that overload has been reported
 
     def check(self, now: float, slowdown: float) -> None:
         """Call this regularly, with the real time."""
+        if slowdown >= (RECOVERED_SLOWDOWN if self.explains_lateness else OVERLOADED_SLOWDOWN):
+            self._explains_until = now + AFTERMATH_S
+        self.explains_lateness = now < self._explains_until
+        self.is_lasting = self.is_lasting and self.explains_lateness
         if slowdown < RECOVERED_SLOWDOWN:
             self._incidents.end(IncidentKind.OVERLOADED, source=self._node_id)
         if slowdown < OVERLOADED_SLOWDOWN:
@@ -107,4 +116,5 @@ class OverloadReporter:
                 f"the CPUs are overloaded, so this node takes {slowdown:.0f} times as long to detect failed nodes: run "
                 "fewer workers or other processes on this machine, or raise its CPU limit"
             )
+            self.is_lasting = True
             self._incidents.begin(IncidentKind.OVERLOADED, source=self._node_id, reason=reason)

@@ -408,4 +408,5 @@ class NatTraversal:
                 f"reach: start a node without --no-relay, or {open_ports}"
             )
         if not self._is_heard(node_id):
-            self._incidents.begin(IncidentKind.NOT_DIALLED, source=node_id, reason=reason)
+            symptom = f"{node_id} has not connected back to this node in time"
+            self._incidents.begin(IncidentKind.NOT_DIALLED, source=node_id, reason=reason, symptom=symptom)

@@ -68,7 +68,8 @@ class OneWayDetector:
             f"{first + PORTS_PER_NODE - 1} in its machine's firewall. If it is behind a NAT and runs an older version "
             "of zmesh, upgrade it"
         )
-        self._incidents.begin(IncidentKind.ONE_SIDED, source=node_id, reason=reason)
+        symptom = f"{node_id} does not answer this node's connections in time"
+        self._incidents.begin(IncidentKind.ONE_SIDED, source=node_id, reason=reason, symptom=symptom)
 
     def answered(self, node_id: str, route: ControlAddress) -> None:
         """Handle a node that has answered a handshake at ``route``."""

@@ -255,7 +255,8 @@ class PathRepair:
             if node_id not in reasons:
                 self._incidents.end(IncidentKind.NO_PATH, source=node_id)
         for node_id, reason in reasons.items():
-            self._incidents.begin(IncidentKind.NO_PATH, source=node_id, reason=reason)
+            symptom = f"connections between this node and {node_id} are failing"
+            self._incidents.begin(IncidentKind.NO_PATH, source=node_id, reason=reason, symptom=symptom)
 
     def _try_new_relays(self) -> None:
         """Retry unreachable members as soon as a new relay appears.

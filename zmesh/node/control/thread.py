@@ -23,7 +23,7 @@ from typing import ClassVar, Final, Unpack
 import zmq
 
 from zmesh.base.config import Timings, membership_settings, timeout_scale_of
-from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
+from zmesh.base.incidents import Incident, IncidentKind, IncidentLog, lateness_cause
 from zmesh.base.model import now_ms
 from zmesh.base.process.memory import RETURN_S, return_freed_memory
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
@@ -47,12 +47,13 @@ from zmesh.node.control.connections import ControlLinks, Reactor
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_back import DialBackService
 from zmesh.node.control.dial_probes import DirectChecks
-from zmesh.node.control.dilated_clock import DilatedClock, OverloadReporter
+from zmesh.node.control.dilated_clock import DilatedClock
 from zmesh.node.control.handshake import FindAuthority, HandshakeClient, HandshakeServer
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.node.control.nat_traversal import NatTraversal
 from zmesh.node.control.path_repair import PathRepair
-from zmesh.registry.control_events import ControlNotice, RelaysNotice
+from zmesh.node.control.shortages import ShortageMonitor
+from zmesh.registry.control_events import ControlNotice, RelaysNotice, ShortageNotice
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.protocol.codec import remembered_alive, remembered_record
 from zmesh.registry.protocol.handshake import DialBack, HandshakeRequest, RelayQuestion, Welcome
@@ -282,6 +283,15 @@ class ControlPlane:
         """The factor by which overload stretches the timeouts; 1 on a healthy machine."""
         return 1.0 if self.loop is None else self.loop.clock.slowdown
 
+    def shortage(self) -> int:
+        """See ``zmesh.node.environment.ControlPlaneApi``."""
+        return 0 if self.loop is None else self.loop.shortages.present
+
+    def cpu_wait_s(self) -> float:
+        """See ``zmesh.node.environment.ControlPlaneApi``."""
+        waited_s, _ = run_queue_waits()
+        return waited_s
+
     def problems(self) -> list[Incident]:
         """The lasting faults that the control thread has found."""
         return self._incidents.problems()
@@ -345,10 +355,10 @@ class ControlStallDetector:
             self._measured_at = self._began
             self._used_s = _time_of_others()
 
-    def end(self, waited_s: float) -> None:
-        """Mark the end of the iteration. It should have taken ``waited_s`` seconds, and little more."""
+    def end(self, waited_s: float, slowdown: float = 1.0) -> None:
+        """Mark the end of the iteration. It should have taken ``waited_s`` seconds, or more under overload."""
         late_s = time.monotonic() - self._began - waited_s
-        if late_s < STALL_S:
+        if late_s < STALL_S * slowdown:
             return
         others = "this node could not answer other nodes"
         if _time_of_others() - self._used_s < late_s * MIN_CPU_SHARE:
@@ -396,14 +406,14 @@ class BlockedLoopDetector:
         self._line = ""  # of the present block, once it is reported
         self._free_s: dict[str, float] = {}  # by line: the time since it blocked
 
-    def check(self) -> None:
-        """Compare the loop's ticks with those at the last call. Call this at each idle check."""
+    def check(self, slowdown: float = 1.0) -> None:
+        """Compare the loop's ticks with those at the last idle check. Under overload, any code takes longer."""
         ticks = self._plane_state.loop_ticks
         self._still_checks = self._still_checks + 1 if ticks == self._ticks else 0
         self._ticks = ticks
         if self._still_checks < BLOCKED_CHECKS:
             self._line = ""
-        elif not self._line:
+        elif not self._line and self._still_checks >= BLOCKED_CHECKS * slowdown:
             self._report()
         if self._still_checks and (callback := blocked_loop_callbacks.get(self._loop_thread)):
             callback(self._still_checks * self._idle_interval_s, sys._current_frames().get(self._loop_thread))
@@ -522,7 +532,6 @@ class ControlLoop:
         self._incidents = incidents
         self._reactor = Reactor()
         self.clock = DilatedClock(time.monotonic, run_queue_waits, timeout_scale_of(timings))
-        self._overload_reporter = OverloadReporter(incidents, identity.node_id, timings.least_wait_s)
         self.links = ControlLinks(
             context,
             identity,
@@ -599,6 +608,9 @@ class ControlLoop:
             self._idle_interval_s,
             self._replica_warning,
         )
+        self.shortages = ShortageMonitor(incidents, identity.node_id, bound, timings.least_wait_s)
+        self._announced_shortage = 0
+        incidents.lateness_cause = lambda name: lateness_cause(self.shortages.present, self.membership.record_of(name))
         self._reconcile_at = self._idle_check_at = 0.0
         self._needs_reconcile = True  # since the last ``_reconcile``: anything but heartbeats that change nothing
         self._clear_at = time.monotonic() + RETURN_S
@@ -682,7 +694,7 @@ class ControlLoop:
                 if not self._guarded(self._handle_timeouts):
                     time.sleep(AFTER_ERROR_S)
                 try:
-                    self.stall_detector.end(self._wait())
+                    self.stall_detector.end(self._wait(), self.clock.slowdown)
                 except zmq.ContextTerminated:  # which waits until the sockets are closed
                     return
                 except Exception as error:  # noqa: BLE001 - without this thread the node would be dead to all others
@@ -824,10 +836,17 @@ class ControlLoop:
         if is_reconcile_due:
             self._reconcile(now)
         if is_idle_check:
-            self._blocked_loop_detector.check()
-            self._overload_reporter.check(now, self.clock.slowdown)
+            self._blocked_loop_detector.check(self.clock.slowdown)
+            self._check_shortages(now)
             if self._clear_at <= now:
                 self._clear_caches()
+
+    def _check_shortages(self, now: float) -> None:
+        self.shortages.check(now, self.clock.slowdown)
+        announced = int(self.shortages.announced(is_small_mesh=self.membership.view.is_small_mesh))
+        if announced != self._announced_shortage:
+            self._announced_shortage = announced
+            self._notify(ShortageNotice(announced))
 
     def _reconcile(self, now: float) -> None:
         """Runs once per second while something happens or is pending, and else at each idle check."""
@@ -865,6 +884,7 @@ class ControlLoop:
         for bound in (self._bound.introduction, self._bound.control, self.zap.socket):
             bound.close(linger=0)
         self._reactor.close()
+        self.shortages.close()
 
 
 def _ignore(_descriptor: int) -> None:

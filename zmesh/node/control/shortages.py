@@ -1,0 +1,65 @@
+"""``ShortageMonitor``: notices that this node lacks file descriptors or CPU time, and says so."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zmesh.base.incidents import IncidentKind, IncidentLog, Shortage
+from zmesh.base.process.open_files import file_limit, too_many_files, uses_share_of_files
+from zmesh.node.control.dilated_clock import OverloadReporter
+from zmesh.transport.listener_guard import ListenerGuard
+from zmesh.transport.zeromq import BoundSockets
+
+FILES_LOW_SHARE: Final = 0.9  # of the limit
+FILES_RECOVERED_SHARE: Final = 0.8  # lower, so that a use near the threshold is one incident
+
+
+class ShortageMonitor:
+    """Reports ``no_more_files`` and ``overloaded``, and guards the node's ports. Used on the control thread.
+
+    A node without descriptors cannot answer ``zmesh doctor``, and its peers would blame a firewall. So the node puts
+    its shortage into its record, which spreads over the connections that are open already.
+    """
+
+    def __init__(self, incidents: IncidentLog, node_id: str, bound: BoundSockets, least_wait_s: float) -> None:
+        self._incidents = incidents
+        self._node_id = node_id
+        self._overload = OverloadReporter(incidents, node_id, least_wait_s)
+        self._guard = ListenerGuard(
+            lambda: {monitor.listener: port for port, monitor in enumerate(bound.monitors, bound.base_port)}
+        )
+        self._was_paused = False
+        self.present = Shortage.NONE  # any thread may read it
+
+    def check(self, now: float, slowdown: float) -> None:
+        """Call this at each idle check, with the real time."""
+        self._overload.check(now, slowdown)
+        cpu = Shortage.CPU if self._overload.explains_lateness else Shortage.NONE
+        self.present = self._check_files() | cpu
+        self._incidents.diagnose_again()
+
+    def announced(self, *, is_small_mesh: bool) -> Shortage:
+        """The part for the record. In a large mesh, announcing an overload would add too much to it."""
+        return self.present if is_small_mesh and self._overload.is_lasting else self.present & Shortage.FILES
+
+    def close(self) -> None:
+        self._guard.close()
+
+    def _check_files(self) -> Shortage:
+        self._guard.check()
+        is_paused = self._guard.is_paused
+        share = FILES_RECOVERED_SHARE if self.present & Shortage.FILES else FILES_LOW_SHARE
+        is_low = is_paused or uses_share_of_files(share)
+        if not is_low or (is_paused and not self._was_paused):  # reaching the limit is reported after a warning too
+            self._incidents.end(IncidentKind.NO_MORE_FILES, source=self._node_id)
+        self._was_paused = is_paused
+        if not is_low:
+            return Shortage.NONE
+        reason = (
+            f"this node can neither accept nor open connections, because {too_many_files()}"
+            if is_paused
+            else f"this process has nearly reached its limit of {file_limit()} open files, at which it cannot "
+            "connect to other nodes: close some, or raise it with `ulimit -n`"
+        )
+        self._incidents.begin(IncidentKind.NO_MORE_FILES, source=self._node_id, reason=reason)
+        return Shortage.FILES

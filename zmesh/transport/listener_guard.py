@@ -1,0 +1,111 @@
+"""``ListenerGuard``: keeps the listening sockets of libzmq idle while the process has no free file descriptor."""
+
+from __future__ import annotations
+
+import os
+import select
+import socket
+import stat
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Final
+
+from zmesh.base.process.forks import listening_ports
+from zmesh.base.process.open_files import is_near_file_limit
+from zmesh.base.process.portability import drop_connection_requests, socket_at
+
+# One to copy from, one to examine libzmq's descriptors with, and two to lend to libzmq.
+RESERVED_FILES: Final = 4
+KEPT_FILES: Final = 2
+MAX_SHEDDING_S: Final = 0.2  # per check, because the control thread must also send heartbeats
+SHEDDING_PAUSE_S: Final = 0.001  # for libzmq to close a connection, and to accept the next one
+
+
+class ListenerGuard:
+    """Pauses listeners while the process is at its limit of open files. Use it on one thread.
+
+    If ``accept`` fails for lack of a descriptor, the connection stays in the backlog, and libzmq retries at once. That
+    uses a whole core. libzmq cannot pause a listener, and unbinding would close the established connections too. So
+    the guard makes the kernel ignore new connection requests, which peers repeat with backoff. It then empties the
+    backlog: it lends libzmq some reserved descriptors, and shuts down the connections that arrive in them.
+    """
+
+    def __init__(self, listeners: Callable[[], Mapping[int, int]]) -> None:
+        """``listeners`` returns the port of each listening descriptor."""
+        self._listeners = listeners
+        self._reserve: list[int] = []
+        self._lent: set[int] = set()  # the numbers of the descriptors that are missing from the reserve
+        self.is_paused = False
+        self._refill()
+
+    def check(self) -> None:
+        """Pause the listeners if no descriptor is free, and resume them if several are. Call this once per second."""
+        self._refill()
+        is_short = is_near_file_limit() if self.is_paused else is_near_file_limit(spare=1)
+        if not (is_short or self.is_paused):
+            return
+        self.is_paused = is_short
+        listeners = self._listeners()
+        for descriptor, port in listeners.items():
+            with self._socket_at(descriptor) as listener:
+                if listener is not None and listener.getsockname()[1] == port:
+                    drop_connection_requests(listener, is_on=is_short)
+        if is_short:
+            self._shed_backlog(listeners)
+
+    def close(self) -> None:
+        while self._reserve:
+            os.close(self._reserve.pop())
+
+    def _refill(self) -> None:
+        with suppress(OSError):
+            while len(self._reserve) < RESERVED_FILES:
+                self._reserve.append(os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC))
+            self._lent.clear()
+
+    def _shed_backlog(self, listeners: Mapping[int, int]) -> None:
+        waiting = select.poll()  # unlike epoll, it needs no descriptor
+        for descriptor in listeners:
+            waiting.register(descriptor, select.POLLIN)
+        if not waiting.poll(0):
+            return
+        while len(self._reserve) > KEPT_FILES:
+            self._lent.add(self._reserve[-1])
+            os.close(self._reserve.pop())
+        # Another context's listeners may be retrying too, and take the lent descriptors.
+        ports = {port for owned in list(listening_ports.values()) for port in owned}
+        until = time.monotonic() + MAX_SHEDDING_S
+        while self._lent and time.monotonic() < until:
+            time.sleep(SHEDDING_PAUSE_S)
+            for descriptor in self._lent:
+                with self._socket_at(descriptor) as connection:
+                    if connection is not None and connection.getsockname()[1] in ports and connection.getpeername():
+                        connection.shutdown(socket.SHUT_RDWR)
+            if not waiting.poll(0):
+                self._refill()
+
+    @contextmanager
+    def _socket_at(self, descriptor: int) -> Iterator[socket.socket | None]:
+        """A duplicate of an IP socket, or None for any other descriptor. Errors of the socket are ignored.
+
+        libzmq may close its descriptor at any time, and another thread may then get the number. A duplicate stays the
+        same socket. It takes the place of a reserved descriptor, so it needs no free one.
+        """
+        if len(self._reserve) < KEPT_FILES:
+            yield None
+            return
+        placeholder, slot = self._reserve[:KEPT_FILES]
+        duplicate = None
+        with suppress(OSError):
+            if stat.S_ISSOCK(os.fstat(descriptor).st_mode):  # closing a file's duplicate would release its locks
+                os.dup2(descriptor, slot, inheritable=False)
+                duplicate = socket_at(slot)
+        try:
+            with suppress(OSError):
+                yield duplicate if duplicate and duplicate.family in (socket.AF_INET, socket.AF_INET6) else None
+        finally:
+            if duplicate is not None:
+                duplicate.detach()
+            with suppress(OSError):  # the limit was lowered below this descriptor
+                os.dup2(placeholder, slot, inheritable=False)
