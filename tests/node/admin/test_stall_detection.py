@@ -324,3 +324,23 @@ async def test_a_node_of_an_earlier_version_is_not_called_well(mesh: SimulatedMe
     node_of(b).plane.dispatcher.register_control(AskActivity, as_before)
     found = [(each.is_well, each.text.partition(":")[0]) for each in await problems(a)]
     assert found == [(True, "no ongoing problems on a"), (None, "b was not checked")]
+
+
+@pytest.mark.parametrize("evidence", ["waits for a CPU", "overload"])
+@directed
+async def test_a_loop_that_lacks_cpu_time_is_not_blocked_and_is_not_polled(mesh: DirectedMesh, evidence: str) -> None:
+    starved = await mesh.node("a")
+    node = starved.network._node
+    waited_s = 0.0
+    node.control.cpu_wait_s = lambda: waited_s  # the simulator has no scheduler
+    if evidence == "overload":
+        await starved.call(node.own_record.change, shortage=int(Shortage.CPU))
+    await asyncio.sleep(5)
+    firings = []
+    node.plane.runtime.timers.on_fire.append(lambda now, _late_s: firings.append(now))
+    for _ in range(40):
+        starved.host.pause_for(0.5)
+        waited_s += 0.5 if evidence == "waits for a CPU" else 0.0
+        await asyncio.sleep(0.7)
+    assert starved.incidents("blocked") == []
+    assert len(firings) < 2 * 28
