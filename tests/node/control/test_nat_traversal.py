@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import queue
 import socket
+import time
 from contextlib import ExitStack
 
 import pytest
@@ -135,6 +136,24 @@ def test_a_node_that_is_slow_to_answer_is_only_sent_to_a_relay_the_third_time(st
     request = replace(busy.plane.loop.handshakes.request(), question=RelayQuestion.DIAL_BACK)
     server.plane.call(lambda loop: [loop.dial_back.answer(request, answers.put) for _ in range(3)])
     assert [answers.get(timeout=60).failure for _ in range(3)] == [None, None, "no answer"]
+
+
+def test_check_that_is_restarted_while_it_times_out_gets_its_answer(start):
+    server, one, other = start("server"), start("one"), start("other")
+    results = queue.SimpleQueue()
+    first, second = (node.plane.loop.handshakes.request().contact for node in (one, other))
+
+    def let_both_time_out(loop):
+        checks = loop.checks
+        checks.check(first, 0, lambda _: checks.check(second, 60, results.put))
+        checks.check(second, 0, lambda _: None)
+        while checks.next_deadline() < time.monotonic() + 30:
+            checks.handle_timeout()
+        results.put("restarted")
+
+    server.plane.call(let_both_time_out)
+    assert results.get(timeout=60) == "restarted"
+    assert results.get(timeout=60).address is not None
 
 
 def test_a_node_with_the_same_address_gets_time_to_find_a_relay_before_its_firewall_is_blamed(start, monkeypatch):

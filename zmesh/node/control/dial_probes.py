@@ -185,10 +185,12 @@ class DirectChecks:
         self._end_if_hopeless(check)
 
     def _end_if_hopeless(self, check: _DialCheck) -> None:
-        if not check.pending and self._checks.get(check.contact.node_id) is check:
+        if not check.pending:
             self._end(check, None)
 
     def _end(self, check: _DialCheck, address: Address | None) -> None:
+        if self._checks.get(check.contact.node_id) is not check:
+            return  # It has ended, or the callback of another check has restarted it.
         self._close(check)
         errors = [f"at {endpoint_of(*each)} {error}" for each, error in check.errors.items() if error]
         error = ", ".join(errors[:SHOWN]) or "it advertises no address"

@@ -565,15 +565,15 @@ class ControlLoop:
             find_direct_path=lambda contact: self.dial_back.find_direct_path(contact),
             is_informed=is_informed,
         )
-        self._checks = DirectChecks(shared, self.handshakes.request)
+        self.checks = DirectChecks(shared, self.handshakes.request)
         self.nat_traversal: NatTraversal = NatTraversal(
             shared, self.membership, self.handshakes, relays, self._announce_relays
         )
         self.dial_back: DialBackService = DialBackService(
-            shared, self.membership, self.handshakes, self._checks, relays
+            shared, self.membership, self.handshakes, self.checks, relays
         )
         self.path_repair: PathRepair = PathRepair(
-            shared, self.membership, self.handshakes, self._checks, self.nat_traversal
+            shared, self.membership, self.handshakes, self.checks, self.nat_traversal
         )
         self._attach_relays(record)
         self.server = HandshakeServer(
@@ -785,7 +785,7 @@ class ControlLoop:
         parts_due = earliest(
             membership.own_deadline(),
             self.handshakes.next_deadline(),
-            self._checks.next_deadline(),
+            self.checks.next_deadline(),
             self.nat_traversal.next_deadline(),
             self.path_repair.next_deadline(),
         )
@@ -823,7 +823,7 @@ class ControlLoop:
         due = self.server.next_deadline()
         if due is not None and due <= now:
             self.server.handle_timeout()
-        self._checks.handle_timeout()
+        self.checks.handle_timeout()
         self.nat_traversal.handle_timeout()
         self.path_repair.handle_timeout()
         slack_s = self._idle_interval_s * EARLY_SHARE
@@ -877,7 +877,7 @@ class ControlLoop:
         self.links.close_all(flush=self._is_graceful)
         self.handshakes.close()
         self.nat_traversal.close()
-        self._checks.close()
+        self.checks.close()
         self.membership.close()
         for monitor in self._bound.monitors:
             monitor.close()
