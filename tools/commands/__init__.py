@@ -9,6 +9,7 @@ module must be imported by ``cli.py``.
 - ``jobs.py``: ``jobs``.
 - ``messages.py``: ``send``, ``request``, ``publish``, ``listen``, ``topics`` and ``why``; ``say``, ``join`` and
   ``leave`` at the prompt.
+- ``durable_groups.py``: what ``topics`` and ``doctor`` say about durable queue groups.
 - ``recordings.py``: reads the files of ``publish --replay``.
 - ``dead_letters.py``: ``dead-letters``, ``replay`` and ``purge``.
 - ``state.py``: ``state``, which reads, writes and watches shared state.

@@ -27,6 +27,7 @@ from zmesh.base.process.portability import open_descriptors
 from zmesh.base.process.tasks import query_each
 from zmesh.base.records import addresses_of, contact_of
 from zmesh.errors import ConfigurationError, JournalError, KeystoreError, NetworkError, RequestTimeout, UsageError
+from zmesh.tools.commands.durable_groups import describe_unserved
 from zmesh.tools.framework.command_socket import OUT_OF_FILES, describe_unresponsive_node
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -43,6 +44,7 @@ DISCOVERY_POLL_S: Final = 0.05
 UNANSWERED: Final = "asking"  # the state of a discovery method before its first response
 PROBED_AT_ONCE: Final = 16  # machines, with four connections each
 NAMED_NODES: Final = 8
+NAMED_GROUPS: Final = 8
 EXAMPLES: Final = 3  # of the findings that a summary merges
 UP: Final = (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
 UNUSED_PREFIX: Final = "~doctor/"  # of strong keys; every node may read it
@@ -209,7 +211,7 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
     is_absent = store.advice == WITHOUT_STORE
     # Counting the jobs comes first, because it makes this node notice a queue that is nearly full.
     of_jobs = [] if is_absent else await jobs(network)
-    for finding in (*await problems(network, is_store_absent=is_absent), *of_jobs):
+    for finding in (*await problems(network, is_store_absent=is_absent), *of_jobs, *await unserved_groups(network)):
         yield finding
     for finding in await blocked_ports(network):
         yield finding
@@ -526,6 +528,18 @@ async def jobs(network: AgentNetwork) -> list[Finding]:
             stuck.append(Finding(False, text, each.obstacle))
     which = "all that are due" if any(each.delayed for each in counts) else "all of them"
     return stuck or [Finding(True, f"unfinished jobs: {total:,}; a worker is available for {which}")]
+
+
+async def unserved_groups(network: AgentNetwork) -> list[Finding]:
+    """Name the durable queue groups that nobody serves. That alone is no fault: a subscriber may run only at times."""
+    from zmesh.gateway.services.durable_groups import list_durable_groups  # It imports the node.
+
+    groups = [each for each in await list_durable_groups(network, ANSWER_TIMEOUT_S) if not each.is_served]
+    groups.sort(key=lambda group: -group.backlog)
+    findings = [Finding(None, *describe_unserved(each)) for each in groups[:NAMED_GROUPS]]
+    if len(groups) > NAMED_GROUPS:
+        findings.append(Finding(None, f"{len(groups):,} durable queue groups have no subscriber", "see 'zmesh topics'"))
+    return findings
 
 
 async def discovery(network: AgentNetwork) -> list[Finding]:

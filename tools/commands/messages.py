@@ -20,6 +20,7 @@ from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import JournalError, RequestTimeout, UsageError
 from zmesh.functions.values.json_syntax import describe_json_error
 from zmesh.gateway.services.summaries import summarize
+from zmesh.tools.commands.durable_groups import DELETE, group_reports
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
@@ -379,16 +380,29 @@ def _show_hints(context: CommandContext, patterns: Sequence[str]) -> None:
         options={"nargs": "?", "default": ">"},
     ),
     LIST_ALL,
+    DELETE,
     listed_as="topics",
 )
-async def topics(context: CommandContext, pattern: str = ">", every: bool = False) -> Reports:
-    from zmesh.gateway.services.topics import list_topics  # It imports the node.
+async def topics(
+    context: CommandContext, pattern: str = ">", every: bool = False, delete: str | None = None
+) -> Reports:
+    # These modules import the node.
+    from zmesh.gateway.services.durable_groups import delete_durable_group
+    from zmesh.gateway.services.topics import add_durable_groups, list_topics
 
     _show_hints(context, [pattern])
     await context.wait_for_sync()
+    if delete is not None:
+        await delete_durable_group(context.rights, pattern, delete)
+        text = f"deleted the durable queue group {delete!r} of {pattern!r}"
+        yield Report("deleted", [text], {"pattern": pattern, "queue": delete})
+        return
     listing = await list_topics(context.rights, pattern, context.timeout_s)
+    await add_durable_groups(context.rights, listing, pattern, context.timeout_s)
     is_large = len(context.network.registry.records_up()) > MAX_LISTED
     for report in _topic_reports(listing.topics, pattern, may_summarize=is_large and not every):
+        yield report
+    for report in group_reports(listing.topics, may_summarize=is_large and not every):
         yield report
     for report in unreached_reports(zmesh.security.Reach((), tuple(listing.unreached))):
         yield report

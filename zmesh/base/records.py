@@ -181,6 +181,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     # A node that subscribes to one of these groups connects to this publisher without waiting for an invitation.
     publications: _GroupList = ()
     shortage: Count = 0  # an ``incidents.Shortage``: why the node may answer late, or not at all
+    has_durable_groups: bool = False  # its journal has a copy of the directory of durable queue groups
 
     @property
     def is_revision_7(self) -> bool:
@@ -222,6 +223,7 @@ class RecordChanges(TypedDict, total=False):
     busy_limit_s: int
     serves_functions: bool
     shortage: int
+    has_durable_groups: bool
 
 
 class Contact(Struct, array_like=True, frozen=True):

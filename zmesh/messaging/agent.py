@@ -45,6 +45,7 @@ from zmesh.errors import (
     UnknownAgent,
     UsageError,
 )
+from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.groups.publisher import Groups
@@ -676,6 +677,7 @@ class AgentManager:
         signer: BroadcastSigning,
         registry: Registry,
         durable: DurableMessages,
+        directory: GroupDirectory,
         *,
         request_timeout_s: float,
         handler_concurrency: int,
@@ -710,7 +712,9 @@ class AgentManager:
         self.pacer = SendPacer(plane, self.groups.publisher)
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}
-        self.recipients = Recipients(plane, registry, self.router, self.groups, durable, self._agents, member_absence_s)
+        self.recipients = Recipients(
+            plane, registry, self.router, self.groups, durable, directory, self._agents, member_absence_s
+        )
         durable.locator = self.recipients
         self._records: dict[int, AgentRecord] = {}
         # An agent's first message can arrive before the registry lists the agent. This maps each such agent to its node

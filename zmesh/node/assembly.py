@@ -26,6 +26,8 @@ from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.shutdown import GracePeriod
 from zmesh.errors import PeerLost, RequestTimeout, UsageError
 from zmesh.messaging.agent import AgentManager
+from zmesh.messaging.durable.groups.directory import GroupDirectory
+from zmesh.messaging.durable.groups.listing import GroupListing
 from zmesh.messaging.durable.service import DurableMessages, report_messages_elsewhere
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
@@ -212,6 +214,7 @@ class Node:
     def _make_components(self, *, is_state_lazy: bool) -> None:
         """Create messaging, shared state and coordination."""
         self.durable = self._make_durable()
+        self.group_directory = self._make_group_directory()
         self._files = FileService(self.home.directory, self.durable, self.registry, self.auditor, self._incidents)
         self._lazy_start: LazyStart | None = None
         self._state_host = None if is_state_lazy else self._make_state_host()
@@ -232,6 +235,7 @@ class Node:
         self.activity = MeshActivity(plane, registry, self.rpc, self.statistics, self.problems, self.propagation)
         self.history = HistoryCollector(plane, registry, self.rpc)
         self.topic_list = TopicList(plane, registry, self.rpc, self.agent_manager.groups)
+        self.group_listing = GroupListing(plane, registry, self.rpc, self.durable, self.group_directory)
         self.recovery = RecoveryService(plane, registry, self.rpc, self.auditor, lambda: self.state_host)
         self.inventory = MeshInventory(plane, registry, self.home, self.rpc)
         self._stall_detector = StallDetector(
@@ -301,12 +305,24 @@ class Node:
             takeover_s=config.durable_takeover_s,
         )
 
+    def _make_group_directory(self) -> GroupDirectory:
+        return GroupDirectory(
+            self.plane,
+            self.registry,
+            self.rpc,
+            self.durable,
+            self.initial_sync,
+            absence_s=self.config.durable_absence_s,
+            announce_copy=None if self.config.client else partial(self.own_record.change, has_durable_groups=True),
+        )
+
     def _make_agent_manager(self) -> AgentManager:
         return AgentManager(
             self.plane,
             self._environment.signer,
             self.registry,
             self.durable,
+            self.group_directory,
             request_timeout_s=self.config.request_timeout_s,
             handler_concurrency=self.config.handler_concurrency,
             member_absence_s=self.config.durable_absence_s,
@@ -410,6 +426,7 @@ class Node:
         if self.config.client:
             self.agent_manager.groups.act_as_client()
         await self.durable.start()
+        await self.agent_manager.recipients.start()
         if self._state_host is None:
             self._lazy_start = LazyStart(self.plane, lambda: self.state_host.channel)
         else:

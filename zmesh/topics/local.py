@@ -61,7 +61,7 @@ class LocalTopics:
         if durable:
             if node.config.client:
                 raise JournalError(NO_JOURNAL)
-            await manager.recipients.ask_all_nodes(agent.agent_id, topic)
+            await manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
         for event in batch.events:
             await agent.publish(topic, event.payload, key=event.key, durable=durable, sealed=sealed, encoding=_PACKED)
 
@@ -123,13 +123,11 @@ def report_stalls(node: NodeParts, mailbox: Mailbox, subscriber: str) -> None:
     mailbox.stuck_after_s = min(mailbox.stuck_after_s, node.config.hang_timeout_s or mailbox.stuck_after_s)
 
 
-async def join(node: NodeParts, agent: Agent, options: SubscribeOptions) -> None:
-    """Subscribe an agent. Publishers keep durable events for an absent agent only if ``options`` ask for that."""
-    recipients = node.agent_manager.recipients
+async def join(node: NodeParts, agent: Agent, options: SubscribeOptions, function: str = "") -> None:
+    """Subscribe an agent. ``function`` is the qualified name of a decorated subscriber, which a deploy may update."""
     agent.is_lasting = options.durable
+    await node.agent_manager.recipients.prepare_subscription(agent, options.topic, options.queue, function)
     await agent.join_group(options.topic, queue=options.queue, newest=options.newest, last_values=options.last_values)
-    if options.queue is not None:
-        await recipients.keep_membership(agent, options.topic, options.queue)
 
 
 class MailboxReader:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import typing
 from collections.abc import Callable, Iterable
 from functools import partial
+from pathlib import Path
 from typing import Any, Final
 
 from zmesh.base.model import MissedMessages
@@ -90,11 +92,16 @@ class SubscriberServer:
         report_stalls(self._node, self._mailbox, f"the subscriber {self.name}() of {subscription.topic!r}")
         self._agent.on_missed(self._report_gap)
         try:
-            await join(self._node, self._agent, subscription)
+            await join(self._node, self._agent, subscription, self._qualified_name())
         except BaseException:
             await self._agent.close()
             raise
         return self._agent
+
+    def _qualified_name(self) -> str:
+        """The name by which the next version of this subscriber is recognized, if its pattern has changed."""
+        module = getattr(self._function, "__module__", "")
+        return f"{Path(sys.argv[0]).name if module == '__main__' else module}:{self.name}"[-255:]
 
     def _report_gap(self, missed: MissedMessages) -> None:
         if missed.group is not None:

@@ -14,6 +14,7 @@ no frontend can forget a check or reveal more than another. Nothing here depends
 - ``state.py``: reading, writing and watching shared state.
 - ``subscriptions.py``: the capabilities and groups of a client's agent, which pause while they are forbidden.
 - ``topics.py``: listing topics, and observing them.
+- ``durable_groups.py``: listing and deleting durable queue groups.
 - ``summaries.py``: summarizes a payload in one readable line.
 - ``mesh_view.py``: snapshots of the mesh with its rates, for the dashboard.
 """

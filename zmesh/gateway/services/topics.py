@@ -9,8 +9,9 @@ import msgspec
 from msgspec import Struct
 
 from zmesh import Agent, AgentMessage, AgentNetwork, MissedMessages
-from zmesh.base.wildcards import WildcardIndex, is_pattern
+from zmesh.base.wildcards import WildcardIndex, is_pattern, overlaps
 from zmesh.gateway.services.authorization import SUBSCRIBE, ClientRights
+from zmesh.gateway.services.durable_groups import DurableGroupSummary, list_durable_groups
 from zmesh.messaging.protocol.frames import ReportedPublisher
 from zmesh.messaging.validation import checked_last
 from zmesh.node.network import node_of
@@ -49,6 +50,7 @@ class TopicSummary(Struct):
     bytes_per_s: float = 0.0
     publishers: list[TopicSource] = []
     subscribers: list[TopicConsumer] = []
+    durable_groups: list[DurableGroupSummary] = []
 
 
 class TopicListing(Struct, frozen=True):
@@ -88,6 +90,20 @@ async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> T
     for name, node_id in slow_links:
         _mark_slow_node(topics[name], node_id)
     return TopicListing([topics[name] for name in sorted(topics)], unreached)
+
+
+async def add_durable_groups(rights: ClientRights, listing: TopicListing, pattern: str, timeout_s: float) -> None:
+    """Add each durable group to the matching topics of a listing. If none matches, add an entry for its pattern."""
+    groups = await list_durable_groups(rights.network, timeout_s)
+    groups = [each for each in groups if overlaps(pattern, each.pattern) and rights.may(SUBSCRIBE, each.pattern)]
+    index: WildcardIndex[DurableGroupSummary] = WildcardIndex()
+    for each in groups:
+        index.add(each.pattern, each)
+    for topic in listing.topics:
+        topic.durable_groups = index.match(topic.topic)
+    listed = {each for topic in listing.topics for each in topic.durable_groups}
+    for name in sorted({each.pattern for each in groups if each not in listed}):
+        listing.topics.append(TopicSummary(name, durable_groups=list(index.patterns[name])))
 
 
 def _add_subscribers(topics: dict[str, TopicSummary], consumers: Sequence[TopicConsumer], pattern: str) -> None:

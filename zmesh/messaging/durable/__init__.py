@@ -18,6 +18,7 @@ The modules, in the order of a message's path:
 
 - ``service``: ``DurableMessages``, the entry point, which opens the journal; ``once``; the journal of a stopped node
 - ``recipients``: who gets the copies of a message to a group, and where agents are
+- ``groups/``: the mesh's directory of durable queue groups
 - ``sender``: ``DurableOutbox`` numbers and commits messages, and processes acks
 - ``shipping``: ``Shipper`` sends committed spans over the links
 - ``batches``: converts batches into the spans of the inbox, and into the form that earlier versions accept

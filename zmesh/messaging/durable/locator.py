@@ -6,22 +6,26 @@ The journal and the wire carry it as a JSON string.
 
 from __future__ import annotations
 
-from typing import Any, Protocol
+from hashlib import blake2b
+from typing import Any, Final, Protocol
 
 import msgspec
 from msgspec import Struct
 
 from zmesh.base.model import Capability
 from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.protocol.frames import GroupState
 from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.routes.router import KEYED
 
 
-class GroupQueue(Struct, frozen=True, tag="queue"):
+class GroupQueue(Struct, frozen=True, omit_defaults=True, tag="queue"):
     """A queue of a group, or of the groups that a pattern matches."""
 
     pattern: str
     name: str
+    unless_replaced_by: str = ""  # The copy is provisional: it is dropped if the queue of this pattern takes over.
+    except_for: tuple[tuple[str, str], ...] = ()  # A held copy has no queue. It is for all queues but these.
 
 
 Target = Capability | GroupQueue
@@ -30,6 +34,14 @@ Target = Capability | GroupQueue
 def encode_target(target: Target) -> str:
     """Encode a target as the JSON string that the journal stores."""
     return msgspec.json.encode(target).decode()
+
+
+def address_of(encoded: str) -> int:
+    """The id under which a queue's messages wait in the outbox while it has no member. No agent has this id."""
+    return int.from_bytes(blake2b(encoded.encode(), digest_size=7).digest())
+
+
+HELD: Final = address_of("")  # the address of the copies that ``HeldEvents`` keeps
 
 
 def is_queue(encoded: str) -> bool:
@@ -64,6 +76,9 @@ class AgentLocator(Protocol):
 
     def workers(self, target: Target, from_agent: int) -> list[int]:
         """All agents that are present, and may take a message to ``target``."""
+
+    def ending_of(self, target: Target) -> GroupState | None:
+        """DELETED or REPLACED if the target is a durable group that no longer needs its copies, and otherwise None."""
 
     def is_up(self, node_id: str) -> bool:
         """Whether a node is up, as far as this node knows."""

@@ -3,7 +3,8 @@
 ``Recipients`` stores in the journal who is in the groups that this node publishes to durably, so that absent members
 get their copies later. It also chooses who takes over the work of a lost agent. Members are known by their agent ids. A
 node that publishes durably asks the others once which of their agents are in groups, and is then notified of each
-change (docs/design/04-durable-messages.md).
+change (docs/design/04-durable-messages.md). The durable queue groups of typed topics are in the ``GroupDirectory``
+instead, and their members are not stored.
 """
 
 from __future__ import annotations
@@ -13,20 +14,23 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import suppress
 from functools import partial
 from itertools import starmap
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
 from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import Encoding, MessagePriority, MessageState
 from zmesh.base.wildcards import matches
-from zmesh.errors import NetworkError, Refused, UnknownAgent, UsageError
-from zmesh.messaging.durable.locator import GroupQueue, Target, encode_target
+from zmesh.errors import JournalError, NetworkError, Refused, UnknownAgent, UsageError
+from zmesh.messaging.durable.groups.directory import GroupDirectory
+from zmesh.messaging.durable.groups.held import HeldEvents
+from zmesh.messaging.durable.groups.table import SEEN_MS
+from zmesh.messaging.durable.locator import HELD, GroupQueue, Target, address_of, encode_target
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
 from zmesh.messaging.durable.tables import StoredGroupMember, StoredSpan
 from zmesh.messaging.groups.publisher import GROUP_TIMEOUT_S, Groups, check_sealable
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
-from zmesh.messaging.protocol.frames import MAX_REPORTED_MEMBERS, AskMembers, MembersReport, ReportedMember
+from zmesh.messaging.protocol.frames import MAX_REPORTED_MEMBERS, AskMembers, GroupState, MembersReport, ReportedMember
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.routes.router import Router
@@ -37,9 +41,11 @@ from zmesh.security.policy.enforcer import NOBODY
 from zmesh.security.policy.rules import Act
 
 MS: Final = 1000
-SEEN_MS: Final = 3_600_000  # how often the journal records that a member is still present
 TRANSIENT_S: Final = 3600.0  # how long a copy waits for an agent with a random id, which never returns
 ANNOUNCING_S: Final = 30.0  # how long to wait for a reported member to appear in its node's record
+# A publisher waits this long for a group's backlog to move to a new member, so that later events do not overtake it.
+MOVING_S: Final = 5.0
+MOVING_POLL_S: Final = 0.01
 MAX_MEMBERS: Final = 10_000  # the limit per group or queue, since each member gets a copy
 MAX_LEFT_GROUPS: Final = 100  # remembered per agent; this bounds the memory of one that keeps changing groups
 
@@ -67,6 +73,7 @@ class Recipients:
         router: Router,
         groups: Groups,
         durable: DurableMessages,
+        directory: GroupDirectory,
         agents: Mapping[int, LocalMember],
         absence_s: float,
     ) -> None:
@@ -77,6 +84,8 @@ class Recipients:
         self._router = router
         self._groups = groups
         self._durable = durable
+        self._directory = directory
+        self._held = HeldEvents(plane.runtime, directory, durable)
         self._agents = agents
         self._absence_s = absence_s
         # The keys are (group or pattern, queue). The queue is "" for ordinary members.
@@ -85,18 +94,29 @@ class Recipients:
         # Maps each member that the registry does not list yet to its node, and the deadline for it to appear.
         self._unlisted: dict[int, tuple[str, float]] = {}
         self._is_loaded = False
-        # The agents of this node that stay members of their queues after they are closed.
+        # Maps each typed subscriber of this node to its only membership.
+        self._typed: dict[int, ReportedMember] = {}
+        # The closed members of durable groups. Publishers of earlier versions know a group only by its members.
         self._kept: dict[int, ReportedMember] = {}
         # Maps each open agent of this node to the groups that it has left, for publishers that missed the announcement.
         # A publisher cannot infer this from an omission, because a restarted agent may not have rejoined yet.
         self._left: dict[int, dict[str, ReportedMember]] = {}
         # Maps each node that was asked for its members to the link used, and an event that its answer sets.
         self._asked: dict[str, tuple[Outbox, asyncio.Event]] = {}
+        self._all_asked_at = -1  # the version of the member table at the last ``ask_earlier_nodes``
         self._askers: dict[Outbox, None] = {}  # nodes that are notified of the members here
         self._outdated: dict[str, None] = {}  # nodes that must be asked again, because the policy has changed
         self._runtime.access.on_policy.append(lambda: self._outdated.update(dict.fromkeys(self._asked)))
         plane.dispatcher.register_control(AskMembers, self._receive_question)
         plane.dispatcher.register_control(MembersReport, self._receive_members)
+
+    async def start(self) -> None:
+        """Continue with what the journal has, if it is open. If reading fails, the first use tries again."""
+        if self._durable.outbox is not None:
+            with suppress(JournalError):
+                await self._directory.load()
+            if self._durable.work_of(HELD):
+                self._held.watch()
 
     # -- the mesh, for durable messages --------------------------------------------------------------------------------
 
@@ -134,21 +154,32 @@ class Recipients:
 
     def choose_agent(self, target: Target, from_agent: int) -> int | None:
         if isinstance(target, GroupQueue):
-            for candidates in (self._listed(target), self._members_to_serve((target.pattern, target.name))):
-                present = [
-                    one for one in candidates if self.reachability(one) is Reachability.PRESENT and one != from_agent
-                ]
-                if allowed := [one for one in present if self.may_hear(one, target.pattern)]:
+            for key in self._directory.table.heirs(target):
+                if allowed := self._available(self._listed(key), target, from_agent) or self._available(
+                    self._members_to_serve(key), target, from_agent
+                ):
                     return self._least_busy(allowed)
             return None
         with suppress(UnknownAgent, Refused):
             return self._router.choose(target, from_agent).agent_id
         return None
 
+    def _available(self, members: Iterable[int], queue: GroupQueue, from_agent: int) -> list[int]:
+        present = (one for one in members if one != from_agent and self.reachability(one) is Reachability.PRESENT)
+        return [one for one in present if self.may_hear(one, queue.pattern)]
+
+    def ending_of(self, target: Target) -> GroupState | None:
+        if not isinstance(target, GroupQueue) or self._members_to_serve((target.pattern, target.name)):
+            return None
+        return self._directory.table.ending_of(target)
+
     def workers(self, target: Target, from_agent: int) -> list[int]:
         found: list[int] = []
         if isinstance(target, GroupQueue):
-            found = [one for one in self._listed(target) if one != from_agent]
+            for key in self._directory.table.heirs(target):
+                found = [one for one in self._listed(key) if one != from_agent]
+                if any(self.reachability(one) is Reachability.PRESENT for one in found):
+                    break
         else:
             with suppress(UnknownAgent):
                 capable = self._registry.capable(target.name)
@@ -196,8 +227,11 @@ class Recipients:
             self._runtime.access.check_publish_unsealed(group)
         nodes = await self._groups.readers(from_agent, group)
         await self._load()
-        await self._wait_for_members(dict.fromkeys((*nodes, *self._nodes_of_queues(group), *self._homes(group))))
-        copies = dict.fromkeys(self._copies(from_agent, group), data)
+        queue_nodes = dict.fromkeys(self._nodes_of_queues(group))
+        await self._wait_for_members(dict.fromkeys((*nodes, *queue_nodes, *self._homes(group))))
+        # Under a policy, the keepers may lack the right to pass on that a group was replaced. Its members have it.
+        await self._directory.learn(queue_nodes if self._runtime.access.enforced is not None else ())
+        copies = dict.fromkeys(await self._copies_in_order(from_agent, group), data)
         older = [node_id for node_id in nodes if not self._knows_members(node_id)]
         if is_sealed:
             listed = list(filter(self._registry.incarnation_of, older))
@@ -208,13 +242,17 @@ class Recipients:
         if not (copies or older):
             raise UnknownAgent(
                 f"cannot publish a durable message to group {group!r}: it has no other subscriber that the policy "
-                "allows, now or at this node's last durable publish. Subscribe an agent first"
+                "allows, and no durable queue group that this node knows of. Subscribe an agent first"
             )
         self._durable.check_room(sum(map(len, copies.values())))  # all of them are stored, or none
         publish = partial(
             self._durable.publish, from_agent, group, is_sealed=is_sealed, priority=int(priority), encoding=encoding
         )
-        storing = asyncio.gather(*starmap(publish, copies.items()))
+        commits: list[Awaitable[Any]] = list(starmap(publish, copies.items()))
+        count = len(commits)
+        if encoding is not Encoding.BYTES and not is_sealed:  # Only typed topics have durable groups.
+            held = self._held.copy_for_later((*copies, *unsent), len(data))
+            commits += [publish(held, data)] if held else []
         if unsent:
             dead_letter_unsent = partial(
                 self._durable.dead_letter_unsent,
@@ -224,8 +262,10 @@ class Recipients:
                 priority=int(priority),
                 encoding=encoding,
             )
-            await asyncio.gather(storing, *starmap(dead_letter_unsent, unsent.items()))
-        receipts = await storing
+            commits += starmap(dead_letter_unsent, unsent.items())
+        # ``gather`` would cost two more iterations of the event loop.
+        results = [await commits[0]] if len(commits) == 1 else await asyncio.gather(*commits)
+        receipts: list[Receipt] = results[:count]
         receipt = Receipt(GroupDelivery(receipts), 0, receipts[0].message_id if receipts else f"{group}:earlier")
         if older:
             await self._groups.publish_to_earlier(from_agent, group, data, receipt.message_id)
@@ -265,33 +305,49 @@ class Recipients:
         for agent_id, member in members.items():
             wait_s = self._absence_s if member.has_fixed_id else min(TRANSIENT_S, self._absence_s)
             yield MemberCopy(agent_id, int(wait_s * MS))
-        for pattern, name in keys:
-            queue = GroupQueue(pattern, name)
-            chosen = self._choose_member(queue, from_agent) if name else None
+        served = [key for key in keys if key[1] and self._members_to_serve(key)]
+        for queue in self._directory.table.targets(group, served, self._runtime.wall_ms()):
+            target = encode_target(queue)
+            chosen = self._choose_member(queue, from_agent, target)
             if chosen is not None:
-                yield MemberCopy(chosen, target=encode_target(queue))
+                yield MemberCopy(chosen, target=target)
+
+    async def _copies_in_order(self, from_agent: int, group: str) -> list[MemberCopy]:
+        """The copies of a message, once the backlog of each group has moved to the members that are chosen."""
+        deadline = self._runtime.clock() + MOVING_S
+        while True:
+            copies = list(self._copies(from_agent, group))
+            addresses = (address_of(copy.target) for copy in copies if copy.target)
+            chosen = {copy.to_agent for copy in copies}
+            is_moving = any(self._durable.work_of(each) for each in addresses if each not in chosen)
+            if not is_moving or self._runtime.clock() >= deadline:
+                return copies
+            await asyncio.sleep(MOVING_POLL_S)
 
     def may_hear(self, agent_id: int, group: str) -> bool:
         """Whether the policy lets an agent receive this group. An absent agent may, as it was checked on joining."""
         node_id = self.home_of(agent_id)
         return node_id is None or self._runtime.access.may(node_id, Act.SUBSCRIBE, group, agent_id) is not False
 
-    def _choose_member(self, queue: GroupQueue, from_agent: int) -> int | None:
-        """The least busy member of a queue that is present, or else one that may return."""
+    def _choose_member(self, queue: GroupQueue, from_agent: int, target: str) -> int | None:
+        """The least busy member that is present. Otherwise the queue's address, or a member that may return."""
         found = self.choose_agent(queue, from_agent)
         if found is not None:
             return found
-        return self._least_busy(
-            [one for one in self._members_to_serve((queue.pattern, queue.name)) if one != from_agent]
-        )
+        key = queue.pattern, queue.name
+        if key not in self._directory.table.records:
+            return self._least_busy([one for one in self._members_to_serve(key) if one != from_agent])
+        # The copy for a member that the policy now forbids becomes a dead letter.
+        forbidden = (one for one, _, _ in self._registry.members(key) if not self.may_hear(one, queue.pattern))
+        return next(forbidden, address_of(target))
 
-    def _listed(self, queue: GroupQueue) -> list[int]:
+    def _listed(self, key: tuple[str, str]) -> list[int]:
         """The members of a queue that take work now: they are healthy, and their nodes are not in maintenance."""
         may = self._runtime.access.may
         return [
             agent_id
-            for agent_id, node_id, _ in self._registry.members((queue.pattern, queue.name))
-            if may(node_id, Act.SUBSCRIBE, queue.pattern, agent_id)
+            for agent_id, node_id, _ in self._registry.members(key)
+            if may(node_id, Act.SUBSCRIBE, key[0], agent_id)
         ]
 
     def _least_busy(self, agents: Iterable[int]) -> int | None:
@@ -301,6 +357,7 @@ class Recipients:
 
     async def _load(self) -> None:
         if not self._is_loaded:
+            await self._directory.load()
             self._members = await self._durable.stored_members() | self._members
             self._matching.clear()
             self._is_loaded = True
@@ -309,13 +366,18 @@ class Recipients:
     def _own_members(self) -> Iterator[ReportedMember]:
         for left in self._left.values():
             yield from left.values()
-        yield from self._kept.values()
+        for kept in self._kept.values():
+            record = self._directory.table.records.get((kept.group, kept.queue))
+            if record is None or not record.has_ended:
+                yield kept
         for group, agent_id in self._groups.memberships():
             if agent_id in self._agents:
-                yield ReportedMember(group, agent_id, "", self._agents[agent_id].is_lasting)
+                yield self._typed.get(agent_id) or ReportedMember(
+                    group, agent_id, "", self._agents[agent_id].is_lasting
+                )
         for agent_id, agent in self._agents.items():
             for group, queue in agent.queues.items():
-                yield ReportedMember(group, agent_id, queue, agent.is_lasting)
+                yield self._typed.get(agent_id) or ReportedMember(group, agent_id, queue, agent.is_lasting)
 
     def _nodes_of_queues(self, group: str) -> Iterator[str]:
         """The nodes with members of the group's queues. Also records the members on nodes of earlier versions."""
@@ -340,15 +402,22 @@ class Recipients:
     def _members_to_serve(self, key: tuple[str, str]) -> dict[int, StoredGroupMember]:
         """The members that get copies: those that are present, and those that have not been absent for too long."""
         members = self._members.get(key, {})
+        if not members:
+            return members
         now_ms = self._runtime.wall_ms()
+        record = self._directory.table.records.get(key)
+        ended_ms = record.changed_ms if record is not None and record.has_ended else 0
         for agent_id, member in list(members.items()):
             reachability = self.reachability(agent_id)
             age_ms = now_ms - member.seen_ms
             if reachability is Reachability.PRESENT:
-                if age_ms > SEEN_MS:
+                if age_ms > SEEN_MS or member.seen_ms < ended_ms <= now_ms:
                     self._put(key, StoredGroupMember(agent_id, now_ms, member.has_fixed_id))
-            elif age_ms > self._absence_s * MS + SEEN_MS or (
-                not member.has_fixed_id and self._node_of_member(agent_id) is None  # A disconnected member may return.
+            elif (
+                age_ms > self._absence_s * MS + SEEN_MS
+                or member.seen_ms < ended_ms
+                # A disconnected member may return.
+                or (not member.has_fixed_id and self._node_of_member(agent_id) is None)
             ):
                 self._remove(key, agent_id)
         return self._members.get(key, {})
@@ -363,6 +432,11 @@ class Recipients:
         now_ms = self._runtime.wall_ms()
         for one in reported:
             key = one.group, one.queue
+            if one.is_exclusive:
+                for other in [other for other in self._members if other != key or one.is_in_directory]:
+                    self._remove(other, one.agent_id)
+            if one.is_in_directory:
+                continue
             if not one.is_present or key not in self._members or one.agent_id not in self._members[key]:
                 for other in [other for other in self._members if other[0] == one.group]:
                     self._remove(other, one.agent_id)  # An agent is in a group either directly or through one queue.
@@ -387,11 +461,16 @@ class Recipients:
 
     # -- members on other nodes ----------------------------------------------------------------------------------------
 
-    async def ask_all_nodes(self, from_agent: int, group: str) -> None:
-        """Learn of the members that other nodes keep for absent subscribers, which no node's record lists."""
+    async def ask_earlier_nodes(self, from_agent: int, group: str) -> None:
+        """Learn of the closed durable subscriptions on nodes of earlier versions, which are not in the directory."""
+        if self._all_asked_at == self._registry.table.version:
+            return
         await self._groups.readers(from_agent, group)  # This checks the policy, and waits until the mesh is known.
         await self._load()
-        await self._wait_for_members(record.node_id for record in self._registry.records_up() if not record.client)
+        version = self._registry.table.version
+        records = self._registry.records_up()
+        await self._wait_for_members(each.node_id for each in records if not (each.client or each.is_revision_7))
+        self._all_asked_at = version
 
     async def _wait_for_members(self, nodes: Iterable[str]) -> None:
         """Wait until these nodes have reported which of their agents are in groups. They then report each change."""
@@ -450,6 +529,11 @@ class Recipients:
     async def announce_membership(self, agent: LocalMember, group: str, queue: str | None, *, is_present: bool) -> None:
         """Announce that an agent here has joined or left a group. Returns when the nodes that publish durably know."""
         one = ReportedMember(group, agent.agent_id, queue or "", agent.is_lasting, is_present)
+        typed = self._typed.get(agent.agent_id)
+        if typed is not None and is_present == ((typed.group, typed.queue) == (one.group, one.queue)):
+            one = typed if is_present else one
+        else:
+            self._typed.pop(agent.agent_id, None)  # The program has changed the agent's memberships itself.
         self._left.get(agent.agent_id, {}).pop(group, None)
         if not is_present and self._agents.get(agent.agent_id) is agent:
             left = self._left.setdefault(agent.agent_id, {})
@@ -466,12 +550,24 @@ class Recipients:
             async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
                 await asyncio.gather(*flushes, return_exceptions=True)
 
-    async def keep_membership(self, agent: LocalMember, group: str, queue: str) -> None:
-        """Keep an agent with a fixed id in its queue after it is closed, as an absent member."""
-        self._kept.pop(agent.agent_id, None)
+    async def prepare_subscription(self, agent: LocalMember, group: str, queue: str | None, function: str) -> None:
+        """Call this before a typed subscriber joins its group. If the agent ``is_lasting``, the group is durable.
+
+        ``function`` is the qualified name of a decorated subscriber, or "". Raises ``JournalError``, ``Refused``.
+        """
+        agent_id = agent.agent_id
+        key = group, queue or ""
+        self._kept.pop(agent_id, None)
         if agent.is_lasting:
-            self._kept[agent.agent_id] = ReportedMember(group, agent.agent_id, queue, True)
-            await self._load()
+            self._runtime.access.check(Act.SUBSCRIBE, group, agent_id)
+            await self._directory.begin(agent_id, key, function)
+        one = ReportedMember(group, agent_id, key[1], agent.is_lasting, True, True, agent.is_lasting)
+        self._typed[agent_id] = one
+        if agent.is_lasting:
+            self._kept[agent_id] = one
+            # Publishers of earlier versions may still have this agent's id under its former pattern.
+            for old in self._directory.table.predecessors([key]):
+                await self.announce_membership(agent, old.pattern, old.queue, is_present=False)
 
     def groups_of(self, agent: LocalMember) -> list[tuple[str, str]]:
         """The groups that an agent here is in, each with its queue or ""."""
@@ -482,6 +578,8 @@ class Recipients:
         """Announce that an agent here, which was closed, has left these groups."""
         # The id may now rejoin on another node, so this node must stop reporting that it has left.
         self._left.pop(agent.agent_id, None)
+        self._typed.pop(agent.agent_id, None)
+        self._directory.end(agent.agent_id)
         if agent.agent_id in self._kept:
             return
         for group, queue in groups:

@@ -22,7 +22,7 @@ from zmesh.base.process.timers import earliest
 from zmesh.base.sqlite.journal import Done
 from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageError
 from zmesh.messaging.durable.acks import DurableBatchAcks
-from zmesh.messaging.durable.locator import AgentLocator
+from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of
 from zmesh.messaging.durable.receipts import SpanProgress
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.shipping import Shipper
@@ -406,6 +406,26 @@ class DurableOutbox:
         finally:
             self._work.end_reassignment(plan)
 
+    async def distribute_held(self, targets_of: Callable[[StoredSpan], list[str]]) -> None:
+        """Store the held events for the queues that ``targets_of`` names, and delete them. Raises ``JournalError``."""
+        held = [span for span in self._spans.stored if span.to_agent == HELD]
+        for start in range(0, len(held), MOVED_AT_ONCE):
+            spans = held[start : start + MOVED_AT_ONCE]
+            payloads = await self._spans.read(spans)
+            commits = []
+            for span in filter(payloads.__contains__, spans):
+                stored = self._spans.stored[span]
+                for target in targets_of(stored):
+                    copy = stored.part(span.first, span.last, payloads[span])
+                    copy.to_agent = address_of(target)
+                    copy.target = target
+                    # Each group's copy has an id of its own, which is the same if a crash makes this run again.
+                    copy.message_id = copy.message_id.replace(f":{HELD:x}:", f":{copy.to_agent:x}:")
+                    commits.append(self._submit_whole(copy))
+            await asyncio.gather(*commits)
+            for span in spans:
+                self._work.reassigned(span, [span])
+
     # -- events --------------------------------------------------------------------------------------------------------
 
     def mesh_changed(self) -> None:
@@ -421,7 +441,7 @@ class DurableOutbox:
             self._shipper.apply(self.machine.handle_timeout(now))
         self._shipper.check_links()
         if self._work.begin_check(now):
-            self._reassign(self._work.plan_for_lost_agents(list(self._backlog.spans)))
+            self._reassign(self._work.plan_for_lost_agents(self._backlog.spans))
             self._work.reclaim()
             self._work.update_prefetch()
             self._reassign(self._work.plan_rebalance())
@@ -485,6 +505,12 @@ class DurableOutbox:
 
     def all_stored(self) -> Iterable[StoredSpan]:
         return self._spans.stored.values()
+
+    def backlogs(self) -> Iterator[tuple[str, int, int]]:
+        """Yield (target, unfinished messages, time of the oldest in ms) for each agent and target with work items."""
+        for (_, target), spans in self._backlog.spans.items():
+            count = sum(part.length for span in spans for part in self._work.unfinished_parts(span))
+            yield target, count, min(self._spans.stored[span].timestamp_ms for span in spans)
 
     def absent_receivers(self) -> list[int]:
         """The agents that are not present, and for which messages wait."""

@@ -17,6 +17,8 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Self
 
+from msgspec import msgpack
+
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import (
     AgentMessage,
@@ -27,6 +29,7 @@ from zmesh.base.model import (
     MessageType,
     message_sources,
 )
+from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.base.sqlite.files import JournalLoss, holds_messages
@@ -59,6 +62,7 @@ from zmesh.messaging.protocol.frames import (
     SEALED,
     DurableBatch,
     DurableBatchAck,
+    DurableGroup,
     Kind,
     MessageReport,
     RecordGroup,
@@ -328,6 +332,10 @@ class DurableMessages:
             raise NotJoined("this node has left the mesh: join again, then publish")
         self.outbox.check_room(size)
 
+    def has_spare_room(self, size: int, share: int) -> bool:
+        """Whether the outbox, with ``size`` more bytes, stays below the fraction 1 / ``share`` of its limit."""
+        return self.outbox is not None and (self.outbox.held_bytes + size) * share <= self._limit_bytes
+
     def publish(
         self,
         from_agent: int,
@@ -398,6 +406,19 @@ class DurableMessages:
         """Replace the stored members of a group, or of one of its queues."""
         if self._journal is not None and not self._is_closed:
             MemberTable(self._journal).store(*key, members)
+
+    async def stored_groups(self) -> list[DurableGroup]:
+        """Open the journal, and read its copy of the directory of durable groups. Raises ``JournalError``."""
+        await self._open()
+        rows = [] if self._journal is None else await in_thread(MemberTable(self._journal).load_groups_now)
+        return [msgpack.decode(row, type=DurableGroup) for row in rows]
+
+    async def store_groups(self, groups: Mapping[tuple[str, str], DurableGroup | None]) -> None:
+        """Commit records of that directory, or delete those that are None. Raises ``JournalError``."""
+        await self._open()
+        if self._journal is not None:
+            rows = {key: None if group is None else msgpack.encode(group) for key, group in groups.items()}
+            await wait_for_callback(partial(MemberTable(self._journal).store_groups, rows))
 
     def serve(self, agent_id: int, *, is_present: bool) -> None:
         """Start or stop delivering to an agent of this node."""

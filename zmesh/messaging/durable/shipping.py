@@ -190,7 +190,7 @@ class Shipper:
                 self.receipts.acked(span)
             else:
                 self._spans.delete_soon(stored)
-                self._lose(
+                self.lose(
                     span,
                     stored,
                     LossCause.EXPIRED,
@@ -207,7 +207,7 @@ class Shipper:
         self.receipts.acked(span)
         self.limit_prefetch(span.to_agent)
 
-    def _lose(self, span: SentSpan, stored: StoredSpan, cause: LossCause, outcome: str, detail: str) -> None:
+    def lose(self, span: SentSpan, stored: StoredSpan, cause: LossCause, outcome: str, detail: str) -> None:
         """Record that the messages of a span will not be handled."""
         for message_id, from_agent in zip(stored.ids(), stored.senders, strict=True):
             self._runtime.losses.record_durable(
@@ -351,7 +351,7 @@ class Shipper:
     def _drop_damaged(self, span: SentSpan, after: int, stored: StoredSpan) -> None:
         """Drop a span whose row is damaged. The journal has set the row aside, and the spans behind it continue."""
         self._damaged[span.to_agent, span.priority, span.last] = after
-        self._lose(
+        self.lose(
             span,
             stored,
             LossCause.DAMAGED,

@@ -11,6 +11,7 @@ import sqlite3
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
 from zlib import crc32
@@ -634,27 +635,50 @@ class StoredGroupMember(Struct, array_like=True, frozen=True):
 
 
 class MemberTable:
-    """The members of the groups to which this node publishes durably: a row of ``meta`` for each group and queue."""
+    """Who gets this node's durable publications, in rows of ``meta``.
+
+    Each group and queue has a row with its known members, and each record of the directory of durable groups has one.
+    Earlier versions ignore the latter. Loading blocks. A damaged row is reported and deleted.
+    """
 
     def __init__(self, journal: MessageJournal) -> None:
         self._journal = journal
 
     def load_now(self) -> dict[tuple[str, str], dict[int, StoredGroupMember]]:
-        """Load all members, by group or pattern, and queue or "". Blocks. A damaged row is reported and deleted."""
-        return self._journal.run(self._load)
+        """Load all members, by group or pattern, and queue or ""."""
+        rows = self._journal.run(partial(self._load, _MEMBERS))
+        return {key: {one.agent_id: one for one in _members_decoder.decode(value)} for key, value in rows.items()}
 
-    def _load(self, connection: sqlite3.Connection) -> dict[tuple[str, str], dict[int, StoredGroupMember]]:
+    def load_groups_now(self) -> list[bytes]:
+        """Load the encoded records of the directory."""
+        return list(self._journal.run(partial(self._load, _GROUPS)).values())
+
+    def _load(self, prefix: str, connection: sqlite3.Connection) -> dict[tuple[str, str], bytes]:
         found = {}
         query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
-        for name, value, checksum in connection.execute(query, (f"{_MEMBERS}*",)).fetchall():
+        for name, value, checksum in connection.execute(query, (f"{prefix}*",)).fetchall():
             if isinstance(value, bytes) and crc32(name + value) == checksum:
-                group, queue = name.decode().removeprefix(_MEMBERS).split(_MARKS)
-                found[group, queue] = {member.agent_id: member for member in _members_decoder.decode(value)}
+                group, queue = name.decode().removeprefix(prefix).split(_MARKS, 1)
+                found[group, queue] = value
             else:
                 connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
                 detail = f"the stored subscriber list of {name!r} was corrupt, and will be fetched again"
                 self._journal.report_loss(JournalLoss("corrupt_members", detail))
         return found
+
+    def store_groups(self, groups: Mapping[tuple[str, str], bytes | None], done: Done[None]) -> None:
+        """Replace records of the directory. None deletes one."""
+
+        def write(connection: sqlite3.Connection) -> None:
+            for key, value in groups.items():
+                name = _GROUPS + _MARKS.join(key)
+                if value is None:
+                    connection.execute("DELETE FROM meta WHERE name = ?", (name,))
+                else:
+                    row = name, value, crc32(name.encode() + value)
+                    connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
+
+        self._journal.submit(write, done)
 
     def store(self, group: str, queue: str, members: Iterable[StoredGroupMember]) -> None:
         """Replace the stored members of a group and queue."""
@@ -666,6 +690,7 @@ class MemberTable:
 
 _MEMBERS: Final = "members:"
 _members_decoder: Final = msgpack.Decoder(list[StoredGroupMember])
+_GROUPS: Final = "group:"
 
 
 # -- dead letters: messages that no handler could handle, kept with the reason for later inspection --------------------

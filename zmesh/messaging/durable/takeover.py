@@ -16,7 +16,15 @@ from typing import Final
 import msgspec
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.messaging.durable.locator import AgentLocator, GroupQueue, decode_target, may_overtake
+from zmesh.messaging.durable.locator import (
+    HELD,
+    AgentLocator,
+    GroupQueue,
+    address_of,
+    decode_target,
+    is_queue,
+    may_overtake,
+)
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.tables import StoredSpan
@@ -40,6 +48,8 @@ class OrphanedWork:
 
     So a program can send work and exit. This node becomes the items' sender, and they keep their ids. A sender that
     returns reclaims its work before it reassigns any, and so learns that these items are gone.
+
+    A replayed dead letter has no sender that attends to it. It returns to its queue group in the same way.
     """
 
     def __init__(self, runtime: NodeRuntime, locator: AgentLocator, inbox: DurableInbox, outbox: DurableOutbox) -> None:
@@ -71,11 +81,12 @@ class OrphanedWork:
                 self._inbox.work.suspend_and_ask([sequence])  # the sender may have reassigned the work already
             if now - since < UNATTENDED_S or sequence in self._moving:
                 continue
-            if has_sender and self._is_attended(now, sequence):
+            is_attended = has_sender and self._is_attended(now, sequence)
+            if is_attended and all(span.is_reassignable for span in self._inbox.machine.unended_spans(sequence)):
                 continue
             if self._suspend(now, sequence):
                 self._moving[sequence] = None
-                self._runtime.tasks.spawn(self._take_over(sequence, is_served=is_served))
+                self._runtime.tasks.spawn(self._take_over(sequence, is_served=is_served, only_replayed=is_attended))
         return self._check_at if senders else inf
 
     def _is_attended(self, now: float, sequence: SequenceKey) -> bool:
@@ -104,9 +115,15 @@ class OrphanedWork:
         workers: dict[tuple[object, ...], list[int]] = {}  # a cache for ``_workers_for``
         for span in spans:
             stored = self._inbox.spans.by_row[span.row]
-            if not span.is_reassignable:
+            if not (span.is_reassignable or is_queue(stored.target)):
                 continue
-            key = (stored.target, stored.group, stored.sender_node, *dict.fromkeys(stored.senders))
+            key = (
+                stored.target,
+                stored.group,
+                stored.sender_node,
+                span.is_reassignable,
+                *dict.fromkeys(stored.senders),
+            )
             if key not in workers:
                 workers[key] = self._workers_for(stored, is_served=is_served)
             if workers[key]:
@@ -119,7 +136,10 @@ class OrphanedWork:
             workers = self._locator.workers(decode_target(stored.target), stored.senders[0])
         except msgspec.DecodeError:  # earlier versions do not send the target
             return []
-        others = [one for one in workers if one != stored.to_agent and self._locator.may_forward(stored, one)]
+        if stored.is_reassignable or self._locator.home_of(stored.to_agent) == self._runtime.node_id:
+            # Only a replayed dead letter follows its own agent to another node. Other items have a sender for that.
+            workers = [one for one in workers if one != stored.to_agent]
+        others = [one for one in workers if self._locator.may_forward(stored, one)]
         if not may_overtake(stored.target):  # the work of one routing key stays together
             chosen = self._locator.choose_agent(decode_target(stored.target), stored.senders[0])
             return [one for one in others if one == chosen] or others[:1]
@@ -127,7 +147,7 @@ class OrphanedWork:
             return others
         return [one for one in others if self._locator.home_of(one) == self._runtime.node_id] or others
 
-    async def _take_over(self, sequence: SequenceKey, *, is_served: bool) -> None:
+    async def _take_over(self, sequence: SequenceKey, *, is_served: bool, only_replayed: bool) -> None:
         """Store some work in the outbox, then delete it from the inbox. After a crash in between, both have it."""
         at_once = self._at_once
         committed = []
@@ -136,6 +156,8 @@ class OrphanedWork:
             if is_served:  # an item that waits for its next attempt stays
                 stays_up_to = self._inbox.machine.blocked_after(self._runtime.clock(), sequence, 0.0) or 0
             movable = self._movable(sequence, is_served=is_served)
+            if only_replayed:
+                movable = (each for each in movable if not each[0].is_reassignable)
             chosen = list(islice(((span, workers) for span, workers in movable if span.first > stays_up_to), at_once))
             copies = [(span, workers, await self._inbox.spans.copy_of(span)) for span, workers in chosen]
             for _, _, copy in copies:
@@ -177,7 +199,7 @@ class WaitingMessages:
             return self._check_at
         self._check_at = now + WAITING_CHECK_S
         of_inbox = self._inbox.machine.unserved()
-        of_outbox = self._outbox.absent_receivers()
+        of_outbox = [agent for agent in self._outbox.absent_receivers() if agent != HELD]
         self._since = {agent: self._since.get(agent, now) for agent in (*of_inbox, *of_outbox)}
         overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
         waiting = self._find(overdue.intersection(of_inbox), overdue.intersection(of_outbox))
@@ -229,8 +251,9 @@ def _explain(agent: int, spans: list[StoredSpan]) -> str:
     ids = list(islice((each for span in spans for each in span.ids()), MAX_NAMED))
     targets = dict.fromkeys(span.target for span in spans)
     remedy = " or ".join(_remedy(agent, target) for target in islice(targets, MAX_NAMED))
+    receiver = "their queue group" if agent == address_of(spans[0].target) else f"agent {agent}"
     return (
-        f"durable messages on this node are waiting for agent {agent}, which is not running ({count:,}: "
+        f"durable messages on this node are waiting for {receiver}, which is not running ({count:,}: "
         f"{', '.join(ids)}{', ...' if count > MAX_NAMED else ''}): start {remedy}"
     )
 

@@ -21,6 +21,7 @@ from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.shipping import Shipper
 from zmesh.messaging.durable.spans import InboxSpans, InboxUpdates, OutboxSpans, expiry_of
 from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.losses import HANDLED
 from zmesh.messaging.protocol.durable import (
     ENDED,
     AckStored,
@@ -36,9 +37,11 @@ from zmesh.messaging.protocol.frames import (
     MAX_DURABLE_BATCH,
     AssignmentUpdate,
     DurableBatchAck,
+    GroupState,
     SequencePosition,
     SequenceSpan,
 )
+from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.work_queue import AbsenceTracker, Reachability, ranges_of
 from zmesh.messaging.runtime import NodeRuntime
 
@@ -159,10 +162,10 @@ class WorkQueue:
         """
         now = self._runtime.clock()
         moves: list[Move] = []
-        for agent_id, target in among:
+        for agent_id, target in list(among):
             reachability = self._locator.reachability(agent_id)
             is_lost = self._absences.must_reassign(now, agent_id, reachability)
-            if reachability is Reachability.PRESENT:
+            if reachability is Reachability.PRESENT or self._discard_if_unwanted(agent_id, target):
                 continue
             for span in self._backlog.spans.get((agent_id, target), ()):
                 if span in self._moving:
@@ -181,6 +184,20 @@ class WorkQueue:
                     # The item may have killed the node before its attempt was reported.
                     stored.is_poison_candidate = True
         return self._plan(moves)
+
+    def _discard_if_unwanted(self, agent_id: int, target: str) -> bool:
+        """Drop the copies for a durable group that was deleted, or the provisional ones for one that was replaced."""
+        ending = self._locator.ending_of(decode_target(target))
+        if ending is None:
+            return False
+        for span in [span for span in self._backlog.spans.get((agent_id, target), ()) if span not in self._moving]:
+            if ending is GroupState.DELETED:
+                detail = "the message's durable queue group was deleted"
+                self._shipper.lose(span, self._spans.stored[span], LossCause.EXPIRED, "expired", detail)
+            else:
+                self._shipper.receipts.ended(span, HANDLED, "")
+            self.reassigned(span, [span])
+        return True
 
     def plan_rebalance(self) -> Reassignment | None:
         """Move work that was never sent from busy members of queues to less busy ones."""
@@ -493,7 +510,7 @@ class ReceivedWork:
 
     def track(self, stored: StoredSpan) -> None:
         """Call this for each span that enters the inbox."""
-        if stored.is_reassignable:
+        if stored.is_reassignable or is_queue(stored.target):  # the latter includes replayed dead letters
             sequence = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
             self._sequences.setdefault(stored.to_agent, {})[sequence] = None
 

@@ -798,6 +798,9 @@ class ReportedMember(msgspec.Struct, array_like=True, frozen=True, gc=False):
     queue: Annotated[str, Meta(max_length=256)] = ""
     has_fixed_id: bool = True  # The program chose the agent's id, so the id is the same after a restart.
     is_present: bool = True
+    # The agent is a typed subscriber, so any other membership of its id belongs to an earlier version of its program.
+    is_exclusive: bool = False
+    is_in_directory: bool = False  # Its group is a ``DurableGroup``, so publishers need not remember the agent.
 
 
 class AskMembers(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
@@ -1050,6 +1053,78 @@ class ReleaseConnection(msgspec.Struct, array_like=True, frozen=True, gc=False, 
     """Tells a node of revision 7 that the sender has finished querying it, so that it closes its idle connection."""
 
 
+# A control message has at most this many durable groups or backlogs, so that it always fits into one record.
+GROUPS_PER_PART: Final = 8
+
+
+class GroupState(enum.IntEnum):
+    """Whether a durable queue group gets events. ``zmesh.messaging.durable.groups.table`` has the transitions."""
+
+    ACTIVE = 0
+    ROLLING = 1  # Its function has a new pattern, but some workers still run the old version.
+    PRESUMED_REPLACED = 2  # Another subscriber seems to have taken its place, unless a member returns soon.
+    REPLACED = 3
+    DELETED = 4
+
+
+class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=False):
+    """The record of a durable queue group. Of two records of one group, the greater one counts."""
+
+    pattern: _TopicName
+    queue: Annotated[str, Meta(min_length=1, max_length=256)]
+    changed_ms: _Number
+    state: GroupState
+    successor: Annotated[str, Meta(max_length=255)]  # the pattern that replaces this one, or ""
+    since_ms: _Number
+    function: Annotated[str, Meta(max_length=255)]  # the qualified name of its decorated subscriber, or ""
+    machine: Annotated[str, Meta(max_length=255)]  # where the group has begun
+    seen_ms: _Number  # when it last had a member; the latest time counts, whichever record has it
+
+    @property
+    def key(self) -> tuple[str, str]:
+        return self.pattern, self.queue
+
+    @property
+    def has_ended(self) -> bool:
+        return self.state >= GroupState.REPLACED
+
+
+class ShareGroups(msgspec.Struct, array_like=True, frozen=True, tag=36):
+    """Records for the receiver's directory of durable groups. This and the next two messages need revision 7."""
+
+    groups: Annotated[list[DurableGroup], Meta(max_length=GROUPS_PER_PART)]
+
+
+class AskGroups(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=37):
+    """Asks for a ``GroupsReport`` once the receiver has stored and passed on the records that were shared before."""
+
+    ticket: _Number
+    follows: bool  # The receiver first shares its whole directory, and from then on each change.
+
+
+class AskBacklogs(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=38):
+    """Asks how many events in the receiver's journal wait for each durable group."""
+
+    ticket: _Number
+
+
+class GroupBacklog(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The unhandled events of a durable group in one journal."""
+
+    pattern: _TopicName
+    queue: Annotated[str, Meta(max_length=256)]
+    events: _Number
+    oldest_ms: _Number
+
+
+class GroupsReport(msgspec.Struct, array_like=True, frozen=True, tag=39):
+    """Answers ``AskGroups``, without backlogs, or is one part of the answer to ``AskBacklogs``."""
+
+    ticket: _Number
+    backlogs: Annotated[list[GroupBacklog], Meta(max_length=GROUPS_PER_PART)] = []
+    is_last: bool = True
+
+
 ControlMessage = (
     AskOutcome
     | OutcomeReport
@@ -1087,6 +1162,10 @@ ControlMessage = (
     | AskTopics
     | TopicsReport
     | ReleaseConnection
+    | ShareGroups
+    | AskGroups
+    | AskBacklogs
+    | GroupsReport
 )
 
 

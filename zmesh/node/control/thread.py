@@ -569,9 +569,7 @@ class ControlLoop:
         self.nat_traversal: NatTraversal = NatTraversal(
             shared, self.membership, self.handshakes, relays, self._announce_relays
         )
-        self.dial_back: DialBackService = DialBackService(
-            shared, self.membership, self.handshakes, self.checks, relays
-        )
+        self.dial_back: DialBackService = DialBackService(shared, self.membership, self.handshakes, self.checks, relays)
         self.path_repair: PathRepair = PathRepair(
             shared, self.membership, self.handshakes, self.checks, self.nat_traversal
         )

@@ -1,0 +1,47 @@
+"""The parts of ``zmesh topics`` and ``zmesh doctor`` that concern durable queue groups."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import TYPE_CHECKING
+
+from zmesh.base.model import show_count
+from zmesh.tools.framework.console import Report
+from zmesh.tools.framework.options import Argument
+from zmesh.tools.framework.output import first_rows, table
+
+if TYPE_CHECKING:
+    from zmesh.gateway.services.durable_groups import DurableGroupSummary
+    from zmesh.gateway.services.topics import TopicSummary
+
+DELETE = Argument("--delete", "delete the durable queue group of TOPIC with this name, and its waiting events", "QUEUE")
+COLUMNS = ("DURABLE GROUP", "QUEUE", "RUNNING", "BACKLOG", "OLDEST EVENT", "AGE")
+
+
+def group_reports(topics: Sequence[TopicSummary], *, may_summarize: bool) -> list[Report]:
+    """The table of the topics' durable groups, the longest backlog first. In JSON, each topic has its groups."""
+    groups = dict.fromkeys(group for topic in topics for group in topic.durable_groups)
+    rows = [COLUMNS, *map(_row, sorted(groups, key=lambda group: -group.backlog))]
+    return [Report("", ["", *(first_rows if may_summarize else table)(rows)])] if groups else []
+
+
+def _row(group: DurableGroupSummary) -> list[str]:
+    oldest = _duration(group.oldest_s) if group.backlog else "-"
+    running = "yes" if group.is_served else "no"
+    return [group.pattern, group.queue, running, f"{group.backlog:,}", oldest, _duration(group.age_s)]
+
+
+def _duration(seconds: float) -> str:
+    return str(timedelta(seconds=int(seconds)))
+
+
+def describe_unserved(group: DurableGroupSummary) -> tuple[str, str]:
+    """The doctor's text and advice for a group without a running member."""
+    text = (
+        f"the durable queue group {group.queue!r} of {group.pattern!r} has no running subscriber, and a backlog of "
+        f"{show_count(group.backlog, 'event')}"
+    )
+    command = shlex.join(["zmesh", "topics", group.pattern, "--delete", group.queue])
+    return text, f"start its subscriber. If it is no longer needed, run: {command}"

@@ -1,0 +1,10 @@
+"""Durable queue groups: they belong to the mesh, and outlast every process (docs/design/04-durable-messages.md).
+
+The *directory* has one record for each pattern and queue name. A publisher stores a copy of a durable event for each
+group that the directory lists, whether or not the group has a running member.
+
+- ``table``: ``GroupTable`` has the records, merges them, and decides what a changed pattern means
+- ``directory``: ``GroupDirectory`` stores the table in the journal, and replicates it
+- ``held``: a publisher that is cut off keeps its events for the groups that it cannot know yet
+- ``listing``: the groups with their backlogs, for ``zmesh topics`` and ``zmesh doctor``
+"""

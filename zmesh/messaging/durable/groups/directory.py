@@ -1,0 +1,389 @@
+"""``GroupDirectory``: this node's copy of the directory of durable groups (docs/spec/07-durable.md, section 5)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Final
+from zlib import crc32
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import NodeStatus
+from zmesh.base.process.tasks import race
+from zmesh.base.records import NodeRecord
+from zmesh.errors import JournalError, NetworkError, NotJoined, UsageError
+from zmesh.messaging.durable.groups.table import MAX_GROUPS, SEEN_MS, GroupTable, Key, changed
+from zmesh.messaging.durable.service import DurableMessages
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.node_rpc import NodeRpc
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.frames import (
+    GROUPS_PER_PART,
+    AskGroups,
+    DurableGroup,
+    GroupsReport,
+    GroupState,
+    ShareGroups,
+)
+from zmesh.registry.initial_sync import InitialSync
+from zmesh.registry.registry import Registry
+from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.security.policy.enforcer import machine_of
+from zmesh.security.policy.rules import ANYTHING, Act
+
+KEEPER_MACHINES: Final = 3
+KEEPERS_PER_MACHINE: Final = 2  # With a second one, the machine has a copy while either process is being replaced.
+FORWARD_S: Final = 2.0  # how long a keeper waits for its followers to receive a change
+ANSWER_S: Final = 2 * FORWARD_S  # how long a node waits for a keeper that is up
+CHECK_S: Final = 0.25  # the minimum interval between checks of the keepers, and of this node's own groups
+RETRY_S: Final = 5.0  # the interval between attempts to store records
+# A group that is presumed replaced gets this long to start again. Subscribers of one program start within that time.
+PRESUMED_S: Final = 5.0
+
+
+class GroupDirectory:
+    """Replicates the ``GroupTable`` among the nodes that publish or subscribe durably. Used on the loop's thread.
+
+    Each such node has the whole table in its journal, so it keeps working alone, and in any partition. It *follows* a
+    few **keepers**: it exchanges its table with them once, and after that they pass each other every change. All nodes
+    choose the same keepers from the same members, and prefer those whose record says that they have a copy. So a new
+    node finds the table as long as any node with a copy is running. If too few have one, other nodes become keepers.
+    """
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        rpc: NodeRpc,
+        durable: DurableMessages,
+        peers: InitialSync,
+        *,
+        absence_s: float,
+        announce_copy: Callable[[], None] | None,
+    ) -> None:
+        """``announce_copy`` sets ``has_durable_groups`` in this node's record. It is None for a node without a disk."""
+        self.table = GroupTable(int(absence_s * 1000), self.is_served)
+        self._runtime = plane.runtime
+        self._own = plane.runtime.node_id
+        self._registry = registry
+        self._rpc = rpc
+        self._durable = durable
+        self._peers = peers
+        self._announce_copy = announce_copy
+        self._is_loaded = False
+        self._is_announced = False
+        self._knows_mesh = False
+        self._is_isolated = False  # This node has lost half of the machines, or has found none of them at its start.
+        self._lacks_copies = False  # All nodes that have a copy of the directory are down.
+        self._machines = 0  # how many machines were up at the last change of the mesh
+        self._keepers: list[str] = []
+        self._chosen_at = -1  # the version of the member table from which the keepers were chosen
+        # Maps each followed node to its incarnation, and to the task of the first exchange with it.
+        self._followed: dict[str, tuple[int, asyncio.Task[None]]] = {}
+        self._unanswered: dict[str, None] = {}  # followed nodes whose directory has not arrived in time
+        self._followers: dict[str, int] = {}  # the incarnation of each node that gets all changes from this one
+        self._unsaved: dict[Key, None] = {}
+        self._settling: asyncio.Task[None] | None = None  # ends when all changes so far are stored and passed on
+        self._members: dict[int, Key] = {}  # the agents of this node that serve groups
+        self._unserved_since: dict[Key, float] = {}  # for the predecessors of those groups
+        plane.dispatcher.register_control(ShareGroups, self._receive_groups)
+        plane.dispatcher.register_control(AskGroups, self._receive_question)
+        plane.links.on_renewed.append(lambda node_id: self._follow_again([node_id]))
+        plane.dispatcher.on_session_lost.append(lambda node_id, *_: self._follow_again([node_id]))
+        self._runtime.access.on_policy.append(lambda: self._follow_again(list(self._followed)))
+
+    async def load(self) -> None:
+        """Open the journal, and read the records in it. Raises ``JournalError``."""
+        if not self._is_loaded and self._announce_copy is not None:
+            stored = await self._durable.stored_groups()
+            self._is_loaded = True
+            for group in stored:
+                self.table.merge(group)
+            self._keep_copy()
+
+    def _keep_copy(self) -> None:
+        if self.table.records and not self._is_announced and self._announce_copy is not None:
+            self._is_announced = True
+            self._announce_copy()
+            self._runtime.timers.add(self._check, CHECK_S)
+
+    # -- keepers -------------------------------------------------------------------------------------------------------
+
+    async def learn(self, others: Iterable[str] = ()) -> None:
+        """Wait until this node follows the keepers and the nodes ``others``. Returns at once if it already does."""
+        if not self._knows_mesh:
+            has_met_all = await self._peers.wait_until_complete()
+            self._knows_mesh = True
+            self._update()
+            self._is_isolated |= not has_met_all and self._machines == 1
+        while exchanges := self._follow(others):
+            await asyncio.wait(exchanges)
+
+    def _follow(self, others: Iterable[str] = ()) -> list[asyncio.Task[None]]:
+        """Begin to follow the keepers, and ``others``. Returns the exchanges that have not ended."""
+        self._update()
+        exchanges = []
+        for node_id in (*self._keepers, *others):
+            if node_id == self._own:
+                continue
+            if node_id not in self._followed:
+                if not self._is_up(node_id) or not self._registry.table.nodes[node_id].record.is_revision_7:
+                    continue
+                self._share(node_id, list(self.table.records.values()))
+                exchange = self._runtime.tasks.spawn(self._exchange(node_id))
+                self._followed[node_id] = self._registry.incarnation_of(node_id), exchange
+            if not (exchange := self._followed[node_id][1]).done():
+                exchanges.append(exchange)
+        return exchanges
+
+    def _update(self) -> None:
+        """Choose the keepers, and find out whether this node is cut off, if the mesh has changed."""
+        table = self._registry.table
+        if self._chosen_at == table.version:
+            return
+        self._chosen_at = table.version
+        self._keepers = choose_keepers(filter(self._may_keep, table.records_up()))
+        self._followed = {name: each for name, each in self._followed.items() if self._is_up(name, each[0])}
+        up, silent = self._count_machines()
+        copies = [name for name, node in table.nodes.items() if node.record.has_durable_groups]
+        # The registry forgets silent nodes after a while, so each condition lasts until a node returns.
+        self._is_isolated = silent >= up or (self._is_isolated and up <= self._machines)
+        self._lacks_copies = (self._lacks_copies or bool(copies)) and not any(map(self._is_up, copies))
+        self._machines = up
+
+    def _count_machines(self) -> tuple[int, int]:
+        """How many machines are up, and how many others have fallen silent without leaving."""
+        nodes = [node for node in self._registry.table.nodes.values() if not (node.record.client or node.has_left)]
+        up = {machine_of(node.record.node_id) for node in nodes if node.liveness is NodeStatus.ACTIVE}
+        return len(up), len({machine_of(node.record.node_id) for node in nodes} - up)
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether groups may exist that this node cannot learn of now."""
+        self._update()
+        if self._is_isolated or self._lacks_copies:
+            return True
+        others = [name for name in self._keepers if name != self._own] if self._unanswered else []
+        return bool(others) and all(name in self._unanswered for name in others)
+
+    def _follow_again(self, nodes: Iterable[str]) -> None:
+        """Repeat the exchange with these nodes, because changes may have been lost or refused."""
+        for node_id in nodes:
+            self._followed.pop(node_id, None)
+
+    def _may_keep(self, record: NodeRecord) -> bool:
+        return record.is_revision_7 and not record.client and self._uses_topics(record.node_id)
+
+    def _uses_topics(self, node_id: str) -> bool:
+        access = self._runtime.access
+        return access.enforced is None or any(
+            access.enforced.allows_some(access.actor_of(node_id), act) for act in (Act.PUBLISH, Act.SUBSCRIBE)
+        )
+
+    def _is_up(self, node_id: str, incarnation: int = 0) -> bool:
+        current = self._registry.incarnation_of(node_id)
+        return bool(current) and incarnation in (0, current) and self._registry.is_alive(node_id)
+
+    async def _exchange(self, node_id: str) -> None:
+        """Begin to follow a node. Its answer is waited for only once, but still counts if it is late."""
+        asking = self._runtime.tasks.spawn(self._ask(node_id, follows=True))
+        self._unanswered[node_id] = None
+        await self._while_up(node_id, asyncio.wait([asking]), ANSWER_S)
+
+    async def _ask(self, node_id: str, *, follows: bool) -> None:
+        """Wait until a node has stored and passed on what it was sent, or its session has ended."""
+        with suppress(NetworkError):
+            await self._rpc.call(node_id, partial(AskGroups, follows=follows), GroupsReport)
+            self._unanswered.pop(node_id, None)
+            self._runtime.timers.wake()
+
+    async def _while_up(self, node_id: str, work: Awaitable[object], timeout_s: float) -> None:
+        is_down = partial(self._registry.table.is_gone, node_id)
+        timeout_s = self._runtime.with_min_wait(timeout_s)
+        with suppress(NetworkError):
+            await race(work, self._registry.table.wait_at_most(is_down, timeout_s, "no answer about durable groups"))
+
+    def _receive_question(self, outbox: Outbox, question: AskGroups) -> None:
+        self._runtime.tasks.spawn(self._answer(outbox, question))
+
+    async def _answer(self, outbox: Outbox, question: AskGroups) -> None:
+        node_id = outbox.origin.node_id
+        if question.follows:
+            self._followers[node_id] = self._registry.incarnation_of(node_id)
+            _send_groups(outbox, list(self.table.records.values()))
+        await self._settled()
+        if outbox.closed is None:
+            outbox.append_control(GroupsReport(question.ticket))
+
+    # -- changes -------------------------------------------------------------------------------------------------------
+
+    def _receive_groups(self, outbox: Outbox, shared: ShareGroups) -> None:
+        node_id = outbox.origin.node_id
+        self._apply([group for group in shared.groups if self._may_share(node_id, group)], node_id)
+
+    def _may_share(self, node_id: str, group: DurableGroup) -> bool:
+        """Any keeper may pass a group on. Taking its events away needs the right to receive them, or to administer."""
+        policy = self._runtime.access.enforced
+        if policy is None:
+            return True
+        actor = self._runtime.access.actor_of(node_id)
+        if policy.find(actor, Act.SUBSCRIBE, group.pattern) or policy.find(actor, Act.ADMINISTER, ANYTHING):
+            return True
+        return group.state is GroupState.ACTIVE and self._uses_topics(node_id)
+
+    def _apply(self, groups: Sequence[DurableGroup], source: str = "") -> None:
+        """Merge records. Store those that are news, and pass them on."""
+        if any(group.key not in self.table.records for group in groups):
+            self._unsaved |= dict.fromkeys(self.table.make_room(self._runtime.wall_ms()))
+        news = [self.table.records[group.key] for group in groups if self.table.merge(group)]
+        if not news:
+            return
+        self._unsaved |= dict.fromkeys(group.key for group in news)
+        self._keep_copy()
+        # A follower's incarnation is 0 if its question has arrived before its record.
+        self._followers = {
+            name: incarnation
+            for name, incarnation in self._followers.items()
+            if incarnation in (0, self._registry.incarnation_of(name))
+        }
+        receivers = dict.fromkeys(self._followers)
+        if source not in self._keepers or self._own in self._keepers:
+            receivers |= dict.fromkeys(self._followed)
+        receivers.pop(source, None)
+        for node_id in receivers:
+            self._share(node_id, news)
+        self._settling = self._runtime.tasks.spawn(self._settle(list(filter(self._is_up, receivers)), self._settling))
+        self._runtime.timers.wake()
+
+    def _share(self, node_id: str, groups: Sequence[DurableGroup]) -> None:
+        if groups and self._registry.incarnation_of(node_id):
+            _send_groups(self._rpc.link_to(node_id), groups)
+
+    async def _settle(self, receivers: list[str], earlier: asyncio.Task[None] | None) -> None:
+        flushes = [
+            self._while_up(each, self._rpc.link_to(each).flush_control_messages(), FORWARD_S) for each in receivers
+        ]
+        await asyncio.gather(self._save(), *flushes)
+        if earlier is not None:
+            await asyncio.wait([earlier])
+
+    async def _settled(self) -> None:
+        if self._settling is not None and not self._settling.done():
+            await asyncio.wait([self._settling])
+
+    async def _save(self) -> None:
+        keys = self._unsaved
+        self._unsaved = {}
+        if not keys or self._announce_copy is None:
+            return
+        try:
+            await self.load()
+            await self._durable.store_groups({key: self.table.records.get(key) for key in keys})
+        except NotJoined:
+            return
+        except JournalError as error:
+            self._unsaved |= keys
+            reason = f"cannot store the list of durable queue groups, so it is only kept in memory: {error}"
+            self._runtime.incidents.begin(IncidentKind.JOURNAL_FAILED, source="durable groups", reason=reason)
+            self._runtime.tasks.spawn(self._save_later())
+        else:
+            self._runtime.incidents.end(IncidentKind.JOURNAL_FAILED, source="durable groups")
+
+    async def _save_later(self) -> None:
+        await asyncio.sleep(RETRY_S)
+        await self._save()
+
+    async def _commit(self, groups: Sequence[DurableGroup]) -> None:
+        """Make a change, and wait until the keepers have stored it, and their followers have it."""
+        self._apply(groups)
+        if groups:
+            keepers = [node_id for node_id in self._keepers if node_id in self._followed]
+            answers = (self._while_up(each, self._ask(each, follows=False), ANSWER_S) for each in keepers)
+            await asyncio.gather(self._settled(), *answers)
+
+    async def delete(self, key: Key) -> None:
+        """Delete a group. Its publishers then drop its backlog. Raises ``UsageError``."""
+        await self.learn()
+        group = self.table.records.get(key)
+        name = f"durable queue group {key[1]!r} of {key[0]!r}"
+        if group is None or group.has_ended:
+            raise UsageError(f"there is no {name}: 'zmesh topics' lists the groups")
+        if self.is_served(key):
+            raise UsageError(f"the {name} has a running member: stop its subscribers first")
+        await self._commit([changed(group, self._runtime.wall_ms(), state=GroupState.DELETED, successor="")])
+
+    # -- members on this node ------------------------------------------------------------------------------------------
+
+    async def begin(self, agent_id: int, key: Key, function: str) -> None:
+        """Record that an agent here serves a group. Raises ``JournalError``."""
+        await self.load()
+        await self.learn()
+        now_ms = self._runtime.wall_ms()
+        machine = machine_of(self._own)
+        own = DurableGroup(*key, now_ms, GroupState.ACTIVE, "", now_ms, function, machine, now_ms)
+        changes = self.table.begin(own, set(self._members.values()))
+        self._members[agent_id] = key
+        await self._commit(changes or self.table.confirm(key, now_ms))
+        if key not in self.table.records:
+            raise JournalError(
+                f"the mesh has reached its limit of {MAX_GROUPS:,} durable queue groups: delete unused ones with "
+                "'zmesh topics PATTERN --delete QUEUE'"
+            )
+
+    def end(self, agent_id: int) -> None:
+        """Record that an agent here was closed. Its group stays."""
+        self._members.pop(agent_id, None)
+
+    def is_served(self, key: Key) -> bool:
+        """Whether a group has a member on a node that is up."""
+        return any(self._is_up(node_id) for _, node_id, _ in self._registry.members(key))
+
+    def _check(self, now: float) -> float:
+        """Follow new keepers, keep this node's groups alive, and end the groups that they replace."""
+        self._follow()
+        if not self._members:
+            return inf
+        now_ms = self._runtime.wall_ms()
+        own = dict.fromkeys(self._members.values())
+        changes = [change for key in own for change in self.table.confirm(key, now_ms)]
+        unserved = [
+            group
+            for group in self.table.predecessors(own)
+            if not (group.has_ended or group.key in own or self.is_served(group.key))
+        ]
+        self._unserved_since = {group.key: self._unserved_since.get(group.key, now) for group in unserved}
+        for group in unserved:
+            if group.state is GroupState.ROLLING or now - self._unserved_since[group.key] >= PRESUMED_S:
+                changes.append(changed(group, now_ms, state=GroupState.REPLACED))
+        self._apply(changes)
+        return now if unserved else now + SEEN_MS / 2000
+
+
+def choose_keepers(records: Iterable[NodeRecord]) -> list[str]:
+    """Choose the keepers among these nodes. The result depends neither on their order, nor on who chooses."""
+    machines: dict[str, list[NodeRecord]] = {}
+    for record in records:
+        machines.setdefault(machine_of(record.node_id), []).append(record)
+
+    def rank(machine: str) -> tuple[bool, bool, int, str]:
+        nodes = machines[machine]
+        has_copy = any(node.has_durable_groups for node in nodes)
+        return not has_copy, is_ephemeral(nodes[0].certificate), crc32(machine.encode()), machine
+
+    keepers: list[str] = []
+    for machine in sorted(machines, key=rank)[:KEEPER_MACHINES]:
+        # The node with the machine's own name is the most likely one to run again after a restart.
+        ranked = sorted(
+            (node.node_id != machine, not node.has_durable_groups, node.node_id) for node in machines[machine]
+        )
+        keepers += [node_id for _, _, node_id in ranked[:KEEPERS_PER_MACHINE]]
+    return keepers
+
+
+def _send_groups(link: Outbox, groups: Sequence[DurableGroup]) -> None:
+    for at in range(0, len(groups), GROUPS_PER_PART):
+        if link.closed is None:
+            link.append_control(ShareGroups(list(groups[at : at + GROUPS_PER_PART])))

@@ -1,0 +1,179 @@
+"""The records of durable queue groups, and the rules for changing them. This module does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.base.limits import MAX_NUMBER
+from zmesh.base.wildcards import WildcardIndex, overlaps
+from zmesh.messaging.durable.locator import GroupQueue
+from zmesh.messaging.protocol.frames import DurableGroup, GroupState
+
+Key = tuple[str, str]  # a pattern and a queue name
+
+SEEN_MS: Final = 3_600_000  # how often it is recorded that a member is still present
+MAX_GROUPS: Final = 10_000  # Each user of the directory holds all of it.
+
+
+class GroupTable:
+    """One copy of the directory. Copies converge, because ``merge`` keeps the greater of two records.
+
+    A deploy that changes a pattern creates a new group, the *successor* of the old one. A pattern and a queue name do
+    not show whether two overlapping groups are versions of one subscriber, or two services. So a new group replaces an
+    overlapping one with the same queue name in only two cases:
+
+    - Both have the same function. The old group is ROLLING for as long as it has members, and an event that matches
+      both patterns is stored once.
+    - The old group has begun on the same machine, and has no member. It is PRESUMED_REPLACED for a few seconds, in case
+      it is only starting late. Its copies from that time are provisional.
+
+    The old group is then REPLACED, and the successor's members handle its backlog. Only ``merge`` changes the table:
+    the other methods return the records to merge.
+    """
+
+    def __init__(self, absence_ms: int, is_served: Callable[[Key], bool]) -> None:
+        """``is_served`` says whether a group has a running member. Without one, it gets events for ``absence_ms``."""
+        self.records: dict[Key, DurableGroup] = {}
+        self._index: WildcardIndex[Key] = WildcardIndex()
+        self._absence_ms = absence_ms
+        self._is_served = is_served
+
+    def merge(self, group: DurableGroup) -> bool:
+        """Add what a record says. Returns whether the table has changed."""
+        known = self.records.get(group.key)
+        if known is not None:
+            group = replace(max(known, group), seen_ms=max(known.seen_ms, group.seen_ms))
+        elif len(self.records) >= MAX_GROUPS:
+            return False
+        self.records[group.key] = group
+        self._index.add(group.pattern, group.key)
+        return group != known
+
+    def make_room(self, now_ms: int) -> list[Key]:
+        """If the table is full, remove the groups that get no events any more. Returns their keys."""
+        if len(self.records) < MAX_GROUPS:
+            return []
+        removed = [key for key, group in self.records.items() if not self.is_live(group, now_ms)]
+        for key in removed:
+            del self.records[key]
+            self._index.discard(key[0], key)
+        return removed
+
+    # -- publishing ----------------------------------------------------------------------------------------------------
+
+    def is_live(self, group: DurableGroup, now_ms: int) -> bool:
+        """Whether a group gets events."""
+        is_recent = now_ms - group.seen_ms <= self._absence_ms + SEEN_MS
+        return not group.has_ended and (is_recent or self._is_served(group.key))
+
+    def targets(self, topic: str, others: Iterable[Key], now_ms: int) -> list[GroupQueue]:
+        """The queues that get a copy of an event. ``others`` are matching queues that are known to have members."""
+        live = (key for key in self._index.match(topic) if self.is_live(self.records[key], now_ms))
+        chosen: dict[Key, GroupQueue] = {}
+        for key in dict.fromkeys((*live, *others)):
+            group = self.records.get(key)
+            if group is not None and group.state is GroupState.PRESUMED_REPLACED:
+                chosen[key] = GroupQueue(*key, unless_replaced_by=group.successor)
+            elif (successor := self.successor_of(key)) is not None:
+                # The old group gets the only copy, because that copy can follow to the successor later.
+                chosen[successor] = GroupQueue(*key)
+            else:
+                chosen.setdefault(key, GroupQueue(*key))
+        return list(chosen.values())
+
+    def missed(self, topic: str, served: Iterable[Key], published_ms: int) -> list[GroupQueue]:
+        """The queues that had begun when an event was published, but were not among the ``served`` ones."""
+        have_it = {heir for key in served for heir in self.heirs(GroupQueue(*key))}
+        have_it |= {(self.records[key].successor, key[1]) for key in have_it if key in self.records}
+        return [
+            target
+            for target in self.targets(topic, (), published_ms)
+            if have_it.isdisjoint(self.heirs(target))
+            and self.records[target.pattern, target.name].since_ms <= published_ms
+        ]
+
+    def successor_of(self, key: Key) -> Key | None:
+        """The group whose members handle this group's events if it has no member itself."""
+        group = self.records.get(key)
+        if group is None or group.state not in (GroupState.ROLLING, GroupState.REPLACED):
+            return None
+        return group.successor, group.queue
+
+    def heirs(self, target: GroupQueue) -> Iterator[Key]:
+        """Yield the queues whose members may handle a stored copy, best first."""
+        seen: dict[Key, None] = {}
+        key: Key | None = (target.pattern, target.name)
+        while key is not None and key not in seen and key[0] != target.unless_replaced_by:
+            seen[key] = None
+            yield key
+            key = self.successor_of(key)
+
+    def ending_of(self, target: GroupQueue) -> GroupState | None:
+        """DELETED or REPLACED if nobody needs a stored copy any more, and otherwise None."""
+        for key in self.heirs(target):
+            group = self.records.get(key)
+            if group is None or not group.has_ended:
+                break
+            if group.state is GroupState.DELETED or group.successor == target.unless_replaced_by:
+                return group.state
+        return None
+
+    # -- subscribing ---------------------------------------------------------------------------------------------------
+
+    def begin(self, own: DurableGroup, served_here: Collection[Key]) -> list[DurableGroup]:
+        """The changes for a member that starts. ``own`` is the record that its group gets if the group is new."""
+        now_ms = own.changed_ms
+        known = self.records.get(own.key)
+        if known is not None and not known.has_ended:
+            # If no worker runs the new version of a rolling deploy, the deploy was rolled back.
+            is_rollback = known.state is GroupState.ROLLING and not self._is_served((known.successor, known.queue))
+            if not is_rollback:
+                renamed = own.function not in ("", known.function) and known.state is GroupState.ACTIVE
+                return [changed(known, now_ms, function=own.function)] if renamed else []
+        overlapping = [old for old in self._overlapping(own) if old.key not in served_here]
+        versions = [old for old in overlapping if own.function and old.function == own.function]
+        changes = [
+            changed(old, now_ms, state=GroupState.ROLLING if self._is_served(old.key) else GroupState.REPLACED)
+            for old in versions
+        ] or [
+            changed(old, now_ms, state=GroupState.PRESUMED_REPLACED)
+            for old in overlapping
+            if old.machine == own.machine and not self._is_served(old.key)
+        ]
+        since_ms = min(group.since_ms for group in (own, *versions))
+        own = replace(own, changed_ms=max(now_ms, _after(known)), since_ms=since_ms)
+        return [own, *(replace(old, successor=own.pattern) for old in changes)]
+
+    def _overlapping(self, group: DurableGroup) -> Iterator[DurableGroup]:
+        for other in self.records.values():
+            is_other = other.queue == group.queue and other.pattern != group.pattern
+            if is_other and not other.has_ended and overlaps(other.pattern, group.pattern):
+                yield other
+
+    def confirm(self, key: Key, now_ms: int) -> list[DurableGroup]:
+        """The changes that say that a group has a running member."""
+        group = self.records.get(key)
+        if group is None:
+            return []
+        if group.state not in (GroupState.ACTIVE, GroupState.ROLLING):
+            successor = self.records.get((group.successor, group.queue))
+            if successor is not None and group.function and successor.function == group.function:
+                return [changed(group, now_ms, state=GroupState.ROLLING)]
+            return [changed(group, now_ms, state=GroupState.ACTIVE, successor="")]
+        return [replace(group, seen_ms=now_ms)] if now_ms - group.seen_ms >= SEEN_MS else []
+
+    def predecessors(self, keys: Collection[Key]) -> list[DurableGroup]:
+        """The groups that these groups have replaced, or are about to replace."""
+        return [group for group in self.records.values() if (group.successor, group.queue) in keys]
+
+
+def changed(group: DurableGroup, now_ms: int, **changes: object) -> DurableGroup:
+    """The next version of a record. It is greater than ``group`` even if this machine's clock is behind."""
+    return replace(group, changed_ms=max(now_ms, _after(group)), **changes)
+
+
+def _after(group: DurableGroup | None) -> int:
+    return 0 if group is None else min(group.changed_ms + 1, MAX_NUMBER)
