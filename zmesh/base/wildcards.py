@@ -55,6 +55,16 @@ def overlaps(one: str, other: str) -> bool:
     return one.count(".") == other.count(".")
 
 
+def covers(wide: str, narrow: str) -> bool:
+    """Whether the pattern ``wide`` matches every name that the pattern ``narrow`` matches."""
+    for ours, theirs in zip(wide.split("."), narrow.split("."), strict=False):
+        if ours == REST:
+            return True
+        if theirs == REST or ours not in (ONE, theirs):
+            return False
+    return wide.count(".") == narrow.count(".")
+
+
 def matches(pattern: str, name: str) -> bool:
     """Whether ``pattern`` matches ``name``. A pattern without wildcards matches only itself."""
     wanted = pattern.split(".")

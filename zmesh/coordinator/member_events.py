@@ -254,7 +254,7 @@ class MemberEventHandler:
 
     def _close_link(self, node_id: str, reason: str) -> None:
         self._links.close(node_id, reason)
-        self._agent_manager.groups.forget_peer(node_id)
+        self._agent_manager.groups.forget_peer(node_id, may_return=node_id not in self._shut_down)
 
     def _cancel_removal(self, node_id: str) -> None:
         removal = self._removals.pop(node_id, None)

@@ -48,7 +48,7 @@ from zmesh.errors import (
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.durable.service import DurableMessages
-from zmesh.messaging.groups.publisher import Groups
+from zmesh.messaging.groups.publisher import Groups, PublishedRecord
 from zmesh.messaging.groups.queue_groups import Queues
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
@@ -683,7 +683,7 @@ class AgentManager:
         handler_concurrency: int,
         member_absence_s: float,
         agents_changed: Callable[[tuple[AgentRecord, ...]], None],
-        announce_publisher: Callable[[], None],
+        own_record: PublishedRecord,
         control: LoadChannel,
         peers: InitialSync,
     ) -> None:
@@ -708,7 +708,7 @@ class AgentManager:
         self.queues = Queues(
             runtime, registry, self.router, plane.requests, plane.dispatcher.delivery_status, self._append
         )
-        self.groups = Groups(plane, signer, self.queues, self.announce, announce_publisher, peers)
+        self.groups = Groups(plane, signer, self.queues, self.announce, own_record, peers)
         self.pacer = SendPacer(plane, self.groups.publisher)
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}

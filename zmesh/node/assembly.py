@@ -327,7 +327,7 @@ class Node:
             handler_concurrency=self.config.handler_concurrency,
             member_absence_s=self.config.durable_absence_s,
             agents_changed=self.own_record.set_agents,
-            announce_publisher=self.own_record.set_publishing,
+            own_record=self.own_record,
             control=self.control,
             peers=self.initial_sync,
         )

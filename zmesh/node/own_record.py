@@ -130,6 +130,12 @@ class OwnRecord:
     def set_publishing(self) -> None:
         self.change(publishes=True)
 
+    def set_subscriptions(self, groups: tuple[str, ...]) -> None:
+        self.change(subscriptions=groups)
+
+    def set_publications(self, groups: tuple[str, ...]) -> None:
+        self.change(publications=groups)
+
     def set_maintenance(self, is_on: bool) -> None:
         self.change(maintenance=is_on)
 

@@ -68,6 +68,7 @@ SUBJECTS: Final = {
     "slow-links": "tests.subjects.slow_links:SlowLinksSubject",
     "broadcast": "tests.subjects.broadcast:BroadcastSubject",
     "broadcast-patterns": "tests.subjects.broadcast:PatternSubject",
+    "subscriptions": "tests.subjects.subscriptions:SubscriptionsSubject",
     "durable": "tests.subjects.durable:DurableSubject",
     "plumtree": "tests.subjects.plumtree:PlumtreeSubject",
     "replication": "tests.subjects.replication:ReplicationSubject",

@@ -26,10 +26,8 @@ from tests.support.real_meshes import (
 )
 from zmesh.base.records import NodeRecord
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
-from zmesh.messaging.groups.publisher import Groups, PublishedTopic, Publisher
-from zmesh.messaging.groups.subscriber import topic_of
+from zmesh.messaging.groups.publisher import Groups
 from zmesh.messaging.links.link_table import LinkTable
-from zmesh.messaging.protocol.topics import PublisherEffect
 from zmesh.node import peer_finder
 from zmesh.node.control.thread import ControlPlane
 from zmesh.registry.protocol import view
@@ -210,37 +208,16 @@ async def test_only_members_of_a_group_hear_the_publishers(home: Path, loop: str
         await until(lambda: all(ear.heard == [b"first"] for ear in mesh.ears[:3]), "all in the group hear it")
         assert [heard_by(node) for node in mesh.nodes] == [["n5"]] * 3 + [[]] * (NODES - 3)
         await mesh.agents[1].leave_group("lab")
-        assert heard_by(mesh.nodes[1]) == []
         await mesh.agents[7].join_group("lab")
-        assert heard_by(mesh.nodes[7]) == ["n5"]
         await (await mesh.agents[5].publish("lab", b"second")).delivered(PATIENCE_S)
         await until(lambda: mesh.ears[7].heard == [b"second"], "who has joined since hears it")
+        assert heard_by(mesh.nodes[7]) == ["n5"]
         assert mesh.ears[1].heard == [b"first"]
 
 
-@pytest.mark.ablation
-@pytest.mark.slow
 @pytest.mark.usefixtures("every_mesh_is_wide")
 @in_loop
-async def test_without_the_wait_nobody_hears_the_first_message(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async def at_once(self: Publisher, timeout_s: float) -> None:
-        """Wait for nobody."""
-
-    async with wide_mesh(home, 4) as mesh:
-        for agent in mesh.agents[:3]:
-            await agent.join_group("lab")
-        with monkeypatch.context() as patch:
-            patch.setattr(Publisher, "wait_for_subscribers", at_once)
-            await mesh.agents[3].publish("lab", b"first")
-        lab = node_of(mesh.nodes[3]).agent_manager.groups.publisher.topic("lab").machine
-        await until(lambda: all(lab.is_subscribed(f"n{number}") for number in range(3)), "all have subscribed since")
-        await (await mesh.agents[3].publish("lab", b"second")).delivered(PATIENCE_S)
-        await mesh.all_hear(3, b"second")
-
-
-@pytest.mark.usefixtures("every_mesh_is_wide")
-@in_loop
-async def test_two_tasks_that_publish_first_both_wait(home: Path) -> None:
+async def test_the_first_messages_of_two_tasks_both_arrive(home: Path) -> None:
     async with wide_mesh(home, 4) as mesh:
         for agent in mesh.agents[:3]:
             await agent.join_group("lab")
@@ -263,37 +240,9 @@ async def test_a_group_hears_the_first_message_of_a_node_that_has_never_publishe
         await (await mesh.agents[6].publish("hall", b"too")).delivered(PATIENCE_S)
         await until(lambda: all(ear.heard == [b"hello", b"too"] for ear in mesh.ears[:4]), "and the other group")
         assert [ear.heard for ear in mesh.ears[4:]] == [[]] * (NODES - 4)
-        # Who publishes is heard now: joining waits for it, and misses nothing from then on.
         await mesh.agents[5].join_group("lab")
         await (await mesh.agents[6].publish("lab", b"again")).delivered(PATIENCE_S)
         await until(lambda: mesh.ears[5].heard == [b"again"], "who has joined since hears it")
-
-
-@pytest.mark.usefixtures("every_mesh_is_wide")
-@in_loop
-async def test_a_publisher_is_released_after_the_groups_are_confirmed(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with wide_mesh(home, 3) as mesh:
-        await mesh.agents[1].join_group("lab")
-        publisher = node_of(mesh.nodes[2]).agent_manager.groups.publisher
-        answer = PublishedTopic.notify_subscribers
-        asked = []
-
-        def silently(topic: PublishedTopic, effects: tuple[PublisherEffect, ...]) -> None:
-            asked.extend([topic] * len(effects))  # none, where it is the tick that calls
-
-        monkeypatch.setattr(PublishedTopic, "notify_subscribers", silently)
-        sending = asyncio.create_task(mesh.agents[2].publish("lab", b"hello"))
-        lab = publisher.topic("lab")
-        await until(lambda: asked.count(lab) >= 2, "n1 asks for the group, again and again")
-        await until(lambda: "n0" not in publisher.awaited, "n0, which is in no group, has declined")
-        assert list(publisher.awaited) == ["n1"]
-        assert not sending.done()
-        monkeypatch.setattr(PublishedTopic, "notify_subscribers", answer)
-        await sending
-        await until(lambda: mesh.ears[1].heard == [b"hello"], "once the group is confirmed all continues")
-        assert node_of(mesh.nodes[1]).agent_manager.groups.subscriptions.feed("n2", topic_of("lab"))
 
 
 @pytest.mark.slow

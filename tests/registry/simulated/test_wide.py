@@ -10,7 +10,7 @@ import pytest
 from tests.support.real_meshes import node_of
 from zmesh import Agent, AgentMessage, AgentNetwork, Receipt
 from zmesh.base.config import PRESETS, MembershipSettings, Preset
-from zmesh.messaging.groups.publisher import FEW_MEMBERS
+from zmesh.messaging.groups.interests.connections import FEW_MEMBERS
 from zmesh.registry.protocol import view
 from zmesh.testing import GroupsSnapshot, Place, Simulation, direct, inspect_node
 

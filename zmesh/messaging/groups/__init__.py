@@ -10,6 +10,7 @@ By default, each member of a group gets every message. In a *queue group*, each 
 - ``publisher``: ``Groups``, the entry point, and ``Publisher``, which manages topics and their subscribers.
 - ``topics``: one published topic, from ``append`` to the frame.
 - ``subscriber``: the subscriptions to peers, and the replay of retained messages.
+- ``interests``: which nodes connect to which publishers, and how a late subscriber catches up.
 - ``local_members``: which local agents receive which topic, and delivery to their mailboxes.
 - ``slow_consumers``: keeps one slow agent from stalling a group.
 - ``queue_groups``: load balancing and redelivery within a queue group.

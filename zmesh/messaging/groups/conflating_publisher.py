@@ -20,10 +20,10 @@ from zmesh.messaging.groups.local_members import HIGH, PublishedMessages, group_
 from zmesh.messaging.groups.unicast import NORMAL, UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.backpressure import PRIORITIES
-from zmesh.messaging.protocol.frames import encode, trace_of
+from zmesh.messaging.protocol.frames import decode_topic_frame, encode, trace_of
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import MAX_IN_ROUND, ConflatedRound, LatestMessage, RoundRequest, Subject
-from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.messaging.protocol.topics import HeldFrame, LargeFrame, RetainedMessage
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PublishSocket
 
@@ -66,6 +66,15 @@ def latest_of(group: str, frame: PublishedMessages) -> tuple[list[LatestMessage]
             messages.append(LatestMessage(group, record_group.from_agent, key, *fields, record_group.encoding))
         first += len(record_group.payloads)
     return messages, replaced
+
+
+def _decoded(held: HeldFrame) -> PublishedMessages:
+    data = held.data
+    frame = decode_topic_frame((data.head if isinstance(data, LargeFrame) else data).partition(b"\0")[2])
+    record_groups = frame.record_groups
+    if isinstance(data, LargeFrame):
+        record_groups[0].payloads[0] = data.body
+    return PublishedMessages(record_groups, frame.first, frame.timestamp, 0, frame.options, record_groups[0].priority)
 
 
 class LatestMessages:
@@ -252,6 +261,23 @@ class ConflatingPublisher:
                     detail = detail_of(LossCause.SUPERSEDED, f"node {buffer.node_id}")
                     lose = partial(self._runtime.losses.record, detail=detail, to_node=buffer.node_id)
                     lose(LossCause.SUPERSEDED, prefix, first, count, from_agent=from_agent)
+
+    def offer_earlier(self, node_id: str, topic: bytes, group: str, first: int, frames: Sequence[HeldFrame]) -> None:
+        """Queue a group's newest messages from number ``first`` on, for a subscription that arrived late."""
+        buffers = self.buffers.get((node_id, topic))
+        if buffers is None:
+            return
+        if not frames:
+            prefix = id_prefix_of(self._runtime.node_id, self._runtime.incarnation, topic_of(group))
+            detail = "the subscription arrived after the publisher had dropped the message"
+            self._runtime.losses.record(LossCause.TOPIC_GAP, prefix, first, detail=detail, to_node=node_id)
+        newest: dict[tuple[int, Subject], LatestMessage] = {}
+        for frame in map(_decoded, frames):
+            for message in () if frame.is_durable else latest_of(group, frame)[0]:
+                newest[frame.priority, subject_of(message)] = message
+        for (priority, subject), message in newest.items():
+            if buffers[priority].waiting.by_subject.get(subject) != message:
+                self._put(buffers[priority], [message])
 
     def offer_retained(self, node_id: str, topic: bytes, group: str, records: Iterable[RetainedMessage]) -> None:
         """Queue a group's retained messages for a subscriber, without replacing newer messages in the queue."""

@@ -495,6 +495,9 @@ class ConflatingSubscribers:
         if last := max((subscriber.topics[topic] for subscriber in self.by_topic.get(topic, ())), default=0):
             self._unicast.send_control(node_id, RetainedRequest(topic, last))
 
+    def has_received(self, node_id: str) -> bool:
+        return any(feed.topic in self.by_topic for feed in self._feeds.get(node_id, {}).values())
+
     def renew(self, node_id: str) -> None:
         """Forget the unanswered refresh requests to a publisher. They may have been lost with the previous session."""
         for feed in self._feeds.get(node_id, {}).values():

@@ -255,6 +255,9 @@ class LocalMembers:
     def is_in_groups(self) -> bool:
         return bool(self._members)
 
+    def is_joined(self, topic: bytes) -> bool:
+        return topic in self._members
+
     def is_received(self, topic: bytes) -> bool:
         """Whether any local agent subscribes to ``topic``, directly or through a wildcard pattern."""
         return topic == BROADCAST_TOPIC or topic in self._members or bool(self._patterns and self._members_of(topic))

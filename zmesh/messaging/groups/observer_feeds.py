@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from itertools import count
 from typing import Final, Generic, TypeVar
 
@@ -21,7 +21,7 @@ from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.frames import RetainedRecord, encode
 from zmesh.messaging.protocol.topic_codec import ObservedFrame, ObserveRequest
-from zmesh.messaging.protocol.topics import LargeFrame, RetainedMessage
+from zmesh.messaging.protocol.topics import HeldFrame, LargeFrame, RetainedMessage
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.security.policy.rules import Act
 
@@ -87,6 +87,10 @@ def queued_size(frame: ObservedFrame) -> int:
     return len(frame.data) + len(frame.body) + MESSAGE_BYTES * frame.count
 
 
+def _content_of(data: bytes | LargeFrame) -> tuple[bytes, bytes]:
+    return (data.head, data.body) if isinstance(data, LargeFrame) else (data, b"")
+
+
 def may_observe(runtime: NodeRuntime, node_id: str, group: str) -> bool:
     """Whether the policy allows the node ``node_id`` to subscribe to ``group``.
 
@@ -126,6 +130,15 @@ class ObserverFeed:
             position = self.request.observer, group, self._runtime.incarnation, record.number
             self._retained.append(ObservedFrame(*position, 1, data, record.payload, is_retained=True))
             self._start_sending()
+
+    def offer_earlier(self, group: str, first: int, frames: Sequence[HeldFrame], end: int) -> None:
+        """Send an observer that arrived late the messages from ``first`` to below ``end``, as far as they are here."""
+        position = self.request.observer, group, self._runtime.incarnation
+        oldest = frames[0].first if frames else end
+        if first < oldest:
+            self.offer(ObservedFrame(*position, first, oldest - first))
+        for frame in frames:
+            self.offer(ObservedFrame(*position, frame.first, frame.count, *_content_of(frame.data)))
 
     def offer(self, frame: ObservedFrame) -> None:
         """Send a frame now, or queue it. This never waits."""
@@ -261,9 +274,8 @@ class ObserverFeeds:
         """
         for feed in self._feeds_of(group):
             if feed.node_id not in self._away:
-                content = (data.head, data.body) if isinstance(data, LargeFrame) else (data, b"")
                 position = feed.request.observer, group, self._runtime.incarnation, first
-                feed.offer(ObservedFrame(*position, messages, *content))
+                feed.offer(ObservedFrame(*position, messages, *_content_of(data)))
 
     def _feeds_of(self, group: str) -> list[ObserverFeed]:
         if group not in self._matching:

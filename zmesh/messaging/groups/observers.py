@@ -55,6 +55,7 @@ class Observer:
     def __init__(self, runtime: NodeRuntime, members: LocalMembers, agent_id: int, request: ObserveRequest) -> None:
         self.agent_id = agent_id
         self.request = request
+        self.started_at = runtime.clock()
         self._runtime = runtime
         self._members = members
         self._newcomers = Newcomers(runtime)
@@ -234,6 +235,12 @@ class Observers:
         self.members.on_missed(agent_id, None)
         self.members.slow_consumers.forget(agent_id)
         return [topic for topic in self.members.topics_of(agent_id) if self.members.leave(agent_id, topic)]
+
+    def catch_up(self, node_id: str, earliest: float, ahead_s: float) -> None:
+        """Start the observers at a publisher whose clock is ``ahead_s`` ahead, as of their start or of ``earliest``."""
+        for observer in self.by_id.values():
+            since_us = int((max(observer.started_at, earliest) + ahead_s) * 1e6)
+            self._unicast.send_control(node_id, replace(observer.request, since_us=since_us))
 
     async def announce(self, node_id: str) -> None:
         """Tell the publisher ``node_id`` which groups this node observes. Wait until it acknowledges or is lost."""

@@ -4,12 +4,8 @@
 ``subscriber.py`` receives it on the other nodes.
 
 In a *small* mesh, of up to 32 members, every node subscribes to every publisher. A larger mesh is called *wide*. To
-use fewer connections, a wide mesh forwards broadcasts along spanning trees (``broadcast_trees.py``). Its nodes
-subscribe to publishers only if a local agent has joined a group.
-
-Before its first publication to a group, a node announces that it is a publisher. It then waits, with a timeout, until
-all other nodes have subscribed or declined. Nodes do this in a small mesh too, because the mesh may become wide, and
-some peers may already consider it wide.
+use fewer connections, a wide mesh forwards broadcasts along spanning trees (``broadcast_trees.py``), and a publisher
+connects only to the nodes that subscribe to its groups (``interests``).
 """
 
 from __future__ import annotations
@@ -33,6 +29,10 @@ from zmesh.errors import MessageTooLarge, NetworkError, UsageError
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.conflating_publisher import ConflatingPublisher
 from zmesh.messaging.groups.conflating_subscriber import ConflatingSubscribers
+from zmesh.messaging.groups.interests.announcement import PublisherAnnouncement
+from zmesh.messaging.groups.interests.connections import PublisherConnections, max_unicast_bytes_of
+from zmesh.messaging.groups.interests.history import FrameHistory
+from zmesh.messaging.groups.interests.invitations import Invitations
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
     CONFLATED,
@@ -47,7 +47,7 @@ from zmesh.messaging.groups.observer_feeds import ObserverFeeds
 from zmesh.messaging.groups.observers import Observer, Observers
 from zmesh.messaging.groups.queue_groups import QueuedDelivery, Queues
 from zmesh.messaging.groups.retention import Retention, RetentionRules
-from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
+from zmesh.messaging.groups.subscriber import Subscriptions
 from zmesh.messaging.groups.topics import BroadcastTopic, PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.data_plane import DataPlane
@@ -62,7 +62,7 @@ from zmesh.messaging.protocol.frames import (
     TopicRecordGroup,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topic_codec import ObserveRequest, RetainedRequest
+from zmesh.messaging.protocol.topic_codec import ObserveRequest, RetainedRequest, Withdrawal
 from zmesh.messaging.protocol.topics import TAIL_WAIT, PastTopic
 from zmesh.messaging.validation import (
     check_callback,
@@ -94,8 +94,13 @@ SUBSCRIBE_TIMEOUT_S: Final = 2.0
 # This longer timeout applies to a node's first publication if its peers have not subscribed in advance. They must first
 # learn that the node publishes, and then connect to it.
 FIRST_TIMEOUT_S: Final = 10.0
-# In a mesh of up to this size, nodes subscribe to each other in advance, so the first publication is not delayed.
-FEW_MEMBERS: Final = 8
+# During a node's first moments, joining a group waits until the node knows its peers, so that they can confirm.
+STARTUP_WAIT_S: Final = 1.0
+# A change of a record reaches all members of a wide mesh within a second, plus the time for which the membership
+# protocol collects changes (docs/spec/06-membership.md, section 5).
+SPREAD_S: Final = 1.0
+BATCH_S_PER_MEMBER: Final = 0.015
+MAX_BATCH_S: Final = 3.0
 # Publish/subscribe checks for expired timeouts at this interval. It is well below the shortest timeout, 0.2 s.
 CHECK_INTERVAL_S: Final = 0.05
 # A task that publishes in a tight loop yields to the event loop at this interval. Otherwise it would starve the
@@ -116,6 +121,16 @@ class GroupMember(Protocol):
     agent_id: int
     # This maps a group name to the ``queue`` name that the agent gave when it joined the group.
     queues: dict[str, str]
+
+
+class PublishedRecord(Protocol):
+    """The part of ``OwnRecord`` that groups use. Each method changes this node's record, and tells the mesh."""
+
+    def set_publishing(self) -> None: ...
+
+    def set_subscriptions(self, groups: tuple[str, ...]) -> None: ...
+
+    def set_publications(self, groups: tuple[str, ...]) -> None: ...
 
 
 def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> None:
@@ -139,8 +154,8 @@ class Groups:
     """Publish/subscribe for one node: what its agents publish, and what they have joined.
 
     This is the facade of the package. Agents call ``publish``, ``join`` and ``leave``, and the node reports peers that
-    come and go. ``Groups`` checks the arguments and the policy, decides which peers to subscribe to, and delegates the
-    rest to ``Publisher``, ``Subscriptions``, ``Queues`` and ``BroadcastTrees``.
+    come and go. ``Groups`` checks the arguments and the policy, and delegates the rest to ``Publisher``,
+    ``Subscriptions``, ``PublisherConnections``, ``Queues`` and ``BroadcastTrees``.
     """
 
     def __init__(
@@ -149,20 +164,18 @@ class Groups:
         signer: BroadcastSigning,
         queues: Queues,
         announce_agent: Callable[[int], None],
-        announce_publisher: Callable[[], None],
+        record: PublishedRecord,
         peers: InitialSync,
     ) -> None:
         """Create the publish/subscribe components of a node.
 
-        ``announce_agent(agent_id)`` tells the mesh which queue groups an agent has joined. ``announce_publisher()``
-        tells the mesh that this node publishes.
+        ``announce_agent(agent_id)`` tells the mesh which queue groups an agent has joined.
         """
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
         self._mailboxes = plane.mailboxes
         self._queues = queues
         self._announce_agent = announce_agent
-        self._announce_publisher = announce_publisher
         self._startup_peers = peers
         self._members = LocalMembers(runtime, plane.mailboxes)
         self.trees = BroadcastTrees(
@@ -171,7 +184,9 @@ class Groups:
         # These peers are dead or have left the mesh.
         self._away: dict[str, None] = {}
         self._unicast = unicast = UnicastChannel(runtime, links)
-        self.publisher = Publisher(plane, self._members, unicast, self.trees, self._away)
+        self.publisher = Publisher(plane, self._members, unicast, self.trees, self._away, record)
+        self._announcement = self.publisher.announcement
+        self._history = self.publisher.history
         self._conflating_publisher = self.publisher.conflating_publisher
         self._conflating_subscribers = ConflatingSubscribers(
             runtime, plane.mailboxes, self._members, unicast, self._conflating_publisher
@@ -188,19 +203,19 @@ class Groups:
             unicast,
             self.trees.position_of,
         )
+        self._connections = PublisherConnections(
+            runtime, unicast, self.subscriptions, self._observers, self._away, record.set_subscriptions
+        )
+        self._peers = self._connections.peers
+        self._started_at = runtime.clock()
         self._pause_at = 0.0
         self._plain_bytes = min(INLINE_BYTES, runtime.max_message_bytes - QUEUED_BYTES)
         self._published = self.publisher.published
         self._retentions: RetentionRules[Retention] = RetentionRules()
-        # This has each peer's membership record and the address of its publish socket, by node name.
-        self._peers: dict[str, tuple[NodeRecord, PeerAddress | None]] = {}
         self._pauses = PausedWatches(runtime.incidents)
         # This maps an agent id to ``{group name: queue name}``, for the queue groups that the agent has joined.
         self._in_queues: dict[int, dict[str, str]] = {}
         self._is_wide = False
-        self._has_few_members = True
-        self._is_client = False
-        self._is_announced = False
         # This becomes true once the node's first publication has finished waiting for the peers to subscribe.
         self._has_begun = False
         plane.dispatcher.register_topic_controls(self._receive_controls)
@@ -212,6 +227,7 @@ class Groups:
         links.on_renewed += self.subscriptions.renew, self.trees.greet_again
 
     def start(self) -> None:
+        self._started_at = self._runtime.clock()
         self.publisher.start()
 
     async def leave_mesh(self, timeout_s: float) -> None:
@@ -221,13 +237,20 @@ class Groups:
             topic.flush()
         self._conflating_publisher.send_all()
         until = self._runtime.clock() + timeout_s
-        await self.publisher.observers.finish(min(timeout_s, OBSERVERS_WAIT_S))
+        # A subscription that began before the last message may still be on its way to this node.
+        spread_at = min(until, self._history.last_frame_at + self._history.spread_s)
         # Polling is acceptable here, because it happens only at shutdown.
+        while self._runtime.clock() < spread_at or self.publisher.is_inviting:
+            if self._runtime.clock() >= until:
+                break
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        await self.publisher.observers.finish(min(timeout_s, OBSERVERS_WAIT_S))
         while self.publisher.is_sending and self._runtime.clock() < until:  # noqa: ASYNC110  # No event marks this.
             await asyncio.sleep(PAUSE_S)
 
     def close(self, error: NetworkError) -> None:
         """Close all subscriptions and topics. Tasks that are waiting for a receipt get ``error``."""
+        self._connections.close()
         self.subscriptions.close()
         self._conflating_subscribers.close()
         self.publisher.close(error)
@@ -247,7 +270,7 @@ class Groups:
             return None
         if topic.sender != from_agent and (
             self._runtime.access.policy is not None
-            or (self.publisher.awaited or not self._has_begun if group is None else self._queues.exist_for(group))
+            or (self._announcement.awaited or not self._has_begun if group is None else self._queues.exist_for(group))
         ):
             return None
         if (
@@ -282,7 +305,7 @@ class Groups:
         if runtime.access.policy is not None:
             self._check_publish(from_agent, group)
             runtime.access.check_publish_unsealed(group)
-        if not self._has_begun or (group is None and self.publisher.awaited):
+        if not self._has_begun or (group is None and self._announcement.awaited):
             await self._wait_for_subscribers(is_broadcast=group is None)
         topic = self._published.get(group) or await self._open_topic(group)
         if topic.budget <= 0:
@@ -332,11 +355,26 @@ class Groups:
             self._pause_at = self._runtime.clock() + PAUSE_S
 
     async def _topic_to_read(self, from_agent: int, group: str) -> PublishedTopic:
-        """Return a group's topic, after waiting for the other nodes to subscribe."""
+        """Return a group's topic, once this node knows all its subscribers.
+
+        A late subscriber cannot catch up on a sealed or durable message. In a wide mesh, this node therefore lists the
+        group in its record, so that subscribers connect by themselves, and waits once for that to spread.
+        """
         if self._runtime.access.policy is not None:
             self._check_publish(from_agent, group)
         await self._wait_for_subscribers(is_broadcast=False)
+        topic = self._published.get(group) or await self._open_topic(group)
+        if self._is_wide:
+            wait_s = self._list(topic) + self._history.spread_s - self._runtime.clock()
+            if wait_s > 0:
+                await asyncio.sleep(wait_s)
         return self._published.get(group) or await self._open_topic(group)
+
+    def _list(self, topic: PublishedTopic) -> float:
+        """List a topic's group among the ``publications`` of this node's record. Returns since when it is listed."""
+        if topic.listed_at is None:
+            topic.listed_at = self._history.publications.add(topic.origin.group or "")
+        return topic.listed_at
 
     async def readers(self, from_agent: int, group: str) -> list[str]:
         """Return the id of this node, followed by the ids of the peers that subscribe to a group.
@@ -374,14 +412,6 @@ class Groups:
         is_conflating = any(subscriber.agent_id == agent_id for subscriber in self._conflating_subscribers.of(group))
         is_observer = self._observers.members.is_received_by(agent_id, topic_of(group))
         return is_conflating or is_observer or self._members.is_received_by(agent_id, topic_of(group))
-
-    @property
-    def _is_in_groups(self) -> bool:
-        return (
-            self._members.is_in_groups
-            or self._observers.members.is_in_groups
-            or bool(self._conflating_subscribers.by_topic)
-        )
 
     async def publish_sealed(
         self,
@@ -462,13 +492,12 @@ class Groups:
         if is_broadcast and self._is_wide:
             # A wide mesh forwards broadcasts along the trees, so there are no subscriptions to wait for.
             return
-        if not self._is_announced:
-            self._is_announced = True
-            self._announce_publisher()
-        is_first = not self._has_begun and (self._is_wide or not all(map(self._subscribes_early, self._records())))
-        await self.publisher.wait_for_subscribers(
-            self._runtime.with_min_wait(FIRST_TIMEOUT_S if is_first else SUBSCRIBE_TIMEOUT_S)
-        )
+        self._announcement.begin()
+        if self._announcement.awaited:
+            records = (record for node_id, (record, _) in self._peers.items() if node_id not in self._away)
+            is_first = not self._has_begun and not all(map(self._connections.subscribes_early, records))
+            timeout_s = FIRST_TIMEOUT_S if is_first or (self._is_wide and not self._has_begun) else SUBSCRIBE_TIMEOUT_S
+            await self._announcement.wait(self._runtime.with_min_wait(timeout_s))
         self._has_begun = True
 
     async def _open_topic(self, group: str | None) -> PublishedTopic:
@@ -480,6 +509,8 @@ class Groups:
         if topic is None:
             topic = self._published[name] = self.publisher.topic(name)
             self._retain(topic)
+            if name is not None:
+                self.publisher.invitations.invite_subscribers(name)
         return topic
 
     async def _make_room(self) -> None:
@@ -524,6 +555,9 @@ class Groups:
         """Give a topic the retention setting of the latest ``retain`` call that matches its group."""
         retention = self._retentions.of(topic.origin.group) if topic.origin.group is not None else None
         topic.retained = None if retention is None else retention.new_records()
+        if retention is not None and self._is_wide:
+            # Joining returns after the retained messages have arrived, so a subscriber must know whom to ask.
+            self._list(topic)
 
     def _broadcasts_progressed(self) -> None:
         self.publisher.topic(None).update_room()
@@ -545,10 +579,27 @@ class Groups:
             self._join_queue(agent, group, queue, last)
             return
         self._leave_queue(agent, group)
-        agent_id = agent.agent_id
-        feeds = await self._subscribe(agent_id, checked_group(group), last, is_conflated)
+        topic = conflated_topic_of(group) if is_conflated else topic_of(group)
+        try:
+            await self._subscribe(agent.agent_id, group, last, is_conflated)
+            await self._wait_for_peers()
+            await self._wait_for_publishers(agent.agent_id, topic, last)
+        finally:
+            self._connections.joined(topic)
+
+    async def _wait_for_peers(self) -> None:
+        wait_s = self._started_at + STARTUP_WAIT_S - self._runtime.clock()
+        if wait_s > 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    await self._startup_peers.wait_until_complete()
+
+    async def _wait_for_publishers(self, agent_id: int, topic: bytes, last: int) -> None:
+        """Wait until the connected publishers have confirmed a subscription, and sent its retained messages."""
+        group = group_of(topic)
+        feeds = self.subscriptions.feeds_of(topic)
         older = [feed.node_id for feed in feeds if not feed.supports_conflation]
-        if is_conflated and last and older:
+        if topic[0] == CONFLATED and last and older:
             text = (
                 "group %r: the publisher on %s runs an older version of zmesh, so a subscriber with newest=True does "
                 "not receive its retained messages"
@@ -576,19 +627,18 @@ class Groups:
                     wait_s,
                 )
 
-    async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> list[TopicFeed]:
-        """Subscribe to a group, and return one ``TopicFeed`` for each live peer.
+    async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> None:
+        """Subscribe to a group, without waiting for the publishers.
 
         Subscribing may call the agent's handler at once, with a retained message. The handler runs as its own task, and
         asyncio cannot enter one task from inside another. This method therefore subscribes in an event loop callback.
         """
-        subscribed: asyncio.Future[list[TopicFeed]] = self._runtime.loop.create_future()
+        subscribed: asyncio.Future[None] = self._runtime.loop.create_future()
 
         def subscribe() -> None:
             if subscribed.done():
                 return
-            if self._is_wide and not self._is_in_groups:
-                self._connect_all(is_in_groups=True)
+            self._connections.joining(group)
             if not is_conflated:
                 self.subscriptions.replay(topic_of(group), agent_id, last)
                 topic = self._members.join(agent_id, group, last)
@@ -598,15 +648,16 @@ class Groups:
                 topic = self._conflating_subscribers.join(agent_id, group, last)
                 other = topic_of(group)
             else:  # the agent has just been closed
-                subscribed.set_result([])
+                subscribed.set_result(None)
                 return
-            subscribed.set_result(self.subscriptions.subscribe(topic))
+            self.subscriptions.subscribe(topic)
+            subscribed.set_result(None)
             # An agent cannot be in a group both with and without ``newest=True``. The new membership replaces the old.
             self._remove_member(agent_id, other)
             self.subscriptions.stop_replays(agent_id)
 
         self._runtime.loop.call_soon(subscribe)
-        return await subscribed
+        await subscribed
 
     async def observe(self, agent_id: int, groups: Sequence[str], last: int) -> Observer:
         """Subscribe an agent to groups as an observer. A slow observer misses messages, and never delays a publisher.
@@ -618,8 +669,7 @@ class Groups:
         observer = self._observers.add(agent_id, groups, last)
         for group in groups:
             self.subscriptions.replay(topic_of(group), agent_id, last, is_observer=True)
-        if self._is_wide and groups:
-            self._connect_all(is_in_groups=True)
+            self._connections.joining(group)
         # Yield to the event loop, so that the local publisher learns of the new observer.
         await asyncio.sleep(0)
         # Ignore a timeout, because a slow peer will still learn of the observer later.
@@ -682,8 +732,7 @@ class Groups:
         if self._pauses:
             self._reconcile_pauses()
         to_notify = self.subscriptions.unsubscribe_unused(topic)
-        if not self._is_in_groups and self._is_wide:
-            self._connect_all(is_in_groups=False)
+        self._connections.left(topic)
         return to_notify
 
     def forget_agent(self, agent_id: int) -> None:
@@ -722,68 +771,21 @@ class Groups:
         self.trees.add_member(node_id, incarnation, record.certificate, is_client=record.client)
         before = self._peers.get(node_id)
         is_new = before is None or before[0].incarnation != incarnation
-        self._peers[node_id] = record, address
-        self._unicast.set_peer(
-            node_id, self._max_unicast_bytes_of(record), takes_repairs=record.supports_unicast_repairs
-        )
-        self._connect(record, address, is_in_groups=self._is_in_groups)
+        is_back = node_id in self._away
+        max_bytes = max_unicast_bytes_of(self._runtime, record)
+        self._unicast.set_peer(node_id, max_bytes, takes_repairs=record.supports_unicast_repairs)
+        self._connections.update_peer(record, address)
         if before is not None and is_new:
             self.publisher.forget_incarnation(node_id)
-        if is_new or node_id in self._away:
-            self.publisher.expect_subscription(node_id)
         self._away.pop(node_id, None)
-
-    def _connect(self, record: NodeRecord, address: PeerAddress | None, *, is_in_groups: bool) -> None:
-        """Subscribe to a peer if this node needs its messages, and otherwise disconnect from it.
-
-        The rule depends on the size of the mesh:
-
-        - Up to ``FEW_MEMBERS`` nodes: subscribe even before the peer publishes.
-        - Up to 32 nodes: subscribe once the peer publishes.
-        - Larger meshes: subscribe only if the peer publishes and a local agent is in a group.
-        """
-        present = self.subscriptions.peers.get(record.node_id)
-        is_kept = present is not None and present.incarnation == record.incarnation
-        is_needed = record.publishes or self._subscribes_early(record) or is_kept
-        if (record.publishes and is_in_groups) if self._is_wide else is_needed:
-            self._subscribe_at(record, address)
-        else:
-            # If the peer has restarted, this also drops the subscription to its previous process.
-            self.subscriptions.disconnect(record.node_id)
-            if record.publishes:
-                self.subscriptions.decline_broadcasts(record.node_id, record.incarnation)
-
-    def _subscribes_early(self, record: NodeRecord) -> bool:
-        """Whether this node and a peer subscribe to each other before either has published.
-
-        This is false if either node is a client, because clients rarely publish.
-        """
-        return self._has_few_members and not (self._is_client or record.client)
-
-    def _records(self) -> list[NodeRecord]:
-        return [record for node_id, (record, _) in self._peers.items() if node_id not in self._away]
+        if is_new or is_back:
+            self._announcement.add_peer(self._runtime.clock(), record)
+        self.publisher.invitations.update_peer(record, is_new=is_new or is_back)
 
     def act_as_client(self) -> None:
         """Mark this node as a client. A client subscribes to a peer only after that peer has started to publish."""
-        self._is_client = True
+        self._connections.is_client = True
         self.trees.act_as_client()
-
-    def _subscribe_at(self, record: NodeRecord, address: PeerAddress | None) -> None:
-        self.subscriptions.connect(
-            record.node_id,
-            record.incarnation,
-            address,
-            supports_conflation=self._max_unicast_bytes_of(record) > 0,
-            supports_observers=record.supports_observers,
-        )
-
-    def _max_unicast_bytes_of(self, record: NodeRecord) -> int:
-        return self._runtime.max_message_bytes if record.is_truncated else record.max_unicast_bytes
-
-    def _connect_all(self, *, is_in_groups: bool) -> None:
-        for record, address in self._peers.values():
-            if record.node_id not in self._away:
-                self._connect(record, address, is_in_groups=is_in_groups)
 
     def set_wide(self, is_wide: bool) -> None:
         """Switch broadcasts to spanning trees if the mesh is large (``is_wide``), and back to PUB/SUB if it is not."""
@@ -792,19 +794,21 @@ class Groups:
         self._is_wide = is_wide
         if is_wide:
             self.trees.turn_on(self.subscriptions.stop_broadcasts())
-            self._connect_all(is_in_groups=self._is_in_groups)
+            for topic in self._published.values():
+                if topic.retained is not None:
+                    self._list(topic)
         else:
             self.trees.turn_off()
             self.subscriptions.start_broadcasts()
-            # Subscribe to every peer, because any of them may be broadcasting. ``record.publishes`` does not tell
-            # which: a peer does not set that flag for broadcasts over the spanning trees.
-            for record, address in self._peers.values():
-                if record.node_id not in self._away:
-                    self._subscribe_at(record, address)
+        self._connections.set_wide(is_wide)
+        self._announcement.set_wide(is_wide)
+        self.publisher.invitations.set_wide(is_wide)
+        self.set_size(self._connections.mesh_size)
 
     def set_size(self, members: int) -> None:
-        """Record the size of the mesh. Up to ``FEW_MEMBERS`` nodes, this node subscribes to new peers in advance."""
-        self._has_few_members = members <= FEW_MEMBERS
+        """Record the size of the mesh, which decides who connects in advance, and how fast a record spreads."""
+        self._connections.mesh_size = members
+        self._history.spread_s = SPREAD_S + min(MAX_BATCH_S, BATCH_S_PER_MEMBER * members) if self._is_wide else 0.0
 
     def peer_away(self, node_id: str) -> None:
         """Mark a peer as dead or departed, so that publishing and subscribing do not wait for it."""
@@ -813,12 +817,12 @@ class Groups:
         self.publisher.peer_away(node_id)
         self.subscriptions.peer_away(node_id)
 
-    def forget_peer(self, node_id: str) -> None:
-        self._peers.pop(node_id, None)
+    def forget_peer(self, node_id: str, *, may_return: bool = True) -> None:
+        """Forget a peer that has been away for long. ``may_return`` is false if its process is known to have ended."""
         self._unicast.forget_peer(node_id)
         self._away.pop(node_id, None)
         self.trees.forget_member(node_id)
-        self.subscriptions.disconnect(node_id)
+        self._connections.forget_peer(node_id, may_return=may_return)
         self.publisher.forget_peer(node_id)
         self.publisher.observers.forget_peer(node_id)
 
@@ -896,11 +900,10 @@ class Publisher:
         unicast: UnicastChannel,
         trees: BroadcastTrees,
         away: Collection[str],
+        record: PublishedRecord,
     ) -> None:
         """``away`` has the peers that are dead or have left."""
         self._away = away
-        # Broadcasts wait for these nodes, which have joined the mesh but have not subscribed yet.
-        self.awaited: dict[str, None] = {}
         self._runtime = runtime = plane.runtime
         self._links = links = plane.links
         self._large = LargeMessages(runtime, links, unicast, away)
@@ -924,14 +927,14 @@ class Publisher:
         # These topics may have unacknowledged messages. Each value is the time at which ``tick`` next checks the topic
         # for overdue acknowledgements.
         self._behind: dict[PublishedTopic, float] = {}
-        # These nodes have said that they will not subscribe to broadcasts, so publishing does not wait for them.
-        self._declined: dict[str, None] = {}
         # This maps each peer to the subscriptions (groups or patterns) that it has lost through a policy change.
         self._forbidden: dict[str, dict[str, None]] = {}
         # This maps each peer to the groups that it has subscribed to, for checking against a new policy. A group stays
         # listed after the peer unsubscribes, because the PUB socket may still be sending the group's messages.
         self._granted: dict[str, dict[str, None]] = {}
-        self._arrived = asyncio.Event()
+        self.announcement = PublisherAnnouncement(record.set_publishing, self._hears_broadcasts)
+        self.history = FrameHistory(runtime, record.set_publications)
+        self._policy = runtime.access.enforced
         self._lag_check_at = 0.0
         channels = (
             self._publish_socket,
@@ -942,8 +945,11 @@ class Publisher:
             conflating_publisher,
             self.observers,
             TopicFlusher(runtime, links),
+            self.history,
         )
         self._parts = TopicParts(runtime, links, plane.mailboxes, *channels, self._behind, away)
+        self.invitations = Invitations(self._parts, self)
+        unicast.register(Withdrawal, self._receive_withdrawal)
         unicast.register(RetainedRequest, self._offer_retained)
         unicast.register(ObserveRequest, self._update_observer)
 
@@ -954,6 +960,8 @@ class Publisher:
         for topic in self._topics.values():
             topic.close(error)
         self.conflating_publisher.close()
+        self.invitations.close()
+        self.history.publications.close()
         self._publish_socket.close()
 
     def topic(self, group: str | None) -> PublishedTopic:
@@ -982,6 +990,11 @@ class Publisher:
         links = [self._links.get(node_id) for node_id in nodes]
         opened_before = self._runtime.clock() - SUBSCRIBE_TIMEOUT_S
         return any(link is None or not link.connection.has_failed_to_connect(opened_before) for link in links)
+
+    @property
+    def is_inviting(self) -> bool:
+        """Whether a node that was invited a moment ago has yet to catch up."""
+        return self.invitations.has_unanswered(self._runtime.clock() - SUBSCRIBE_TIMEOUT_S)
 
     @property
     def is_crowded(self) -> bool:
@@ -1027,48 +1040,36 @@ class Publisher:
 
     def _update_observer(self, node_id: str, request: ObserveRequest, _body: bytes | None) -> None:
         feed = self.observers.update(node_id, request)
-        if feed is not None and request.last:
-            for group, topic in self.published.items():
-                if group is not None and topic.retained is not None and feed.matches(group):
-                    feed.offer_retained(group, topic.retained.last_records(request.last))
+        if feed is None:
+            return
+        earlier = {}
+        if request.since_us is not None:
+            groups = [group for pattern in request.groups for group in self.history.groups(pattern)]
+            earlier = {group: self.history.since(group, request.since_us / 1e6) for group in groups}
+        for group, topic in self.published.items() if request.last else ():
+            if group is not None and topic.retained is not None and feed.matches(group):
+                _, frames = earlier.get(group, (None, []))
+                end = frames[0].first if frames else inf
+                feed.offer_retained(group, [r for r in topic.retained.last_records(request.last) if r.number < end])
+        for group, (first, frames) in earlier.items():
+            if first is not None:
+                feed.offer_earlier(group, first, frames, self.topic(group).machine.next_record)
 
     def count_durable(self, from_agent: int, group: str, size: int) -> None:
         """Add a durable message of ``size`` bytes to the traffic statistics of the group's topic."""
         self.topic(group).meter.add(self._runtime.clock(), 1, size, [TopicRecordGroup(from_agent, [])])
 
-    # -- waiting for subscribers ---------------------------------------------------------------------------------------
-
-    def expect_subscription(self, node_id: str) -> None:
-        """Make broadcasts wait for a node to subscribe. Does nothing if the node has already subscribed or declined."""
-        if not self.topic(None).machine.is_subscribed(node_id) and node_id not in self._declined:
-            self.awaited[node_id] = None
-
-    def stop_expecting(self, node_id: str) -> None:
-        """Stop waiting for a node's subscription to broadcasts: it has subscribed or declined, or is gone."""
-        self.awaited.pop(node_id, None)
-        self._arrived.set()
-
     def peer_away(self, node_id: str) -> None:
         """Stop waiting for a peer that is dead or has left. The peer must already be in ``self._away``."""
-        self.stop_expecting(node_id)
+        self.announcement.peer_away(node_id)
         for topic in self._behind:
             topic.machine.release()
             topic.update_room()
 
-    async def wait_for_subscribers(self, timeout_s: float) -> None:
-        """Wait until all nodes have subscribed, or give up on the missing nodes after ``timeout_s``."""
-        try:
-            async with asyncio.timeout(timeout_s):
-                while self.awaited:
-                    self._arrived.clear()
-                    await self._arrived.wait()
-        except TimeoutError:
-            logger.info("broadcasting without waiting for %s, which has not subscribed yet", ", ".join(self.awaited))
-            self.awaited.clear()
-            # Also wake the other waiting publishers, whose timeouts have not expired yet.
-            self._arrived.set()
-
     # -- subscriptions -------------------------------------------------------------------------------------------------
+
+    def _hears_broadcasts(self, node_id: str) -> bool:
+        return self.topic(None).machine.is_subscribed(node_id)
 
     def subscribed(self, node_id: str, topic: bytes) -> bool:
         """Handle a peer's subscription on the publish socket. Returns False if it is refused."""
@@ -1084,6 +1085,7 @@ class Publisher:
             return False
         if group is not None:
             self._record_granted(node_id, group)
+            self.invitations.rewind_older(node_id, topic, self.announcement.late.get(node_id))
         if topic[0] in (PATTERN, CONFLATED):
             if self._subscribe_pattern(node_id, topic):
                 self._confirm_pattern(node_id, topic)
@@ -1098,7 +1100,7 @@ class Publisher:
                 subscribed.enlist(node_id)
             subscribed.notify_subscribers(subscribed.machine.subscribe(self._runtime.clock(), node_id))
             if topic == BROADCAST_TOPIC:
-                self.stop_expecting(node_id)
+                self.announcement.stop_waiting(node_id)
         return True
 
     def _record_granted(self, node_id: str, group: str) -> None:
@@ -1146,6 +1148,11 @@ class Publisher:
             changed[node_id] = self._forbidden.setdefault(node_id, {})[group] = None
         for node_id in changed | dict.fromkeys(self._granted_too_much()):
             self.disconnect(node_id)
+        if changed or self._runtime.access.enforced is not self._policy:
+            # A node must not catch up on messages that an earlier policy kept from it.
+            self._policy = self._runtime.access.enforced
+            self.history.drop_frames()
+        self.invitations.invite_all_matching()
 
     def _end_forbidden(self) -> list[tuple[str, str]]:
         """End the forbidden subscriptions, and return them as (node, group or pattern)."""
@@ -1196,8 +1203,17 @@ class Publisher:
 
     def forget_peer(self, node_id: str) -> None:
         """Forget the subscriptions of a node that is gone, or has a new incarnation."""
-        self.stop_expecting(node_id)
-        self._declined.pop(node_id, None)
+        self.announcement.forget_peer(node_id)
+        self.invitations.forget_peer(node_id)
+        self._end_subscriptions(node_id)
+
+    def _receive_withdrawal(self, node_id: str, _withdrawal: Withdrawal, _body: bytes | None) -> None:
+        for name in self.conflating_publisher.topics_of(node_id):
+            self.conflating_publisher.unsubscribe(node_id, name)
+        self._end_subscriptions(node_id)
+        self.invitations.reset(node_id)
+
+    def _end_subscriptions(self, node_id: str) -> None:
         self._patterns.forget(node_id)
         for name in self.conflating_publisher.topics_of(node_id):
             self.conflating_publisher.unsubscribe(
@@ -1289,8 +1305,7 @@ class Publisher:
         elif control.kind is TopicControlKind.UNSUBSCRIBED:
             topic.machine.remove(node_id)
             if control.topic == BROADCAST_TOPIC:
-                self._declined[node_id] = None
-                self.stop_expecting(node_id)
+                self.announcement.declined(node_id)
             for pattern in filter(topic.matches, self._patterns.of(node_id)):
                 # The peer also has a wildcard subscription that matches this topic. Send SUBSCRIBED to find out whether
                 # the peer still wants that subscription. If not, the peer replies with UNSUBSCRIBED.
@@ -1329,7 +1344,11 @@ class Publisher:
             self._lag_check_at = now + LAG_CHECK_S
             self._check_lagging()
         is_lagging = self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER)
-        return min(min(self._behind.values(), default=inf), self._lag_check_at if is_lagging else inf)
+        was_full = self.history.is_full
+        history_due = self.history.tick(now)
+        for topic in self._topics.values() if was_full and not self.history.is_full else ():
+            topic.update_room()
+        return min(min(self._behind.values(), default=inf), history_due, self._lag_check_at if is_lagging else inf)
 
     def _check_lagging(self) -> None:
         """End the incident of each lagging subscriber that has caught up, or is gone."""

@@ -8,7 +8,7 @@ from typing import Final, Generic, TypeVar
 from msgspec import Struct
 
 from zmesh.base.public import exported_from
-from zmesh.base.wildcards import ONE, REST, WildcardIndex, is_pattern, overlaps
+from zmesh.base.wildcards import WildcardIndex, covers, is_pattern, overlaps
 from zmesh.errors import ConfigurationError
 from zmesh.messaging.protocol.topics import RetainedStore
 
@@ -73,8 +73,7 @@ class RetentionRules(Generic[T]):
     def declare(self, group: str, value: T | None) -> None:
         """Set the rule for a group name or pattern. Remove any earlier rules that can no longer apply."""
         if is_pattern(group):
-            wanted = group.split(".")
-            for each in [each for each in self._declared if _covers(wanted, each.split("."))]:
+            for each in [each for each in self._declared if covers(group, each)]:
                 self._forget(each)
             is_needed = value is not None or any(
                 earlier is not None and overlaps(group, each) for each, (_, earlier) in self._declared.items()
@@ -89,13 +88,3 @@ class RetentionRules(Generic[T]):
     def _forget(self, group: str) -> None:
         if self._declared.pop(group, None) is not None:
             self._index.discard(group, group)
-
-
-def _covers(wide: list[str], narrow: list[str]) -> bool:
-    """Whether the pattern ``wide`` matches every name that the pattern ``narrow`` matches."""
-    for ours, theirs in zip(wide, narrow, strict=False):
-        if ours == REST:
-            return True
-        if theirs == REST or ours not in (ONE, theirs):
-            return False
-    return len(wide) == len(narrow)

@@ -50,7 +50,7 @@ from zmesh.messaging.protocol.frames import (
     decode_topic_frame,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topic_codec import LargeRepair
+from zmesh.messaging.protocol.topic_codec import LargeRepair, TopicStart
 from zmesh.messaging.protocol.topics import (
     Deliver,
     Lost,
@@ -120,6 +120,8 @@ class Subscriptions:
         self._newcomers = Newcomers(runtime)
         self.replays = RetainedReplays(runtime, links, mailboxes)
         self.peers: dict[str, PeerSubscription] = {}
+        # Only these peers have yet to connect or to confirm something, so ``tick`` skips all others.
+        self.pending_peers: dict[PeerSubscription, None] = {}
         # These subscriptions need to send an acknowledgement to their publisher.
         self.unreported: dict[TopicFeed, None] = {}
         self._report_timer: asyncio.TimerHandle | None = None
@@ -133,6 +135,22 @@ class Subscriptions:
         for peer in self.peers.values():
             peer.close()
         self.peers.clear()
+        self.pending_peers.clear()
+
+    @property
+    def is_in_groups(self) -> bool:
+        """Whether any local agent has joined a group, or observes one. Queue groups do not count."""
+        is_observing = self._observers.members.is_in_groups
+        return self._members.is_in_groups or is_observing or bool(self._conflating_subscribers.by_topic)
+
+    def is_joined(self, topic: bytes) -> bool:
+        """Whether a local agent has joined exactly this topic."""
+        return self._members.is_joined(topic) or topic in self._conflating_subscribers.by_topic
+
+    def joined_topics(self) -> list[bytes]:
+        """Return the topics that local agents have joined or observe."""
+        topics = (*self._members.topics, *self._conflating_subscribers.by_topic, *self._observers.members.topics)
+        return [topic for topic in topics if topic != BROADCAST_TOPIC]
 
     # -- peers ---------------------------------------------------------------------------------------------------------
 
@@ -140,6 +158,11 @@ class Subscriptions:
         """Return this node's subscription to a peer's topic, or None if there is none."""
         peer = self.peers.get(node_id)
         return None if peer is None else peer.feeds.get(topic)
+
+    def has_received(self, peer: PeerSubscription) -> bool:
+        """Whether the peer has published anything to a group that a local agent is in."""
+        is_conflating = self._conflating_subscribers.has_received(peer.node_id)
+        return is_conflating or any((feed.subscriber.expected or 0) > 1 for feed in peer.feeds.values())
 
     def connect(
         self,
@@ -168,6 +191,7 @@ class Subscriptions:
             address,
             self.receive,
             self.report_later,
+            self._tick_soon,
             supports_conflation,
             supports_observers,
         )
@@ -191,6 +215,9 @@ class Subscriptions:
         confirmed = peer.expect_observers()
 
         async def announce() -> None:
+            if peer.catching_up is not None:
+                # Catching up announces the observers first, with the time at which they began.
+                await asyncio.wait([peer.catching_up])
             await self._observers.announce(peer.node_id)
             confirmed.set()
             if self.peers.get(peer.node_id) is peer:
@@ -239,6 +266,7 @@ class Subscriptions:
         peer = self.peers.pop(node_id, None)
         if peer is not None:
             peer.close()
+            self.pending_peers.pop(peer, None)
             self._conflating_subscribers.forget_peer(node_id)
             for feed in peer.feeds.values():
                 self.replays.end(feed.replays.values())
@@ -275,6 +303,7 @@ class Subscriptions:
                     feed.was_forbidden = True
             if any(feed.was_forbidden for feed in peer.feeds.values()):
                 peer.ask_again()
+            self._tick_soon(peer)
 
     # -- broadcasts, which come along trees in a wide mesh -------------------------------------------------------------
 
@@ -316,10 +345,40 @@ class Subscriptions:
                     is_new = not self._members.is_received_by(agent_id, feed.topic)
                     self.replays.start(feed, agent_id, last, is_new=is_new)
 
-    def subscribe(self, topic: bytes) -> list[TopicFeed]:
-        """Subscribe to a topic at every peer, without waiting. Returns the subscriptions at the live peers."""
-        feeds = [(peer, self._subscribe(peer, topic)) for peer in self.peers.values()]
-        return [feed for peer, feed in feeds if not peer.is_away]
+    def subscribe(self, topic: bytes) -> None:
+        """Subscribe to a topic at every connected peer, without waiting."""
+        for peer in self.peers.values():
+            self._subscribe(peer, topic)
+
+    def feeds_of(self, topic: bytes) -> list[TopicFeed]:
+        """Return the subscriptions to a topic at the live peers."""
+        feeds = (peer.feeds.get(peer.topic_for(topic)) for peer in self.peers.values() if not peer.is_away)
+        return [feed for feed in feeds if feed is not None]
+
+    def start_at(self, peer: PeerSubscription, start: TopicStart, *, is_resumed: bool) -> None:
+        """Start a late subscription where the publisher says. Messages that the publisher has dropped count as lost.
+
+        ``is_resumed`` means that this node had the subscription when it last disconnected from the publisher.
+        """
+        topic = b"g" + start.group.encode() + b"\0"
+        feed = peer.feeds.get(topic) or self._subscribe_by_pattern(peer, topic)
+        if feed is None or feed.subscriber.expected is not None:
+            return
+        received_below, _ = self._links.ended_sessions.received(feed.origin.id_prefix)
+        first = received_below if is_resumed and received_below else start.first
+        now = self._runtime.clock()
+        self._apply(feed, feed.subscriber.receive_subscribed(now, first))
+        expected = feed.subscriber.expected or 0
+        effects = feed.subscriber.receive_gone(now, start.oldest)
+        self._apply(feed, effects, expected, "the publisher learned of the subscription too late")
+        self._receive_control(peer, TopicControl(TopicControlKind.SUBSCRIBED, topic, peer.incarnation, start.end))
+
+    def caught_up(self, peer: PeerSubscription) -> None:
+        """Process the confirmations that were postponed while this node caught up with a peer."""
+        postponed = peer.postponed
+        peer.postponed = {}
+        for control in postponed.values():
+            self._receive_control(peer, control)
 
     def stop_replays(self, agent_id: int) -> None:
         """Stop fetching retained messages for the groups that an agent has left."""
@@ -445,6 +504,15 @@ class Subscriptions:
             self.decline_broadcasts(node_id, control.incarnation)
         if peer is None or peer.incarnation != control.incarnation:
             return
+        feed = peer.feeds.get(control.topic)
+        if peer.catching_up is None or control.topic == BROADCAST_TOPIC or (feed is not None and feed.is_confirmed):
+            self._receive_control(peer, control)
+        elif control.kind is TopicControlKind.SUBSCRIBED and len(peer.postponed) < MAX_TOPICS_PER_PEER:
+            # This position may be too late. It counts only if catching up names no earlier one.
+            peer.postponed.setdefault(control.topic, control)
+
+    def _receive_control(self, peer: PeerSubscription, control: TopicControl) -> None:
+        node_id = peer.node_id
         feed = peer.feeds.get(control.topic) or self._subscribe_by_pattern(peer, control.topic)
         if feed is None:
             # This node is not subscribed. Send UNSUBSCRIBED again, so that the publisher does not wait for this node.
@@ -506,12 +574,16 @@ class Subscriptions:
         peer.idle_until = now + IDLE_FEED_S
 
     def _apply(
-        self, feed: TopicFeed, effects: Iterable[SubscriberEffect[PublishedMessages]], expected: int = 0
+        self,
+        feed: TopicFeed,
+        effects: Iterable[SubscriberEffect[PublishedMessages]],
+        expected: int = 0,
+        cause: str = "",
     ) -> None:
         """Carry out the effects that a subscription's state machine has returned, such as delivering a frame.
 
         ``expected`` is the feed's next message number before these effects. A ``Lost`` effect has only a count, so
-        ``expected`` is needed to work out which messages were lost.
+        ``expected`` is needed to work out which messages were lost. ``cause`` says why, unless this node fell behind.
         """
         for effect in effects:
             if isinstance(effect, Deliver):
@@ -525,17 +597,14 @@ class Subscriptions:
                 prefix = feed.origin.id_prefix
                 node_id = feed.node_id
                 where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
-                why = (
-                    "the policy did not allow this node to receive them"
-                    if feed.was_forbidden
-                    else "this node fell behind"
-                )
+                detail = "the policy did not allow this node to receive them" if feed.was_forbidden else cause
+                why = detail or "this node fell behind"
                 self._runtime.losses.record(
                     LossCause.TOPIC_GAP,
                     prefix,
                     expected,
                     effect.count,
-                    detail=why if feed.was_forbidden else "",
+                    detail=detail,
                     from_node=node_id,
                 )
                 for members in self._member_tables(node_id):
@@ -600,7 +669,16 @@ class Subscriptions:
     def tick(self, now: float) -> float:
         """Retry pending connections and unanswered requests. Returns the time at which to call this again."""
         due = min(self.replays.tick(now), self._members.slow_consumers.tick(now))
-        return min([due, *(peer.tick(now) for peer in self.peers.values())])
+        for peer in list(self.pending_peers):
+            peer_due = peer.tick(now)
+            if peer_due == inf:
+                del self.pending_peers[peer]
+            due = min(due, peer_due)
+        return due
+
+    def _tick_soon(self, peer: PeerSubscription) -> None:
+        self.pending_peers[peer] = None
+        self._runtime.timers.wake()
 
 
 # -- one peer ----------------------------------------------------------------------------------------------------------
@@ -638,10 +716,14 @@ class PeerSubscription:
         address: PeerAddress | None,
         received: Callable[[PeerSubscription, bytes], None],
         report_later: Callable[[TopicFeed], None],
+        tick_soon: Callable[[PeerSubscription], None],
         supports_conflation: bool,
         supports_observers: bool,
     ) -> None:
-        """``received`` is called with each incoming frame. ``report_later`` schedules an acknowledgement."""
+        """``received`` is called with each incoming frame. ``report_later`` schedules an acknowledgement.
+
+        ``tick_soon`` has ``tick`` called from now on, until it returns infinity.
+        """
         self.node_id = node_id
         self.incarnation = incarnation
         self.supports_conflation = supports_conflation
@@ -650,6 +732,9 @@ class PeerSubscription:
         self.address: PeerAddress | None = None
         self.feeds: dict[bytes, TopicFeed] = {}
         self.is_away = False
+        # While this task asks where late subscriptions begin, the peer's confirmations wait in ``postponed``.
+        self.catching_up: asyncio.Task[None] | None = None
+        self.postponed: dict[bytes, TopicControl] = {}
         # ``Subscriptions._forget_idle`` scans for idle topics, and saves each one's next message number in ``idle``.
         # The following scan evicts the topics whose number is unchanged. No scan runs before ``idle_until``.
         self.idle: dict[bytes, int | None] = {}
@@ -661,6 +746,7 @@ class PeerSubscription:
         self._links = links
         self._received = received
         self._report_later = report_later
+        self._tick_soon = tick_soon
         self._subscription: SubscribeSocket | None = None
         self._groups_first_until = 0.0
         self.move(address)
@@ -668,7 +754,7 @@ class PeerSubscription:
     def move(self, address: PeerAddress | None) -> None:
         """Reconnect if the peer's address has changed. Each subscription resumes after the last message it received."""
         self.is_away = False
-        self._runtime.timers.wake()
+        self._tick_soon(self)
         if address is None or address == self.address:
             return
         if self._subscription is not None:
@@ -777,7 +863,7 @@ class PeerSubscription:
         Each confirmation includes the publisher's position, so it also reveals any missed messages.
         """
         self._unanswered = {topic: _Unanswered(ASK_AGAIN.first_s, 0.0) for topic in self._asked}
-        self._runtime.timers.wake()
+        self._tick_soon(self)
 
     def expect_observers(self) -> asyncio.Event:
         """Delay the subscription to broadcasts until the caller sets the returned event, or ``GROUPS_FIRST_S`` passes.
@@ -805,12 +891,14 @@ class PeerSubscription:
         if self._subscription is not None:
             self._subscription.subscribe(topic)
             self._asked[topic] = None
-            self._runtime.timers.wake()
+            self._tick_soon(self)
             if not self.feeds[topic].is_confirmed:
                 self._unanswered[topic] = _Unanswered(ASK_AGAIN.first_s, self._runtime.clock() + ASK_AGAIN.first_s)
 
     def close(self) -> None:
         self.go_away()
+        if self.catching_up is not None:
+            self.catching_up.cancel()
         for feed in self.feeds.values():
             feed.end()
         if self._subscription is not None:

@@ -10,7 +10,7 @@ link instead, and so do batches of many topics. An urgent frame takes both paths
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from itertools import repeat
 from typing import Final
 
@@ -31,6 +31,7 @@ from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.conflating_publisher import ConflatingPublisher
+from zmesh.messaging.groups.interests.history import FrameHistory
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
     HIGH,
@@ -70,7 +71,9 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import (
+    LAG_LIMIT_S,
     TAIL_WAIT,
+    HeldFrame,
     LargeFrame,
     NotifySubscriber,
     PastTopic,
@@ -184,6 +187,7 @@ class TopicParts(Struct, frozen=True):
     conflating_publisher: ConflatingPublisher
     observers: ObserverFeeds
     flusher: TopicFlusher
+    history: FrameHistory
     # These topics may have unacknowledged messages. Each value is the next time to check for slow subscribers.
     behind: dict[PublishedTopic, float]
     away: Collection[str]  # the peers that are dead or have left
@@ -214,6 +218,7 @@ class PublishedTopic(SendQueue):
         "_runtime",
         "_trace",
         "_undelivered",
+        "listed_at",
         "machine",
         "meter",
         "origin",
@@ -233,6 +238,8 @@ class PublishedTopic(SendQueue):
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
         # If retention is enabled, this stores the group's latest messages for agents that join later.
         self.retained: RetainedStore | None = None
+        # This node's record has listed the group among its ``publications`` since this time.
+        self.listed_at: float | None = None
         # ``append_plain`` has a fast path for consecutive messages from one agent: it appends them to ``_payloads``.
         # ``sender`` is that agent's id, or -1 while the fast path is off.
         self.sender = -1
@@ -423,6 +430,7 @@ class PublishedTopic(SendQueue):
         runtime = self._runtime
         data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups))
         machine.published(batch.now, self._next - first, data)
+        parts.history.add(group, HeldFrame(first, self._next - first, data, batch.now))
         self.meter.add(batch.now, self._next - first, len(data), record_groups)
         if parts.observers.feeds:
             parts.observers.offer(group, first, self._next - first, data)
@@ -507,6 +515,7 @@ class PublishedTopic(SendQueue):
         now = runtime.clock()
         direct = machine.published(now, count, data)
         if group is not None:
+            parts.history.add(group, HeldFrame(first, count, data, now))
             self.meter.add(now, count, size, record_groups)
             if parts.observers.feeds:
                 parts.observers.offer(group, first, count, data)
@@ -593,6 +602,12 @@ class PublishedTopic(SendQueue):
         """Subscribe a node whose wildcard pattern matches this topic, and announce the topic to that node."""
         self.notify_subscribers(self.machine.enlist(self._runtime.clock(), node_id))
 
+    def rewind(self, node_id: str, since: float, first: int, frames: Sequence[HeldFrame]) -> tuple[int, int]:
+        """Hold earlier frames for a late subscriber, which then requests them. See ``TopicPublisher.rewind``."""
+        start = self.machine.rewind(self._runtime.clock(), node_id, since, first, frames)
+        self.notify_subscribers(())
+        return start
+
     def notify_subscribers(self, effects: Iterable[PublisherEffect], priority: int = NORMAL) -> None:
         """Send control messages and retransmissions to subscribers. ``priority`` applies to the retransmissions."""
         if self not in self._parts.behind:
@@ -629,7 +644,8 @@ class PublishedTopic(SendQueue):
 
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         """Return the retransmissions for a subscriber that is missing the messages from ``position`` on."""
-        return self.machine.receive_repair_request(now, node_id, position)
+        recent = self._parts.history.frames_since(self.origin.group or "", now - LAG_LIMIT_S)
+        return self.machine.receive_repair_request(now, node_id, position, recent)
 
     # -- retained messages ---------------------------------------------------------------------------------------------
 
@@ -722,7 +738,7 @@ class PublishedTopic(SendQueue):
         """
         room = self.machine.room_bytes
         room_here = self._runtime.window_bytes - self._held_here_bytes
-        if room <= 0 or room_here <= 0:
+        if room <= 0 or room_here <= 0 or self._parts.history.is_full:
             return -self._overdrawn_bytes
         self._overdrawn_bytes = 0
         return room if room < room_here else room_here

@@ -23,6 +23,7 @@ BODY = 1
 MAX_ASKED: Final = 64  # subjects in one question: with the longest names and keys, half a frame
 MAX_IN_ROUND: Final = 1024  # messages
 MAX_OBSERVED: Final = 1000  # An observer has as many groups as a node can have patterns.
+MAX_CATCH_UP_ENTRIES: Final = 64  # in one request or reply: with the longest names, less than ``INLINE_BYTES``
 
 _Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 _Timestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
@@ -93,6 +94,7 @@ class ObserveRequest(Struct, array_like=True, frozen=True, tag=4):
     observer: _Key
     groups: Annotated[list[_Group], Meta(max_length=MAX_OBSERVED)]
     last: _Number = 0
+    since_us: _Timestamp | None = None  # the observer began earlier, at this time of the publisher's clock
 
 
 class ObservedFrame(Struct, array_like=True, frozen=True, gc=False, tag=5):
@@ -111,6 +113,46 @@ class ObservedFrame(Struct, array_like=True, frozen=True, gc=False, tag=5):
     is_retained: bool = False
 
 
+class Invitation(Struct, array_like=True, frozen=True, gc=False, tag=6):
+    """Asks a node to connect to the sender, which publishes to a group that the node's record covers."""
+
+    incarnation: _Number
+    group: _Group
+
+
+class CatchUpRequest(Struct, array_like=True, frozen=True, tag=7):
+    """Subscribes to topics, each from a time of the publisher's clock on, in microseconds.
+
+    ``is_last`` answers an invitation: the sender has stated all its late subscriptions.
+    """
+
+    ticket: _Number
+    subscriptions: Annotated[list[tuple[_Topic, _Timestamp]], Meta(max_length=MAX_CATCH_UP_ENTRIES)]
+    is_last: bool = False
+
+
+class TopicStart(Struct, array_like=True, frozen=True, gc=False):
+    """A late subscription begins at message ``first``. The publisher has those from ``oldest`` to below ``end``."""
+
+    group: _Group
+    first: _Number
+    oldest: _Number
+    end: _Number
+
+
+class CatchUpReply(Struct, array_like=True, frozen=True, tag=8):
+    """Answers a ``CatchUpRequest``. If the starts need several replies, all but the last have the ticket 0."""
+
+    ticket: _Number
+    incarnation: _Number
+    clock_us: _Timestamp
+    starts: Annotated[list[TopicStart], Meta(max_length=MAX_CATCH_UP_ENTRIES)]
+
+
+class Withdrawal(Struct, array_like=True, frozen=True, gc=False, tag=9):
+    """Tells a publisher that the sender has disconnected, and needs a new invitation."""
+
+
 def decode_retained_record(data: bytes) -> RetainedRecord:
     """Raises only ``ProtocolViolation``."""
     try:
@@ -119,7 +161,18 @@ def decode_retained_record(data: bytes) -> RetainedRecord:
         raise ProtocolViolation("malformed_note", f"invalid retained record: {error}") from None
 
 
-UnicastMessage = LargeRepair | ConflatedRound | RoundRequest | RetainedRequest | ObserveRequest | ObservedFrame
+UnicastMessage = (
+    LargeRepair
+    | ConflatedRound
+    | RoundRequest
+    | RetainedRequest
+    | ObserveRequest
+    | ObservedFrame
+    | Invitation
+    | CatchUpRequest
+    | CatchUpReply
+    | Withdrawal
+)
 
 _decoder = LateDecoder(UnicastMessage)
 

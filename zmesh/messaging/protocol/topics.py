@@ -30,6 +30,7 @@ from zmesh.base.model import Encoding
 # so its frames are held as long as they take no more than half of the room.
 
 LAG_LIMIT_S: Final = 5.0
+CONNECT_LIMIT_S: Final = 10.0  # an invited node has this much longer, because it must find and dial the publisher first
 TAIL_WAIT: Final = Backoff(0.2, 2.0)  # of silence, after which a subscriber is sent the topic's position
 # That signal makes a subscriber ask for everything it lacks, so frames that are only slow to arrive would cross their
 # path twice. The first one therefore also waits as long as the held frames take at this rate, up to this limit.
@@ -83,10 +84,13 @@ class SubscriberLagging(Struct, frozen=True):
 PublisherEffect = NotifySubscriber | SendRepair | SubscriberLagging
 
 
-class _HeldFrame(Struct, gc=False):
+class HeldFrame(Struct, gc=False):
+    """A frame of ``count`` messages from number ``first`` on, which was published at the time ``at``."""
+
     first: int
     count: int
     data: bytes | LargeFrame
+    at: float
 
 
 class _Subscriber(Struct):
@@ -95,8 +99,10 @@ class _Subscriber(Struct):
     tail_at: float
     tail_wait_s: float = TAIL_WAIT.first_s
     lagging: bool = False
+    has_lagged: bool = False
     is_listening: bool = True  # its subscription has arrived at the publish socket
     is_by_pattern: bool = False  # it subscribed by a pattern, and may not know that this topic exists
+    is_invited: bool = False  # only its record says that it may subscribe
 
 
 class PastTopic(Struct, frozen=True):
@@ -136,7 +142,7 @@ class TopicPublisher:
         self._away = away
         self._lag_s = max(LAG_LIMIT_S, least_wait_s)
         self._window = window_bytes
-        self._held: deque[_HeldFrame] = deque()
+        self._held: deque[HeldFrame] = deque()
         self.subscribers: dict[str, _Subscriber] = {}
         self._is_listened_to = True  # every subscriber's subscription has arrived, as far as is known
         self.held_bytes = 0
@@ -218,7 +224,7 @@ class TopicPublisher:
                 subscriber.progress_at = now
                 subscriber.tail_at = now + TAIL_WAIT.first_s
         if is_waited_for:
-            self._held.append(_HeldFrame(self.next_record, count, data))
+            self._held.append(HeldFrame(self.next_record, count, data, now))
             self.held_bytes += len(data)
         self.next_record += count
         if self._away:
@@ -233,7 +239,8 @@ class TopicPublisher:
         if subscriber is None:
             subscriber = self.subscribers[node_id] = _Subscriber(self.next_record, now, now + TAIL_WAIT.first_s)
         subscriber.is_listening = True
-        begins_at = subscriber.position if subscriber.is_by_pattern else self.next_record
+        begins_at = subscriber.position if subscriber.is_by_pattern or subscriber.is_invited else self.next_record
+        subscriber.is_invited = False
         return (NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, begins_at),)
 
     def enlist(self, now: float, node_id: str) -> tuple[PublisherEffect, ...]:
@@ -243,13 +250,41 @@ class TopicPublisher:
         subscription has arrived. It may be a subscriber already, for example if it left and came back.
         """
         subscriber = self.subscribers.get(node_id)
-        if subscriber is None:
+        if subscriber is None or subscriber.is_invited:
             is_listening = node_id in self._past.listeners
-            subscriber = _Subscriber(self.next_record, now, now + TAIL_WAIT.first_s, is_listening=is_listening)
+            position = self.next_record if subscriber is None else subscriber.position
+            subscriber = _Subscriber(position, now, now + TAIL_WAIT.first_s, is_listening=is_listening)
             self.subscribers[node_id] = subscriber
             self._is_listened_to &= is_listening
         subscriber.is_by_pattern = True
         return (NotifySubscriber(node_id, PublisherSignal.SUBSCRIBED, subscriber.position),)
+
+    def invite(self, now: float, node_id: str) -> None:
+        """Hold frames for a node that is expected to subscribe, until it does so or ``end_invitation`` is called."""
+        if node_id not in self.subscribers:
+            self.subscribers[node_id] = _Subscriber(self.next_record, now, now + TAIL_WAIT.first_s, is_invited=True)
+
+    def end_invitation(self, node_id: str) -> None:
+        if node_id in self.subscribers and self.subscribers[node_id].is_invited:
+            self.remove(node_id)
+
+    def rewind(
+        self, now: float, node_id: str, since: float, first: int, frames: Sequence[HeldFrame]
+    ) -> tuple[int, int]:
+        """Start a subscriber at the first message since the time ``since``, and hold the frames that it needs.
+
+        ``first`` and ``frames`` are from the publisher's history. The frames must reach up to the newest one. Returns
+        the number of that first message, and of the oldest one that can still be sent.
+        """
+        held = {frame.first: frame for frame in (*frames, *self._held)}
+        self._held = deque(held[number] for number in sorted(held))
+        self.held_bytes = sum(len(frame.data) for frame in self._held)
+        oldest = next((frame.first for frame in self._held if frame.at >= since), self.next_record)
+        subscriber = self.subscribers[node_id]
+        subscriber.position = min(subscriber.position, oldest)
+        subscriber.progress_at = now
+        subscriber.lagging = False
+        return min(first, oldest), oldest
 
     def remove(self, node_id: str) -> None:
         if self.subscribers.pop(node_id, None) is not None:
@@ -262,7 +297,7 @@ class TopicPublisher:
         if subscriber.position < position <= end:
             subscriber.position = position
             subscriber.progress_at = now
-            subscriber.lagging = False
+            subscriber.lagging = subscriber.is_invited = False
             subscriber.tail_wait_s = wait_s = TAIL_WAIT.first_s
             subscriber.tail_at = now + wait_s
         for subscriber in self.subscribers.values():
@@ -273,13 +308,20 @@ class TopicPublisher:
         self.held_bytes = 0
         return True
 
-    def receive_repair_request(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
-        """Send a subscriber the held frames from ``position`` on."""
-        self._subscriber(now, node_id, position)
+    def receive_repair_request(
+        self, now: float, node_id: str, position: int, recent: Sequence[HeldFrame] = ()
+    ) -> tuple[PublisherEffect, ...]:
+        """Send a subscriber the held frames from ``position`` on.
+
+        ``recent`` has the newest frames of the publisher's history. They serve a node that left and joined again so
+        quickly that it took an old confirmation for the new one. A node that was too slow gets only the held frames.
+        """
+        subscriber = self._subscriber(now, node_id, position)
         if position >= self.next_record:
             return ()
-        frames = tuple(held.data for held in self._held if held.first >= position)
-        oldest = self._held[0].first if self._held else self.next_record
+        available = self._held if subscriber.has_lagged or len(recent) <= len(self._held) else recent
+        frames = tuple(held.data for held in available if held.first >= position)
+        oldest = available[0].first if available else self.next_record
         if oldest > position:
             return (NotifySubscriber(node_id, PublisherSignal.GONE, oldest), SendRepair(node_id, frames))
         return (SendRepair(node_id, frames),)
@@ -290,8 +332,8 @@ class TopicPublisher:
         for node_id, subscriber in self.subscribers.items():
             if subscriber.position >= self.next_record:
                 continue
-            if not subscriber.lagging and now >= subscriber.progress_at + self._lag_s:
-                subscriber.lagging = True
+            if not subscriber.lagging and now >= self._lag_at(subscriber):
+                subscriber.lagging = subscriber.has_lagged = True
                 effects.append(SubscriberLagging(node_id))
             if now >= self._tail_due(subscriber):
                 subscriber.tail_wait_s = TAIL_WAIT.longer(subscriber.tail_wait_s)
@@ -305,8 +347,11 @@ class TopicPublisher:
 
     def next_deadline(self) -> float | None:
         waiting = [s for s in self.subscribers.values() if s.position < self.next_record]
-        lag_ends = (s.progress_at + self._lag_s for s in waiting if not s.lagging)
+        lag_ends = (self._lag_at(s) for s in waiting if not s.lagging)
         return min((*map(self._tail_due, waiting), *lag_ends), default=None)
+
+    def _lag_at(self, subscriber: _Subscriber) -> float:
+        return subscriber.progress_at + self._lag_s + (CONNECT_LIMIT_S if subscriber.is_invited else 0.0)
 
     def _tail_due(self, subscriber: _Subscriber) -> float:
         """When to remind a subscriber: not while its frames may still be crossing a slow path."""

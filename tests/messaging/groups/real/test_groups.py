@@ -297,8 +297,8 @@ async def test_a_message_to_everybody_ends_with_its_ttl(home: Path) -> None:
 @in_loop
 async def test_publications_stop_waiting_for_a_silent_node_together(home: Path) -> None:
     async with Mesh(home) as mesh:
-        publisher = node_of(await mesh.node("a")).agent_manager.groups.publisher
-        publisher.expect_subscription("silent")
-        later = asyncio.create_task(publisher.wait_for_subscribers(2 * PATIENCE_S))
-        await publisher.wait_for_subscribers(0.01)
+        announcement = node_of(await mesh.node("a")).agent_manager.groups.publisher.announcement
+        announcement.awaited["silent"] = None
+        later = asyncio.create_task(announcement.wait(2 * PATIENCE_S))
+        await announcement.wait(0.01)
         await asyncio.wait_for(later, PATIENCE_S)

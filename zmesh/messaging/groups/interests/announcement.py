@@ -1,0 +1,107 @@
+"""How a publisher finds its subscribers in a small mesh, and among nodes that are older than version 0.7."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+
+from zmesh.base.records import NodeRecord
+
+logger = logging.getLogger("zmesh.publish")
+
+
+class PublisherAnnouncement:
+    """Sets ``publishes`` in this node's record, and tracks which nodes have yet to answer.
+
+    A node answers by subscribing to broadcasts, or by declining them, once its other subscriptions are in place. This
+    involves every member, so it is used only where invitations cannot be: in a small mesh, whose broadcasts need those
+    connections anyway, and for older nodes, whose records list no subscriptions.
+    """
+
+    def __init__(self, announce: Callable[[], None], hears_broadcasts: Callable[[str], bool]) -> None:
+        """``hears_broadcasts(node_id)`` says whether a node has subscribed to this node's broadcasts."""
+        # The first publication, and each broadcast in a small mesh, waits for these nodes.
+        self.awaited: dict[str, None] = {}
+        # These older nodes joined while this node was publishing unannounced, so they could not subscribe in time.
+        # Until they answer, their subscriptions start at the time at which they joined.
+        self.late: dict[str, float] = {}
+        self._announce = announce
+        self._hears_broadcasts = hears_broadcasts
+        # This maps each live peer to whether it accepts invitations.
+        self._peers: dict[str, bool] = {}
+        self._declined: dict[str, None] = {}
+        self._answered = asyncio.Event()
+        self._is_wide = False
+        self._is_publisher = False
+        self._is_announced = False
+
+    def begin(self) -> None:
+        """Make this node a publisher, and announce that if any node depends on the announcement."""
+        if not self._is_publisher:
+            self._is_publisher = True
+            if not self._is_wide or not all(self._peers.values()):
+                self._announce_once()
+
+    def _announce_once(self) -> None:
+        if self._is_publisher and not self._is_announced:
+            self._is_announced = True
+            self._announce()
+
+    def set_wide(self, is_wide: bool) -> None:
+        self._is_wide = is_wide
+        if not is_wide:
+            self._declined.clear()
+            self._announce_once()
+        for node_id in self._peers:
+            self._update(node_id)
+
+    def add_peer(self, now: float, record: NodeRecord) -> None:
+        """Add a node that has joined the mesh, restarted or returned."""
+        self._peers[record.node_id] = record.is_revision_7
+        if not record.is_revision_7:
+            if self._is_publisher and (not self._is_announced or self.late):
+                self.late[record.node_id] = now
+            self._announce_once()
+        self._update(record.node_id)
+
+    def peer_away(self, node_id: str) -> None:
+        self._peers.pop(node_id, None)
+        self.stop_waiting(node_id)
+
+    def forget_peer(self, node_id: str) -> None:
+        self._declined.pop(node_id, None)
+        self.peer_away(node_id)
+
+    def declined(self, node_id: str) -> None:
+        """Handle a node's message that it does not subscribe to broadcasts."""
+        # A node also sends this message when the mesh becomes wide. Before the announcement, it is no answer.
+        if self._is_announced:
+            self._declined[node_id] = None
+        self._update(node_id)
+
+    def _update(self, node_id: str) -> None:
+        must_answer = node_id in self._peers and not (self._is_wide and self._peers[node_id])
+        if must_answer and node_id not in self._declined and not self._hears_broadcasts(node_id):
+            self.awaited[node_id] = None
+        else:
+            self.stop_waiting(node_id)
+
+    def stop_waiting(self, node_id: str) -> None:
+        self.awaited.pop(node_id, None)
+        self.late.pop(node_id, None)
+        self._answered.set()
+
+    async def wait(self, timeout_s: float) -> None:
+        """Wait until all nodes have answered, or give up on the missing nodes after ``timeout_s``."""
+        try:
+            async with asyncio.timeout(timeout_s):
+                while self.awaited:
+                    self._answered.clear()
+                    await self._answered.wait()
+        except TimeoutError:
+            logger.info("broadcasting without waiting for %s, which has not subscribed yet", ", ".join(self.awaited))
+            self.awaited.clear()
+            self.late.clear()
+            # Also wake the other waiting publishers, whose timeouts have not expired yet.
+            self._answered.set()

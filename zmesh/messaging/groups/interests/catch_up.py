@@ -1,0 +1,135 @@
+"""Asks a publisher for the messages that it has published since a subscription of this node began."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from itertools import count
+from math import inf
+from typing import Final
+
+from zmesh.base.backoff import Backoff
+from zmesh.base.wildcards import matches
+from zmesh.messaging.groups.local_members import group_of
+from zmesh.messaging.groups.observers import Observers
+from zmesh.messaging.groups.subscriber import PeerSubscription, Subscriptions
+from zmesh.messaging.groups.unicast import UnicastChannel
+from zmesh.messaging.protocol.topic_codec import MAX_CATCH_UP_ENTRIES, CatchUpReply, CatchUpRequest
+from zmesh.messaging.runtime import NodeRuntime
+
+# An exchange that takes this long is started again, because the session may have been lost.
+EXCHANGE_TIMEOUT: Final = Backoff(2.0, 30.0)
+# A reading of the publisher's clock that takes longer than this is repeated once. The first one often includes the time
+# to connect, and the subscription would start that much too early.
+SLOW_READING_S: Final = 0.002
+# A node remembers when it disconnected from this many publishers, which is one per member of the largest mesh.
+MAX_DISCONNECTED: Final = 16_384
+
+
+class CatchUp:
+    """Starts late subscriptions at the time when ``join_group`` returned.
+
+    A subscription is *late* at a publisher that had not confirmed it by then. The two nodes' clocks need not agree:
+    this node first reads the publisher's clock, and states the time by that clock. The reading is a little old when it
+    arrives, so a subscription may start early by one network delay, but never late.
+    """
+
+    def __init__(
+        self, runtime: NodeRuntime, unicast: UnicastChannel, subscriptions: Subscriptions, observers: Observers
+    ) -> None:
+        # This maps each topic that agents have joined to the time at which the first of those calls returned.
+        self.joined_at: dict[bytes, float] = {}
+        self._runtime = runtime
+        self._unicast = unicast
+        self._subscriptions = subscriptions
+        self._observers = observers
+        self._tickets = count(1)
+        self._replies: dict[tuple[str, int], asyncio.Future[CatchUpReply]] = {}
+        # These peers need an exchange, or a further one after the current one.
+        self._due: dict[PeerSubscription, None] = {}
+        # This maps (node id, incarnation) to the time at which this node gave up that publisher. If the publisher
+        # returns, subscriptions start no earlier, so that no message is delivered twice.
+        self._disconnected_at: dict[tuple[str, int], float] = {}
+        unicast.register(CatchUpReply, self._receive_reply)
+
+    def start(self, peer: PeerSubscription) -> None:
+        """Catch up on all late subscriptions at a peer. Until then, the peer's confirmations are postponed."""
+        self._due[peer] = None
+        if peer.catching_up is None:
+            peer.catching_up = self._runtime.tasks.spawn(self._run(peer), "catching up with a publisher")
+
+    def disconnected(self, peer: PeerSubscription, *, may_return: bool) -> None:
+        self._due.pop(peer, None)
+        if may_return:
+            self._disconnected_at[peer.node_id, peer.incarnation] = self._runtime.clock()
+            if len(self._disconnected_at) > MAX_DISCONNECTED:
+                del self._disconnected_at[next(iter(self._disconnected_at))]
+
+    async def _run(self, peer: PeerSubscription) -> None:
+        timeout_s = EXCHANGE_TIMEOUT.first_s
+        while peer in self._due:
+            del self._due[peer]
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await self._exchange(peer)
+            except TimeoutError:
+                self._due[peer] = None
+                timeout_s = EXCHANGE_TIMEOUT.longer(timeout_s)
+        # A confirmation may run handlers, which cannot be entered from inside a task.
+        self._runtime.loop.call_soon(self._finish, peer)
+
+    def _finish(self, peer: PeerSubscription) -> None:
+        if self._subscriptions.peers.get(peer.node_id) is peer:
+            peer.catching_up = None
+            if peer in self._due:
+                self.start(peer)
+            else:
+                self._subscriptions.caught_up(peer)
+
+    async def _exchange(self, peer: PeerSubscription) -> None:
+        ahead_s = await self._read_clock(peer) if self._late(peer) or self._observers.by_id else None
+        entries: list[tuple[bytes, int]] = []
+        if ahead_s is not None:
+            earliest = self._disconnected_at.get((peer.node_id, peer.incarnation), -inf)
+            # The oldest subscription goes first, because the first start that arrives for a group counts.
+            entries = [(topic, int((max(at, earliest) + ahead_s) * 1e6)) for topic, at in self._late(peer)]
+            self._observers.catch_up(peer.node_id, earliest, ahead_s)
+        parts = [entries[at : at + MAX_CATCH_UP_ENTRIES] for at in range(0, len(entries), MAX_CATCH_UP_ENTRIES)]
+        last = parts.pop() if parts else []
+        await asyncio.gather(*(self._ask(peer, part) for part in parts), self._ask(peer, last, is_last=True))
+
+    def _late(self, peer: PeerSubscription) -> list[tuple[bytes, float]]:
+        feeds = peer.feeds
+        return [(topic, at) for topic, at in self.joined_at.items() if topic in feeds and not feeds[topic].is_confirmed]
+
+    async def _read_clock(self, peer: PeerSubscription) -> float:
+        """Return a lower bound on how far the publisher's clock is ahead of this node's."""
+        asked_at = self._runtime.clock()
+        reply = await self._ask(peer, [])
+        if self._runtime.clock() - asked_at > SLOW_READING_S:
+            reply = await self._ask(peer, [])
+        return reply.clock_us / 1e6 - self._runtime.clock()
+
+    async def _ask(
+        self, peer: PeerSubscription, entries: Sequence[tuple[bytes, int]], *, is_last: bool = False
+    ) -> CatchUpReply:
+        ticket = next(self._tickets)
+        reply = self._replies[peer.node_id, ticket] = self._runtime.loop.create_future()
+        try:
+            self._unicast.send_control(peer.node_id, CatchUpRequest(ticket, list(entries), is_last))
+            return await reply
+        finally:
+            del self._replies[peer.node_id, ticket]
+
+    def _receive_reply(self, node_id: str, reply: CatchUpReply, _body: bytes | None) -> None:
+        peer = self._subscriptions.peers.get(node_id)
+        if peer is None or peer.incarnation != reply.incarnation:
+            return
+        disconnected_at = self._disconnected_at.get((node_id, peer.incarnation), -inf)
+        interrupted = [group_of(topic) or "" for topic, at in self.joined_at.items() if at <= disconnected_at]
+        for start in reply.starts:
+            is_resumed = any(matches(pattern, start.group) for pattern in interrupted)
+            self._subscriptions.start_at(peer, start, is_resumed=is_resumed)
+        waiting = self._replies.get((node_id, reply.ticket))
+        if waiting is not None and not waiting.done():
+            waiting.set_result(reply)

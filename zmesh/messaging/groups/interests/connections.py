@@ -1,0 +1,248 @@
+"""The subscriber's side: decides to which publishers this node connects."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable
+from typing import Final
+
+from zmesh.base.records import NodeRecord
+from zmesh.base.wildcards import WildcardIndex, is_pattern, overlaps
+from zmesh.messaging.groups.interests.catch_up import CatchUp
+from zmesh.messaging.groups.interests.listing import GroupListing
+from zmesh.messaging.groups.local_members import group_of
+from zmesh.messaging.groups.observers import Observers
+from zmesh.messaging.groups.subscriber import PeerSubscription, Subscriptions
+from zmesh.messaging.groups.unicast import UnicastChannel
+from zmesh.messaging.protocol.topic_codec import Invitation, Withdrawal
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.transport.interfaces import PeerAddress
+
+# In a mesh of up to this size, nodes subscribe to each other in advance, so the first publication is not delayed.
+FEW_MEMBERS: Final = 8
+# After subscriptions have changed, unused entries leave the record at this interval, and unused connections are closed.
+TIDY_INTERVAL_S: Final = 30.0
+
+
+def max_unicast_bytes_of(runtime: NodeRuntime, record: NodeRecord) -> int:
+    return runtime.max_message_bytes if record.is_truncated else record.max_unicast_bytes
+
+
+class PublisherConnections:
+    """Lists this node's subscriptions in its record, and connects to the publishers that it needs.
+
+    - Up to ``FEW_MEMBERS`` nodes: every peer, even before it publishes.
+    - Up to 32 nodes: every peer that publishes, because broadcasts use the same connection.
+    - In a wide mesh: the peers that have sent an invitation, or whose ``publications`` overlap the subscriptions.
+    - Nodes older than version 0.7 do neither. In a wide mesh, this node connects to those that publish while it has any
+      subscription, and otherwise declines.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        unicast: UnicastChannel,
+        subscriptions: Subscriptions,
+        observers: Observers,
+        away: Collection[str],
+        announce: Callable[[tuple[str, ...]], None],
+    ) -> None:
+        """``announce`` sets ``subscriptions`` in this node's record. ``away`` has the peers that are dead or left."""
+        # This has each peer's membership record and the address of its publish socket, by node name.
+        self.peers: dict[str, tuple[NodeRecord, PeerAddress | None]] = {}
+        self.is_client = False
+        self.mesh_size = 1
+        self._runtime = runtime
+        self._unicast = unicast
+        self._subscriptions = subscriptions
+        self._observers = observers
+        self._away = away
+        self._listing = GroupListing(runtime, announce)
+        self._catch_up = CatchUp(runtime, unicast, subscriptions, observers)
+        self._publications: WildcardIndex[str] = WildcardIndex()
+        self._older_publishers: dict[str, None] = {}
+        # This has the latest invitation of each publisher, which may arrive before the publisher's record.
+        self._invitations: dict[str, Invitation] = {}
+        self._is_wide = False
+        self._is_in_groups = False
+        self._is_closed = False
+        self._tidy_timer: asyncio.TimerHandle | None = None
+        unicast.register(Invitation, self._receive_invitation)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._listing.close()
+        if self._tidy_timer is not None:
+            self._tidy_timer.cancel()
+
+    # -- this node's subscriptions -------------------------------------------------------------------------------------
+
+    def joining(self, group: str) -> None:
+        """List a group or pattern that an agent is joining, and connect to the publishers that expect this."""
+        self._listing.add(group)
+        self._tidy_later()
+        self._set_in_groups(True)
+        index = self._publications
+        if is_pattern(group):
+            found = [name for pattern, names in index.patterns.items() if overlaps(pattern, group) for name in names]
+        else:
+            found = index.match(group)
+        self._update_all([node_id for node_id in found if node_id not in self._subscriptions.peers])
+
+    def joined(self, topic: bytes) -> None:
+        """Note that joining has ended. Publishers that have not confirmed ``topic`` owe all messages from now on."""
+        if self._subscriptions.is_joined(topic):
+            self._catch_up.joined_at.setdefault(topic, self._runtime.clock())
+            for node_id, peer in self._subscriptions.peers.items():
+                feed = peer.feeds.get(topic)
+                if feed is not None and not feed.is_confirmed and self.peers[node_id][0].is_revision_7:
+                    self._catch_up.start(peer)
+
+    def left(self, topic: bytes) -> None:
+        """Note that the last member or the last observer of a topic has left."""
+        if not self._subscriptions.is_joined(topic):
+            self._catch_up.joined_at.pop(topic, None)
+        self._tidy_later()
+        self._set_in_groups(self._subscriptions.is_in_groups)
+
+    def _set_in_groups(self, is_in_groups: bool) -> None:
+        if is_in_groups != self._is_in_groups:
+            self._is_in_groups = is_in_groups
+            self._update_all(self._older_publishers if self._is_wide else ())
+
+    def _tidy_later(self) -> None:
+        if self._tidy_timer is None and not self._is_closed:
+            self._tidy_timer = self._runtime.loop.call_later(TIDY_INTERVAL_S, self._tidy)
+
+    def _tidy(self) -> None:
+        self._tidy_timer = None
+        # Connections are closed one interval after their entry has left the record. A publisher that still saw the
+        # entry would invite this node again.
+        self._withdraw_from_unused()
+        if self._listing.shrink(group_of(topic) or "" for topic in self._subscriptions.joined_topics()):
+            self._tidy_later()
+
+    def _withdraw_from_unused(self) -> None:
+        # An observer's messages pass through no feed, so any publisher may be in use while there is an observer.
+        if not self._is_wide or self._observers.members.is_in_groups:
+            return
+        for peer in [peer for peer in self._subscriptions.peers.values() if self._is_unused(peer)]:
+            self._invitations.pop(peer.node_id, None)
+            self._disconnect(peer.node_id, may_return=False)
+            self._unicast.send_control(peer.node_id, Withdrawal())
+
+    def _is_unused(self, peer: PeerSubscription) -> bool:
+        record, _ = self.peers[peer.node_id]
+        invitation = self._invitations.get(peer.node_id)
+        reasons = record.publications if invitation is None else (invitation.group, *record.publications)
+        is_used = self._subscriptions.has_received(peer)
+        return record.is_revision_7 and not (is_used or peer.is_away or any(map(self._listing.overlaps, reasons)))
+
+    # -- peers ---------------------------------------------------------------------------------------------------------
+
+    def subscribes_early(self, record: NodeRecord) -> bool:
+        """Whether this node and a peer subscribe to each other before either has published.
+
+        This is false if either node is a client, because clients rarely publish.
+        """
+        return self.mesh_size <= FEW_MEMBERS and not (self.is_client or record.client)
+
+    def update_peer(self, record: NodeRecord, address: PeerAddress | None) -> None:
+        """Follow a peer's latest record. ``address`` is that of its publish socket, if known."""
+        self._unlist(record.node_id)
+        self.peers[record.node_id] = record, address
+        for pattern in record.publications:
+            self._publications.add(pattern, record.node_id)
+        if record.publishes and not record.is_revision_7:
+            self._older_publishers[record.node_id] = None
+        self._update(record, address)
+
+    def forget_peer(self, node_id: str, *, may_return: bool) -> None:
+        self._unlist(node_id)
+        self.peers.pop(node_id, None)
+        self._invitations.pop(node_id, None)
+        self._disconnect(node_id, may_return=may_return)
+
+    def _unlist(self, node_id: str) -> None:
+        self._older_publishers.pop(node_id, None)
+        for pattern in self.peers[node_id][0].publications if node_id in self.peers else ():
+            self._publications.discard(pattern, node_id)
+
+    def set_wide(self, is_wide: bool) -> None:
+        self._is_wide = is_wide
+        if is_wide:
+            self._update_all(self._older_publishers)
+            self._withdraw_from_unused()
+            return
+        # Subscribe to every peer, because any of them may be broadcasting. ``record.publishes`` does not tell which: a
+        # peer does not set that flag for broadcasts over the spanning trees.
+        for record, address in self.peers.values():
+            if record.node_id not in self._away:
+                self._connect(record, address)
+
+    def _receive_invitation(self, node_id: str, invitation: Invitation, _body: bytes | None) -> None:
+        if self._is_closed:
+            return
+        self._invitations[node_id] = invitation
+        if node_id in self.peers:
+            self._update_all([node_id])
+        peer = self._subscriptions.peers.get(node_id)
+        if peer is not None and peer.incarnation == invitation.incarnation and peer.catching_up is None:
+            self._catch_up.start(peer)
+        if not self._listing.overlaps(invitation.group):
+            self._tidy_later()
+
+    def _is_invited_by(self, record: NodeRecord) -> bool:
+        invitation = self._invitations.get(record.node_id)
+        return invitation is not None and invitation.incarnation == record.incarnation
+
+    def _update_all(self, node_ids: Iterable[str]) -> None:
+        for node_id in node_ids:
+            if node_id not in self._away:
+                self._update(*self.peers[node_id])
+
+    def _update(self, record: NodeRecord, address: PeerAddress | None) -> None:
+        """Subscribe to a peer if this node needs its messages, and otherwise disconnect from it."""
+        if self._is_needed(record):
+            self._connect(record, address)
+            return
+        # If the peer has restarted, this also drops the subscription to its previous process.
+        self._disconnect(record.node_id, may_return=False)
+        if record.node_id in self._older_publishers:
+            self._subscriptions.decline_broadcasts(record.node_id, record.incarnation)
+
+    def _is_needed(self, record: NodeRecord) -> bool:
+        if self._is_wide and record.node_id in self._older_publishers:
+            return self._is_in_groups
+        # An older node that has yet to publish also stays connected. It would take the end of this node's subscription
+        # to broadcasts for an answer to its announcement, and would not wait for a new connection.
+        if self._is_connected(record) or self._is_invited_by(record):
+            return True
+        if self._is_wide:
+            return any(map(self._listing.overlaps, record.publications))
+        return record.publishes or self.subscribes_early(record)
+
+    def _is_connected(self, record: NodeRecord) -> bool:
+        peer = self._subscriptions.peers.get(record.node_id)
+        return peer is not None and peer.incarnation == record.incarnation
+
+    def _connect(self, record: NodeRecord, address: PeerAddress | None) -> None:
+        is_new = not self._is_connected(record)
+        if is_new:
+            self._disconnect(record.node_id, may_return=False)
+        self._subscriptions.connect(
+            record.node_id,
+            record.incarnation,
+            address,
+            supports_conflation=max_unicast_bytes_of(self._runtime, record) > 0,
+            supports_observers=record.supports_observers,
+        )
+        is_late = self._catch_up.joined_at or self._observers.members.is_in_groups or self._is_invited_by(record)
+        if is_new and is_late and record.is_revision_7:
+            self._catch_up.start(self._subscriptions.peers[record.node_id])
+
+    def _disconnect(self, node_id: str, *, may_return: bool) -> None:
+        peer = self._subscriptions.peers.get(node_id)
+        if peer is not None:
+            self._catch_up.disconnected(peer, may_return=may_return)
+            self._subscriptions.disconnect(node_id)

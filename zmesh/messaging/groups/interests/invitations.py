@@ -1,0 +1,187 @@
+"""The publisher's side: invites the nodes whose subscriptions match, and lets them catch up."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Protocol
+
+from zmesh.base.records import NodeRecord
+from zmesh.base.wildcards import WildcardIndex
+from zmesh.messaging.groups.interests.history import matching
+from zmesh.messaging.groups.local_members import CONFLATED, PATTERN, group_of
+from zmesh.messaging.groups.observer_feeds import may_observe
+from zmesh.messaging.groups.topics import PublishedTopic, TopicParts
+from zmesh.messaging.protocol.topic_codec import (
+    MAX_CATCH_UP_ENTRIES,
+    CatchUpReply,
+    CatchUpRequest,
+    Invitation,
+    TopicStart,
+)
+
+
+class PublishedTopics(Protocol):
+    """The part of ``Publisher`` that invitations use."""
+
+    @property
+    def published(self) -> Mapping[str | None, PublishedTopic]: ...
+
+    def topic(self, group: str | None) -> PublishedTopic: ...
+
+    def subscribed(self, node_id: str, topic: bytes) -> bool: ...
+
+
+class Invitations:
+    """Invites each node whose record matches a group that this node has published to.
+
+    Publishing does not wait for the answer. Instead, the topic counts an invited node as a subscriber, so flow control,
+    receipts and shutdown wait for it as for any other. A node is *connected* once it has caught up. It then subscribes
+    directly, so its record no longer matters.
+    """
+
+    def __init__(self, parts: TopicParts, topics: PublishedTopics) -> None:
+        self._parts = parts
+        self._runtime = parts.runtime
+        self._topics = topics
+        self._subscriptions: dict[str, tuple[str, ...]] = {}
+        self._index: WildcardIndex[str] = WildcardIndex()
+        # This maps each node that has yet to answer to the time of its invitation, and the topics that wait for it.
+        self._invited: dict[str, tuple[float, dict[PublishedTopic, None]]] = {}
+        self._connected: dict[str, None] = {}
+        # In a small mesh, all nodes connect to every publisher without an invitation.
+        self._is_wide = False
+        self._is_closed = False
+        parts.unicast.register(CatchUpRequest, self._receive_request)
+        parts.links.on_renewed.append(self.reset)
+        parts.links.dispatcher.on_session_lost.append(self._session_lost)
+
+    def close(self) -> None:
+        self._is_closed = True
+
+    def has_unanswered(self, since: float) -> bool:
+        """Whether a live node has yet to answer an invitation that was sent after ``since``."""
+        return any(at > since and node_id not in self._parts.away for node_id, (at, _) in self._invited.items())
+
+    # -- inviting ------------------------------------------------------------------------------------------------------
+
+    def update_peer(self, record: NodeRecord, *, is_new: bool) -> None:
+        """Follow a change of a peer's record. ``is_new`` means that the peer has joined, restarted or returned."""
+        if is_new or record.subscriptions != self._subscriptions.get(record.node_id, ()):
+            self._set_subscriptions(record.node_id, record.subscriptions)
+            self._invite_if_matching(record.node_id)
+
+    def forget_peer(self, node_id: str) -> None:
+        self._set_subscriptions(node_id, ())
+        self._connected.pop(node_id, None)
+        self._end_invitation(node_id)
+
+    def _set_subscriptions(self, node_id: str, patterns: tuple[str, ...]) -> None:
+        for pattern in self._subscriptions.pop(node_id, ()):
+            self._index.discard(pattern, node_id)
+        for pattern in patterns:
+            self._index.add(pattern, node_id)
+        if patterns:
+            self._subscriptions[node_id] = patterns
+
+    def invite_subscribers(self, group: str) -> None:
+        """Invite the nodes whose records match a group. Call this before the first publication to the group."""
+        for node_id in self._index.match(group) if self._is_wide else ():
+            if node_id not in self._connected:
+                self._invite(node_id, group)
+
+    def set_wide(self, is_wide: bool) -> None:
+        self._is_wide = is_wide
+        self.invite_all_matching()
+
+    def invite_all_matching(self) -> None:
+        for node_id in self._subscriptions:
+            self._invite_if_matching(node_id)
+
+    def reset(self, node_id: str) -> None:
+        """Invite a node again if its record matches, because it has disconnected or may have forgotten this node."""
+        self._connected.pop(node_id, None)
+        self._end_invitation(node_id)
+        if node_id in self._subscriptions:
+            self._runtime.loop.call_soon(self._invite_if_matching, node_id)
+
+    def _session_lost(self, node_id: str, _error: Exception, _below: int | None) -> None:
+        if node_id in self._invited:
+            self.reset(node_id)
+
+    def _invite_if_matching(self, node_id: str) -> None:
+        if self._is_wide and node_id not in self._connected:
+            for pattern in self._subscriptions.get(node_id, ()):
+                for group in self._groups(pattern):
+                    self._invite(node_id, group)
+
+    def _groups(self, pattern: str) -> list[str]:
+        """Return the matching groups that this node has published to, even if their topics have been evicted."""
+        return list(dict.fromkeys(matching(pattern, self._topics.published) + self._parts.history.groups(pattern)))
+
+    def _invite(self, node_id: str, group: str) -> None:
+        if self._is_closed or node_id in self._parts.away or not may_observe(self._runtime, node_id, group):
+            return
+        now = self._runtime.clock()
+        if node_id not in self._invited:
+            self._invited[node_id] = now, {}
+            self._parts.unicast.send_control(node_id, Invitation(self._runtime.incarnation, group))
+        topic = self._topics.published.get(group)
+        if topic is not None:
+            topic.machine.invite(now, node_id)
+            self._invited[node_id][1][topic] = None
+
+    def _end_invitation(self, node_id: str) -> None:
+        """Stop waiting for an invited node on the topics to which it has not subscribed."""
+        _, topics = self._invited.pop(node_id, (0.0, {}))
+        for topic in topics:
+            topic.machine.end_invitation(node_id)
+            topic.update_room()
+
+    # -- catching up ---------------------------------------------------------------------------------------------------
+
+    def _receive_request(self, node_id: str, request: CatchUpRequest, _body: bytes | None) -> None:
+        access = self._runtime.access
+        if self._is_closed or access.is_suspended or access.must_wait(node_id):
+            # No subscription can be authorized now. The node repeats its request.
+            return
+        starts: list[TopicStart] = []
+        for name, since_us in request.subscriptions:
+            if self._topics.subscribed(node_id, name):
+                starts += self._catch_up(node_id, name, since_us / 1e6)
+        if request.is_last:
+            self._connected[node_id] = None
+            self._end_invitation(node_id)
+        incarnation = self._runtime.incarnation
+        send = self._parts.unicast.send_control
+        while len(starts) > MAX_CATCH_UP_ENTRIES:
+            send(node_id, CatchUpReply(0, incarnation, 0, starts[:MAX_CATCH_UP_ENTRIES]))
+            del starts[:MAX_CATCH_UP_ENTRIES]
+        send(node_id, CatchUpReply(request.ticket, incarnation, int(self._runtime.clock() * 1e6), starts))
+
+    def rewind_older(self, node_id: str, name: bytes, since: float | None) -> None:
+        """Make the subscription of a node that is too old to catch up start at ``since``, before it is confirmed."""
+        if since is None or name[0] == CONFLATED:
+            return
+        for group in self._groups(group_of(name) or ""):
+            first, frames = self._parts.history.since(group, since)
+            topic = self._topics.published.get(group)
+            if first is not None and topic is not None and not topic.machine.is_subscribed(node_id):
+                topic.machine.invite(self._runtime.clock(), node_id)
+                topic.rewind(node_id, since, first, frames)
+
+    def _catch_up(self, node_id: str, name: bytes, since: float) -> list[TopicStart]:
+        """Move the start of a node's subscription back to ``since``. Returns the groups that have messages for it."""
+        starts: list[TopicStart] = []
+        for group in self._groups(group_of(name) or ""):
+            first, frames = self._parts.history.since(group, since)
+            if first is None:
+                continue
+            if name[0] == CONFLATED:
+                self._parts.conflating_publisher.offer_earlier(node_id, name, group, first, frames)
+                continue
+            topic = self._topics.topic(group)
+            if name[0] == PATTERN:
+                topic.enlist(node_id)
+            first, oldest = topic.rewind(node_id, since, first, frames)
+            starts.append(TopicStart(group, first, oldest, topic.machine.next_record))
+        return starts
