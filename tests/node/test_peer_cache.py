@@ -40,6 +40,8 @@ class Case:
         self.reports: list[Incident] = []
         self.local_scans: list[bool] = []
         self.wakeup = asyncio.Event()
+        self.awaited: set[str] = set()
+        self.has_met_anybody = False
         self.peer_cache = PeerCache(
             self.node_home,
             self.registry,
@@ -47,7 +49,8 @@ class Case:
             dial=self._dial,
             dial_local_nodes=lambda: self.local_scans.append(self.registry.is_alone),
             incidents=IncidentLog(self.reports.append),
-            awaited=set,
+            awaited=lambda: self.awaited,
+            has_met_anybody=lambda: self.has_met_anybody,
             has_bootstrap=has_bootstrap,
             wakeup=self.wakeup,
         )
@@ -159,6 +162,35 @@ def test_a_few_are_dialled_at_once_and_the_next_ones_when_none_of_them_answers(c
     _alone(case, 70.0)
     assert [len(batch) for batch in case.dialled] == [DIALLED_AT_ONCE] * 6, "at 0, 2, 6, 14, 30 and 62 s"
     assert len({host for batch in case.dialled[:3] for host, _ in batch}) == 19
+
+
+@pytest.mark.parametrize(("seed", "wait_s"), [("is down", 1.0), ("has accepted", 3.0), ("has answered", 36.0)])
+def test_node_of_a_large_mesh_waits_for_its_seed_before_it_dials_others(
+    tmp_path: Path, seed: str, wait_s: float
+) -> None:
+    case = Case(tmp_path, has_bootstrap=True)
+    case.node_home.claim.remember([_address(number) for number in range(1, 20)])
+    case.awaited = set() if seed == "is down" else {"seed"}
+    case.has_met_anybody = seed == "has answered"
+
+    async def life() -> None:
+        case.peer_cache.start()
+        await asyncio.sleep(wait_s - 0.1)
+        assert case.dialled == []
+        await asyncio.sleep(0.2)
+        assert len(case.dialled) == 1
+        await case.peer_cache.stop()
+
+    direct(World(0), life())
+    case.node_home.release()
+
+
+def test_node_of_a_small_mesh_dials_its_former_peers_at_once(tmp_path: Path) -> None:
+    case = Case(tmp_path, has_bootstrap=True)
+    case.node_home.claim.remember([_address(1), _address(2)])
+    _alone(case, 0.1)
+    case.node_home.release()
+    assert len(case.dialled) == 1
 
 
 @pytest.mark.parametrize("has_bootstrap", [False, True])

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -34,6 +35,10 @@ from zmesh.security.policy.signed import PolicyOrder
 logger = logging.getLogger("zmesh")
 
 MAX_INVITATION_ADDRESSES: Final = 16
+# Machines that were admitted together are due for renewal together. The CA rewrites its ledger for each, on the thread
+# that sends its heartbeats. So renewals are spread over this long for each member beyond ``UNSPREAD_MEMBERS``.
+RENEWAL_SPREAD_S: Final = 0.5
+UNSPREAD_MEMBERS: Final = 32
 
 # Signs and stores one decision. It gets the certificates of the members that are up, by name, and the Unix time in ms.
 Decide = Callable[[Administration, Mapping[str, bytes], int], Outcome]
@@ -176,6 +181,8 @@ class Administrator:
 
     def issuers(self) -> list[CertificateIssuer]:
         """The other nodes that can certify this machine and whose addresses are known."""
+        share = zlib.crc32(self._runtime.node_id.encode()) / 2**32
+        wait_s = share * RENEWAL_SPREAD_S * max(0, self._registry.table.count() - UNSPREAD_MEMBERS)
         issuers = []
         for record in self._registry.records_up():
             address = self._registry.address_of(record.node_id) if record.authority else None
@@ -183,5 +190,6 @@ class Administrator:
                 continue
             is_direct = self._registry.table.direct_address_of(record.node_id)
             port_forwards = None if is_direct else partial(self._control.port_forwards, record)
-            issuers.append(CertificateIssuer(address, record.authority is AuthorityPart.FOUNDING, port_forwards))
+            is_founding = record.authority is AuthorityPart.FOUNDING
+            issuers.append(CertificateIssuer(address, is_founding, port_forwards, wait_s))
         return issuers

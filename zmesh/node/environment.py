@@ -40,6 +40,8 @@ class CertificateIssuer(NamedTuple):
     is_founding: bool
     # If the node cannot be reached directly, this returns local addresses that forward to it through relays.
     port_forwards: Callable[[], Awaitable[Sequence[str]]] | None = None
+    # A renewal that is not urgent waits this long, so that the members of a large mesh do not all ask at once.
+    wait_s: float = 0.0
 
 
 class NodeHome(Protocol):

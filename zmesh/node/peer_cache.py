@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 from typing import Final
 
@@ -31,6 +31,11 @@ DIALLED_AT_ONCE: Final = 8
 SAVE_INTERVAL_S: Final = 10.0
 # for an answer; it grows to allow for DNS, slow links, and machines that start together
 DIAL_WAIT: Final = Backoff(2.0, 60.0)
+# A starting node checks at this interval whether to keep waiting for its seed. It waits up to ``SEED_ANSWER_S`` for a
+# seed that has accepted its connection, and up to ``SEED_ADMISSION_S`` for one that has answered.
+SEED_CHECK_S: Final = 1.0
+SEED_ANSWER_S: Final = 3.0
+SEED_ADMISSION_S: Final = 36.0  # longer than a node holds a request to join back
 SCAN_INTERVAL_S: Final = 2.0  # between two searches for nodes on this machine, while this node is alone
 # how long a node that knows members may be alone before this is reported; mDNS takes a second or two
 REPORT_AFTER_S: Final = 6.0
@@ -58,12 +63,14 @@ class PeerCache:
         has_bootstrap: bool,
         wakeup: asyncio.Event,
         is_listed: bool = False,
+        has_met_anybody: Callable[[], bool] = lambda: False,
     ) -> None:
         """``wakeup`` is set when the members may have changed.
 
         ``has_bootstrap`` means that the user has configured addresses. If none of them answers, discovery reports it,
         so this cache does not. ``dial_local_nodes`` returns whether there are any. ``is_listed`` means that nodes which
-        start on this machine dial this one, so that it need not look for them often.
+        start on this machine dial this one, so that it need not look for them often. ``has_met_anybody`` returns
+        whether a handshake has succeeded.
         """
         self._home = home
         self._registry = registry
@@ -74,6 +81,8 @@ class PeerCache:
         self._is_listed = is_listed
         self._incidents = incidents
         self._awaited = awaited
+        self._has_met_anybody = has_met_anybody
+        self._has_bootstrap = has_bootstrap
         self._has_reported = has_bootstrap
         self._members: dict[str, str] = {}  # by node: the stored addresses of present members
         self._remembered: tuple[str, ...] = ()
@@ -100,6 +109,9 @@ class PeerCache:
     async def _run(self) -> None:
         if not self._remembered and self._home.addresses:  # after a crash, nobody has the join string any more
             await finished(self._save())
+        knows_only_seeds = self._remembered == self._home.addresses
+        if self._has_bootstrap and (len(self._remembered) > DIALLED_AT_ONCE or knows_only_seeds):
+            await self._wait_for_seed()
         while True:
             for _ in range(int(SAVE_INTERVAL_S / SCAN_INTERVAL_S)):
                 if self._registry.is_alone:
@@ -112,6 +124,17 @@ class PeerCache:
                 await self._wakeup.wait()
 
     # -- while this node is alone --------------------------------------------------------------------------------------
+
+    async def _wait_for_seed(self) -> None:
+        """Let the seed admit this node, before dialling anybody else.
+
+        If machines that restart together all dialled each other, they would create many small views and merge those.
+        """
+        waited_s = 0.0
+        while not await self._registry.table.wait_at_most(self._has_peers, SEED_CHECK_S, "no other node appeared"):
+            waited_s += SEED_CHECK_S
+            if not self._awaited() or waited_s >= (SEED_ADMISSION_S if self._has_met_anybody() else SEED_ANSWER_S):
+                return
 
     async def _find(self) -> None:
         wait_s = DIAL_WAIT.first_s
@@ -157,12 +180,18 @@ class PeerCache:
 
         After ``forget_after_s``, the sides of a partition would not search for each other.
         """
-        present = {self._registry.address_of(name) for name in self._registry.names()}
-        absent = [address for address in self._remembered if address not in present]
+        absent = self._absent_among(self._members)
+        if absent:  # Other members may have these addresses now. Only then is it worth going through them all.
+            absent = self._absent_among(self._registry.names())
         if absent:
             self._next += 1
             self._dial([parse_peer_address(absent[self._next % len(absent)])], False)
         return bool(absent)
+
+    def _absent_among(self, names: Iterable[str]) -> list[str]:
+        """The remembered addresses that belong to none of these nodes."""
+        present = set(map(self._registry.address_of, names))
+        return [address for address in self._remembered if address not in present]
 
     async def _save(self) -> None:
         async with self._saving:

@@ -98,6 +98,7 @@ class PeerFinder:
             has_bootstrap=bool(self.seed_addresses()),
             wakeup=self._runtime.timers.wake_event(),
             is_listed=not self._config.client,
+            has_met_anybody=lambda: self._control.statistics().introductions > 0,
         )
         self._peer_cache.start()
 

@@ -39,7 +39,7 @@ from zmesh.base.process.memory import keep_freed_memory
 from zmesh.base.process.open_files import is_caused_by_file_limit, raise_file_limit
 from zmesh.base.process.portability import try_lock
 from zmesh.base.process.threads import in_thread
-from zmesh.base.process.timers import Timers
+from zmesh.base.process.timers import Timers, earliest
 from zmesh.base.records import AuthorityPart, NodeRecord, RelayPart, VoterPreference
 from zmesh.base.version import __version__
 from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, KeystoreError, NetworkError
@@ -372,6 +372,7 @@ CHECK_INTERVAL_S: Final = 3600.0
 INVALID_INTERVAL_S: Final = 5.0  # a node without a valid certificate cannot connect to any other
 POLL_IDLE_INTERVALS: Final = 5  # between two checks of the clock, and of what other processes have stored
 RENEW_TIMEOUT_S: Final = 5.0
+URGENT_SHARE: Final = 0.45  # of a certificate's lifetime: with less left, a renewal is overdue, and does not wait
 MAX_ASKED: Final = 4  # issuers, in each attempt to renew
 WARNINGS_MS: Final = (RENEW_AHEAD_MS, 7 * DAY_MS, DAY_MS, 0)  # there is a warning when this much time is left
 RENEWED_HERE: Final = "renewal has failed, as reported earlier, and is retried every hour"
@@ -408,6 +409,7 @@ class CertificateRenewal:
         self._part = keystore.authority_part()
         self._rulings_digest = keystore.rulings().digest
         self._has_asked_founder = False
+        self._ask_at: float | None = None  # when to ask for a renewal that is due, while it waits for its turn
         self._keystore = keystore
         self._claim = claim
         self._client = client
@@ -428,7 +430,7 @@ class CertificateRenewal:
         await asyncio.sleep(min(interval_s, INVALID_INTERVAL_S))  # by then, this node has met those that can renew it
         while True:
             await self.renew_if_due()
-            check_at = time.monotonic() + interval_s
+            check_at = earliest(time.monotonic() + interval_s, self._ask_at)
             while time.monotonic() < check_at:
                 if sleep is not None and self._is_valid():
                     await sleep()
@@ -462,8 +464,11 @@ class CertificateRenewal:
         """Renew the certificate if that is due and possible, and warn if it expires soon."""
         now = self._clock()
         identity = self._claim.identity
+        digest_before = self._rulings_digest
         self._rulings_digest = await in_thread(self._digest)
-        await self._ask_issuers(now)
+        begins_ms, ends_ms = identity.period_ms
+        is_expiring = ends_ms - now < URGENT_SHARE * (ends_ms - begins_ms)
+        await self._ask_issuers(now, is_urgent=is_expiring or self._rulings_digest != digest_before)
         try:
             better = await in_thread(self._keystore.renew, identity, client=self._client, now_ms=now)
         except KeystoreError as error:
@@ -485,11 +490,13 @@ class CertificateRenewal:
             self._renewed()
         self._warn(better.vouched_until_ms - now)
 
-    async def _ask_issuers(self, now: int) -> None:
+    async def _ask_issuers(self, now: int, *, is_urgent: bool) -> None:
         """Have this machine's certificate renewed by others if that is due.
 
         ``Keystore.renew`` then reads the new one.
         """
+        ask_at = self._ask_at
+        self._ask_at = None
         issuers = sorted(self._issuers(), key=lambda issuer: not issuer.is_founding)[:MAX_ASKED]
         if self._client or not issuers:
             return
@@ -498,6 +505,11 @@ class CertificateRenewal:
         try:
             machine = await in_thread(self._keystore.to_renew, node_id, now, is_founder_there=issuers[0].is_founding)
             if machine is None:
+                return
+            if ask_at is None:
+                ask_at = time.monotonic() + issuers[0].wait_s
+            if not is_urgent and time.monotonic() < ask_at:
+                self._ask_at = ask_at
                 return
             for issuer in issuers:
                 addresses = await issuer.port_forwards() if issuer.port_forwards else (issuer.address,)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import socket
 import threading
 import time
@@ -166,7 +167,7 @@ def test_another_mesh_does_not_answer(mesh: Mesh, tmp_path: Path, monkeypatch: p
 class Member:
     """The running node of an enrolled machine, as far as its certificate is concerned."""
 
-    def __init__(self, mesh: Mesh, founder: Node, home: Path, days_old: int, port_forwards=None) -> None:
+    def __init__(self, mesh: Mesh, founder: Node, home: Path, days_old: int, port_forwards=None, wait_s=0.0) -> None:
         keys = NodeKeys.generate()
         issued_ms = now_ms() - days_old * DAY_MS
         invitation = parse_join_string(
@@ -177,7 +178,7 @@ class Member:
         self.keystore.save_enrolled(open_answer(invitation, keys, answer, now_ms()))
         self.claim = self.keystore.claim("laptop", client=False, now_ms=now_ms())
         self.incidents: list[str] = []
-        holder = CertificateIssuer(f"tcp://127.0.0.1:{founder.port}", is_founding=True, port_forwards=port_forwards)
+        holder = CertificateIssuer(f"tcp://127.0.0.1:{founder.port}", True, port_forwards, wait_s)
         self.has_met_founder = True
         self.renewal = CertificateRenewal(
             self.keystore,
@@ -202,6 +203,28 @@ def test_a_certificate_is_renewed_after_half_of_its_lifetime(
     member = Member(mesh, founder, tmp_path / "laptop", days_old)
     assert member.days_left() == days_left
     assert member.incidents == []
+
+
+@pytest.mark.parametrize(("days_old", "days_left"), [(190, 175), (210, 365)])
+def test_renewal_in_a_large_mesh_waits_for_its_turn_unless_it_is_overdue(
+    mesh: Mesh, founder: Node, tmp_path: Path, days_old: int, days_left: int
+) -> None:
+    assert Member(mesh, founder, tmp_path / "laptop", days_old, wait_s=300.0).days_left() == days_left
+
+
+@in_loop
+async def test_renewal_that_has_waited_for_its_turn_is_made_before_the_next_hourly_check(
+    mesh: Mesh, founder: Node, tmp_path: Path
+) -> None:
+    member = Member(mesh, founder, tmp_path / "laptop", days_old=190, wait_s=0.2)
+    before = member.claim.identity
+    with closing(StoppedClock()) as clock:
+        running = asyncio.create_task(member.renewal.run(sleep=lambda: asyncio.to_thread(os.sched_yield)))
+        await until(lambda: clock.has_timers, "it waits")
+        await clock.advance(INVALID_INTERVAL_S)
+        await until(lambda: member.claim.identity is not before, "it is renewed")
+        running.cancel()
+    member.claim.release()
 
 
 def test_an_issuer_that_cannot_be_dialled_renews_through_its_relay(mesh: Mesh, tmp_path: Path) -> None:

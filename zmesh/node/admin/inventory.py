@@ -59,6 +59,7 @@ class MeshInventory:
         self._heard: dict[str, tuple[NodeRecord, int]] = {}  # by machine: contacts that are not stored yet
         self._certificates: dict[str, bytes] = {}  # by node that is up: the one that was recorded
         self._to_ask: set[str] = set()  # issuers whose entries have changed
+        self._issuers: dict[str, None] = {}  # other nodes that have announced that they hold the authority
         self._answering = 0
         self._began_ms = plane.runtime.wall_ms()
         self._wakeup = plane.runtime.timers.wake_event()
@@ -129,11 +130,17 @@ class MeshInventory:
         """Record a node that joins, leaves, or has a new certificate. Call this before the registry is updated."""
         if isinstance(notice, ExpelledNotice):
             self._registry.table.expel(notice.node_id)
-        if not isinstance(notice, PeerNotice) or not notice.event.record.certificate:
+        if not isinstance(notice, PeerNotice):
             return
         record = notice.event.record
         name = record.node_id
         kind = notice.event.kind
+        if record.authority and kind not in (MemberEventKind.DIED, MemberEventKind.LEFT):
+            self._issuers[name] = None
+        else:
+            self._issuers.pop(name, None)
+        if not record.certificate:
+            return
         if record.authority and not record.client and kind in (MemberEventKind.JOINED, MemberEventKind.RESTARTED):
             self._to_ask.add(name)
         elif kind is MemberEventKind.LEFT:
@@ -210,7 +217,7 @@ class MeshInventory:
             if self._runtime.clock() >= all_at:
                 all_at = self._runtime.clock() + CONTACT_S
                 self._record_all_contacts()
-            store_at = stored_at + PER_NODE_S * len(self._registry.names())  # by the present size: joins come first
+            store_at = stored_at + PER_NODE_S * self._registry.table.count()  # by the present size: joins come first
             if self._heard and self._runtime.clock() >= store_at:
                 stored_at = self._runtime.clock()
                 await self.store()
@@ -231,11 +238,14 @@ class MeshInventory:
     # -- the other issuers ---------------------------------------------------------------------------------------------
 
     def _is_issuer(self) -> bool:
-        return any(each.authority for each in self._registry.records_up() if each.node_id == self._runtime.node_id)
+        own = self._registry.table.own
+        return own is not None and bool(own.record.authority)
 
     def _other_issuers(self) -> list[NodeRecord]:
         """One node of each other machine that says that it holds the authority. Its signature proves it."""
-        here = [each for each in self._registry.table.present_records() if each.authority]
+        nodes = self._registry.table.nodes
+        records = (nodes[name].record for name in (self._runtime.node_id, *self._issuers) if name in nodes)
+        here = [each for each in records if each.authority]
         own = {_directory_of(each) for each in here if each.node_id == self._runtime.node_id}
         found = {
             _directory_of(each): each

@@ -65,6 +65,11 @@ class DialBackService:
             reply(DialBack(offers_relay=offers, offset=self._open_port() if offers else 0))
             return
 
+        if self._membership.is_dialling_newcomer(contact.node_id):
+            # It asks only because this node is slow, and hundreds of checks would make this node slower.
+            reply(DialBack(offers_relay=offers))
+            return
+
         def checked(result: DialResult) -> None:
             times = self._busy.pop(contact.node_id, 0) + 1
             if result.may_be_busy and times < BUSY_TIMES and len(self._busy) < MAX_UNREACHED:

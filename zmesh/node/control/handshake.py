@@ -16,6 +16,7 @@ import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from math import inf
 from typing import Final
 
 import zmq
@@ -105,6 +106,7 @@ FindAuthority = Callable[[], Authority | None]  # returns this machine's delegat
 
 REVOKED_KEYS: Final = "this machine's keys were revoked: it must join again with new ones"
 RETRY_WAITING_S: Final = 0.05  # between checks whether waiting requests can be answered
+HANDLE_S: Final = 0.1  # of answering at a time, so that a burst of enrolments or renewals does not stop the heartbeats
 MAX_WAITING: Final = 256
 RENEW_INTERVAL_S: Final = 10.0  # for one member: each renewal waits for the disk, and blocks this thread
 SAME_ENROLMENT_S: Final = 15.0  # as long as a machine waits for its answer
@@ -167,21 +169,23 @@ class HandshakeServer:
         self._accept = accept
         self.enrolments = 0
 
-    def handle(self) -> None:
-        """Answer the waiting messages."""
+    def handle(self, limit_s: float = HANDLE_S) -> None:
+        """Answer the waiting messages. The reactor calls this again if some are left after ``limit_s``."""
         self._is_handling = True
         try:
-            self._answer_waiting()
+            self._answer_waiting(time.monotonic() + limit_s)
         finally:
             self._is_handling = False
 
-    def _answer_waiting(self) -> None:
+    def _answer_waiting(self, until: float) -> None:
         while has_input(self._router):
             frames = self._router.recv_multipart(copy=False)
             source = str(frames[-1].get("Peer-Address")).removeprefix("::ffff:")  # as in ``ZapHandler``
             answer = self._answer(frames, source)
             if answer is not None:
                 self._send(frames[0].bytes, encode_answer(answer))
+            if time.monotonic() > until:
+                return
 
     def next_deadline(self) -> float | None:
         """When ``handle_timeout`` is due, by the monotonic clock."""
@@ -268,7 +272,8 @@ class HandshakeServer:
     def _send_late(self, routing_id: bytes, welcome: Welcome, dial_back: DialBack) -> None:
         self._send(routing_id, encode_answer(replace(welcome, dial_back=dial_back)))
         if not self._is_handling:
-            self.handle()  # the descriptor is edge-triggered, and sending may have consumed the edge of a new request
+            # The descriptor is edge-triggered, and sending may have consumed the edge of a new request.
+            self.handle(inf)
 
     def _lacking(self, digest: int) -> tuple[bytes, ...]:
         """The rulings that a node with this digest lacks. Earlier versions send 0, and could not read rulings."""

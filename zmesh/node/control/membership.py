@@ -212,6 +212,11 @@ class MembershipDriver:
             awaited.update(self._join_batcher.held())
         return awaited
 
+    def is_dialling_newcomer(self, node_id: str) -> bool:
+        """Whether the node is one of many that are joining here, and has accepted a connection from this node."""
+        has_accepted = self._links.is_shaking_hands(node_id) or self._links.connected_route(node_id) is not None
+        return has_accepted and self._join_batcher.is_in_burst(node_id)
+
     def records(self) -> Iterator[NodeRecord]:
         """The records of the other members, as far as they have arrived."""
         return filter(None, map(self._notices.record_of, self.view.members))

@@ -25,6 +25,7 @@ from zmesh.node.control.membership import MembershipDriver
 from zmesh.registry.discovery.addresses import usable_addresses
 from zmesh.registry.protocol.codec import decode_answer
 from zmesh.registry.protocol.handshake import DialBack, PathReport, RelayQuestion, Welcome
+from zmesh.registry.protocol.messages import MAX_PAUSE
 from zmesh.registry.protocol.relay_selection import (
     AnnounceRelays,
     AskDialBack,
@@ -146,7 +147,8 @@ class NatTraversal:
         is_behind_nat = bool(welcome.seen_at) and welcome.seen_at not in own.hosts and not own.via
         wait_s = (BEHIND_NAT_S if is_behind_nat else SILENT_S) * self._settings.timeout_scale
         if is_member:
-            wait_s += self._membership.machine.interval_s
+            beats = 1 if view.is_small_mesh or is_behind_nat else 1 + MAX_PAUSE
+            wait_s += beats * self._membership.machine.interval_s
         self._watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
         if is_behind_nat:
             self._take_relay_early(contact)
@@ -252,7 +254,10 @@ class NatTraversal:
     def handle_timeout(self) -> None:
         now = self._clock()
         for node_id, (due, since_ms, contact) in list(self._watched.items()):
-            if due <= now:
+            if due <= now and node_id != self._preferred_relay and self._links.is_shaking_hands(node_id):
+                # The peer is slow, and has not got the message that it will answer. A test would add to its work.
+                self._watched[node_id] = now + 2 * SILENT_S * self._settings.timeout_scale, since_ms, contact
+            elif due <= now:
                 del self._watched[node_id]
                 if self._membership.heard_ms.get(node_id, 0) < since_ms:
                     if node_id in self._unheard or len(self._unheard) < MAX_WATCHED:

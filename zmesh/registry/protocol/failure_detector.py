@@ -21,6 +21,7 @@ from typing import Final
 
 from zmesh.base.config import HeartbeatTimings, MembershipSettings
 from zmesh.base.records import AccusationReason, Alive, Contact, Left, MemberEventKind
+from zmesh.registry.protocol.join_batching import NEWCOMER_S, PER_FELLOW_S
 from zmesh.registry.protocol.messages import (
     Heartbeat,
     NotifyMember,
@@ -190,8 +191,8 @@ class Neighbour:
 
     @property
     def next_poll_at(self) -> float:
-        """The time of the next poll, if the neighbour is monitored. The first poll need not wait for silence."""
-        if self.watch is not Watch.UNDECIDED and not self.has_answered:
+        """The time of the next poll, if the neighbour is monitored. The first poll waits only for a pause."""
+        if self.watch is not Watch.UNDECIDED and not self.has_answered and self.paused_until < self.heard_at:
             return self.poll_at
         return max(self.poll_at, self.silent_since + self.poll_after_s)
 
@@ -317,6 +318,9 @@ class FailureDetector:
             neighbour = before.get(node_id)
             if neighbour is None or neighbour.alive.incarnation != alive.incarnation:
                 neighbour = Neighbour(alive, state.now, self.timings)
+                if not state.view.is_small_mesh:
+                    # After a burst of joins, new neighbours wait before they connect to each other (``DialOrder``).
+                    neighbour.paused_until = state.now + min(PER_FELLOW_S * state.recent_growth(), NEWCOMER_S)
             elif neighbour.alive.life != alive.life:
                 self._refuted(neighbour)
             neighbour.alive = alive
@@ -589,7 +593,8 @@ class FailureDetector:
     def _end_pauses(self) -> None:
         """Poll the neighbours that are pausing, to find out whether they, or this node's network, have failed too."""
         for each in self:
-            if each.heard_at < each.paused_until and self.state.now < each.paused_until + each.poll_after_s:
+            is_pausing = each.has_answered and each.heard_at < each.paused_until
+            if is_pausing and self.state.now < each.paused_until + each.poll_after_s:
                 self._poll(each)
 
     def shorten_timeout(self, node_id: str) -> None:

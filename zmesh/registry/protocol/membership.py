@@ -144,9 +144,18 @@ class Membership:
         return [neighbour.alive.node_id for neighbour in self._detector if neighbour.is_suspect]
 
     def silent_for(self, silence_s: float) -> list[Contact]:
-        """The monitored neighbours that were not heard for so long before the last input."""
+        """The monitored neighbours that were not heard for so long before the last input, so their paths need a test.
+
+        A test takes six connections. In a wide view, a neighbour whose path has worked is therefore given the time
+        to be removed or to catch up: more likely than a broken path, it is dead or overloaded.
+        """
         before = self.state.now - silence_s
-        return [each.alive.contact for each in self._detector if each.is_monitored and each.silent_since < before]
+        extra_s = 0.0 if self.view.is_small_mesh else self._detector.timings.accuse_after_s
+        return [
+            each.alive.contact
+            for each in self._detector
+            if each.is_monitored and each.silent_since < (before - extra_s if each.has_answered else before)
+        ]
 
     def silent_since(self, node_id: str) -> float | None:
         """From when a node's silence counts; None if this node relies on other observers. Safe on any thread."""

@@ -290,6 +290,12 @@ class MembershipState:
         """How long ago that view was replaced; 0 if it is not remembered."""
         return self.now - self._left_at.get(digest, self.now)
 
+    def recent_growth(self) -> int:
+        """How many more members there are than in the smallest view of the last ``RECENT_S``."""
+        recent_s = RECENT_S * self.settings.timeout_scale
+        sizes = (len(view) for digest, view in self._history.items() if self.age_of(digest) < recent_s)
+        return max(0, len(self.view) - min(sizes, default=len(self.view)))
+
     def is_new(self, alive: Alive) -> bool:
         """Whether this statement of life would change the view. One of a revoked node never does."""
         current = self.view.members.get(alive.node_id)

@@ -126,6 +126,47 @@ def test_node_that_is_cut_off_for_3_s_suspects_nobody() -> None:
     assert mesh.reported(MemberEventKind.SUSPECTED) <= {mesh.names[0]}
 
 
+def test_node_that_joins_a_wide_mesh_and_changes_its_record_talks_to_twelve_nodes_at_most() -> None:
+    mesh = wide_mesh()
+    mesh.place(nodes(SIZE + 1, 1))
+    name = f"m{SIZE}/server0"
+    host = mesh.start(name, [mesh.world.hosts[mesh.names[0]].address])
+    mesh.world.run_for(5.0)
+    host.call(mesh.node(name).update, mesh.record_of(name))
+    mesh.world.run_for(10.0)
+    assert mesh.complaints() == []
+    assert len({to for sender, to, _ in mesh.sent if sender == name}) <= 12
+
+
+def test_neighbours_that_joined_in_a_burst_have_time_to_connect() -> None:
+    """Each waits 20 ms for every other newcomer. Until then it is neither suspected, nor is its path tested."""
+    mesh = Machines(nodes(1, 1), settings=WIDE)
+    layout = nodes(101, 1)
+    mesh.place(layout)
+    for name in list(layout)[1:]:
+        mesh.start(name, [mesh.world.hosts[mesh.names[0]].address])
+    seed = mesh.node(mesh.names[0])
+    while len(seed.machine.view) < len(layout):
+        mesh.world.run_for(0.0005)
+    mesh.world.network.apply(Rule(EVERYONE, (seed.node_id,), cut=True))
+    mesh.world.run_for(2.5)
+    assert seed.machine.suspects() == []
+    assert seed.machine.silent_for(1.5) == []
+
+
+def test_path_to_a_neighbour_that_falls_silent_is_tested_only_if_it_stays_a_member() -> None:
+    mesh = wide_mesh()
+    node = mesh.node(mesh.names[10])
+    silent = observers_of(mesh, node.node_id)[0]
+    mesh.world.network.apply(Rule((silent,), (node.node_id,), cut=True))
+    while not node.machine.suspects():
+        mesh.world.run_for(0.1)
+    mesh.world.run_for(1.0)
+    assert node.machine.silent_for(1.5) == []
+    mesh.world.run_for(2.5)
+    assert [contact.node_id for contact in node.machine.silent_for(1.5)] == [silent]
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(4))
 def test_mesh_that_grows_and_shrinks_agrees_and_removes_nobody_healthy(seed: int) -> None:
