@@ -77,7 +77,7 @@ nav:
   - How-to guides:
       - Coming from another tool:
           - Coming from Celery: guides/from-celery.md
-          - Coming from NATS: guides/from-nats.md
+          - Coming from NATS or MQTT: guides/from-nats.md
           - Coming from pyzmq: guides/from-pyzmq.md
       - Functions and jobs:
           - Run workers: guides/workers.md

@@ -1,11 +1,13 @@
-"""Compares zmesh's typed topics with nats-py. All zmesh clients attach to one node.
+"""Compares zmesh's typed topics with nats-py, and with Mosquitto and paho-mqtt. All zmesh clients attach to one node.
 
-Run: ``python perf/topics.py``. NATS is downloaded into ``build/rivals``, unless you pass ``--rival none``.
+Run: ``python perf/topics.py``. The rivals are downloaded into ``build/rivals``, unless you pass ``--rival none``.
 
 The benchmark reads /proc, so it needs Linux. It measures:
 
 - the run time of scripts that publish one event and exit;
 - the throughput of 64-byte events, which the nats-py scripts encode with msgspec;
+- the same throughput with ``retain=True``;
+- the time until a late subscriber has the retained values of 10,000 topics;
 - the throughput and memory use of 720p video frames, sent as NumPy arrays.
 """
 
@@ -23,9 +25,9 @@ from pathlib import Path
 import msgspec
 from clients import HERE, System, Values, first_line, print_values, private_mb, serving
 from harness.compare_run import install, versions
-from harness.rivals import RIVALS, RivalMissing, running
+from harness.rivals import RIVALS, Rival, RivalMissing, running
 from harness.runner import SideFailed, at_least, file_to_write, run_script, script_parser
-from harness.servers import SERVERS
+from harness.servers import SERVERS, ServerMissing, fetched, from_pypi
 
 # If a subscriber has not received all events within this time, the run fails.
 TIMEOUT_S = 120
@@ -68,6 +70,58 @@ with zmesh.connect().topic("sensors.*", KIND).subscribe() as events:
         pass
     print(time.perf_counter() - began)
 """
+ZMESH_RETAINING_PUBLISHER = ZMESH_PUBLISHER.replace("(VALUE)", "(VALUE, retain=True)").replace("hall", "attic")
+# Each of these scripts retains one value in each of many topics, and then times a new subscription on a new connection.
+ZMESH_LATE_SUBSCRIBER = """
+import itertools, sys, time, zmesh
+
+with zmesh.connect() as mesh:
+    for number in range(int(sys.argv[1])):
+        mesh.topic(f"orders.{number}", KIND).publish(VALUE, retain=True)
+time.sleep(2)
+with zmesh.connect() as mesh:
+    mesh.registry.nodes()
+    began = time.perf_counter()
+    with mesh.topic("orders.*", KIND).subscribe(last_values=True) as events:
+        for event in itertools.islice(events, int(sys.argv[1])):
+            pass
+        print(time.perf_counter() - began)
+"""
+MQTT_LATE_SUBSCRIBER = """
+import sys, time
+import paho.mqtt.client as mqtt
+
+def connect():
+    client = mqtt.Client(mqtt.CallbackAPIVersion.VERSION2)
+    client.connect("127.0.0.1", int(sys.argv[2]))
+    while not client.is_connected():
+        client.loop()
+    return client
+
+def receive(client, userdata, message):
+    global left
+    decode(message.payload)
+    left -= 1
+
+left = int(sys.argv[1])
+decode = msgspec.msgpack.Decoder(KIND).decode
+publisher = connect()
+for number in range(left):
+    publisher.publish(f"orders/{number}", msgspec.msgpack.encode(VALUE), retain=True)
+while publisher.want_write():
+    publisher.loop()
+time.sleep(2)
+subscriber = connect()
+subscriber.on_message = receive
+began = time.perf_counter()
+subscriber.subscribe("orders/+")
+while left:
+    subscriber.loop()
+print(time.perf_counter() - began)
+"""
+# By default, Mosquitto drops what exceeds a queue of 1,000 messages.
+MOSQUITTO_CONFIG = "listener {port} 127.0.0.1\nallow_anonymous true\nmax_queued_messages 0\n"
+MOSQUITTO_PACKAGES = ("mosquitto", "libmosquitto1", "libwrap0", "libdlt2", "libcjson1")
 NATS_PUBLISHER = """
 import asyncio, sys, nats
 
@@ -145,6 +199,31 @@ def _exchange(system: System, value: str, publishers: int, each: int) -> tuple[f
         return seconds, (total - 1) / float(first_line(subscriber))
 
 
+def _mosquitto_arguments(home: Path, port: int) -> list[str]:
+    (home / "mosquitto.conf").write_text(MOSQUITTO_CONFIG.format(port=port))
+    return ["-c", str(home / "mosquitto.conf")]
+
+
+def _start_mosquitto(stack: contextlib.ExitStack, directory: Path) -> System:
+    broker = Rival("mosquitto", "", "", MOSQUITTO_PACKAGES, "usr/sbin/mosquitto", _mosquitto_arguments, 0)
+    try:
+        fetched("paho-mqtt", "paho/mqtt/client.py", from_pypi("paho-mqtt"))
+        port = stack.enter_context(running(broker, directory))
+    except (RivalMissing, ServerMissing) as error:
+        raise SideFailed(f"{error}; or use --rival none") from None
+    packages = (SERVERS / "paho-mqtt", Path(msgspec.__file__).parent.parent)
+    return System("paho-mqtt", directory, packages, ("", MQTT_LATE_SUBSCRIBER, str(port)))
+
+
+def _late_subscriber_s(system: System, count: int) -> float:
+    with _started(system, READING + system.script[1], count) as script:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            script.wait(TIMEOUT_S)
+        if script.returncode != 0:
+            raise SideFailed(f"the late subscriber of {system.name} has not received all {count} retained values")
+        return float(first_line(script))
+
+
 def _measure_frames(zmesh: System, node_pid: int, count: int, values: Values) -> None:
     """Publish ``count`` video frames as NumPy arrays, and add the throughput and peak memory to ``values``.
 
@@ -172,7 +251,8 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--scripts", type=at_least(1), default=50, help="scripts that start at once; default: 50")
     parser.add_argument("--events", type=at_least(2), default=300_000, help="events per run; default: 300000")
     parser.add_argument("--frames", type=at_least(2), default=600, help="720p arrays; default: 600")
-    parser.add_argument("--rival", choices=("nats", "none"), default="nats", help="default: nats, which is fetched")
+    parser.add_argument("--retained", type=at_least(1), default=10_000, help="retained topics; default: 10000")
+    parser.add_argument("--rival", choices=("all", "nats", "mosquitto", "none"), default="all", help="default: all")
     parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the results of all runs to FILE")
     options = parser.parse_args(argv)
     values: Values = defaultdict(lambda: defaultdict(list))
@@ -182,7 +262,7 @@ def main(argv: list[str]) -> int:
         zmesh = System("zmesh", directory, (HERE, msgspec_package.parent), (ZMESH_PUBLISHER, ZMESH_SUBSCRIBER))
         node_pid = stack.enter_context(serving(zmesh, '"banner"', "-m", "zmesh.tools.node", "--json"))
         systems = [zmesh]
-        if options.rival == "nats":
+        if options.rival in ("all", "nats"):
             try:
                 install("nats-py")
                 address = f"nats://127.0.0.1:{stack.enter_context(running(RIVALS['nats'], directory))}"
@@ -202,8 +282,18 @@ def main(argv: list[str]) -> int:
             seconds, _ = _exchange(system, NUMBER, options.scripts, 1)
             values[f"{options.scripts} scripts at once, s"][system.name].append(seconds)
             values["64-byte events per second"][system.name].append(_exchange(system, READING, 1, options.events)[1])
+            if system is zmesh:
+                retaining = zmesh._replace(script=(ZMESH_RETAINING_PUBLISHER, ZMESH_SUBSCRIBER))
+                _, rate = _exchange(retaining, READING, 1, options.events)
+                values["64-byte events per second"]["zmesh, retained"].append(rate)
         _exchange(zmesh, FRAME, 1, 2)
         _measure_frames(zmesh, node_pid, options.frames, values)
+        late = [zmesh._replace(script=("", ZMESH_LATE_SUBSCRIBER))]
+        if options.rival in ("all", "mosquitto"):
+            late.append(_start_mosquitto(stack, directory))
+        for system in late * options.runs:
+            seconds = _late_subscriber_s(system, options.retained)
+            values[f"a late subscriber gets {options.retained} retained values, s"][system.name].append(seconds)
     print_values(values)
     if options.json is not None:
         options.json.write_text(json.dumps(values, indent=1), encoding="utf-8")

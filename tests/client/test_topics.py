@@ -6,6 +6,7 @@ import asyncio
 import os
 import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 
@@ -15,6 +16,7 @@ import pytest
 import zmesh
 from tests.client.test_programs import output_of
 from tests.support.real_meshes import PATIENCE_S, config
+from zmesh.functions.values.mismatch import warn_once
 
 POLICY = b'[everyone]\nmay.publish = ["open"]\nmay.administer = true\n'
 with_own_nodes = pytest.mark.parametrize(
@@ -31,6 +33,16 @@ class Opened:
 @dataclass
 class Closed:
     door: str
+
+
+@dataclass
+class Animal:
+    name: str
+
+
+@dataclass
+class Dog(Animal):
+    tricks: int
 
 
 def values(events, count):
@@ -85,6 +97,53 @@ def test_timeouts_and_undecodable_events_do_not_end_a_subscription(api, caplog):
         assert values(events, 1) == [2.0]
         assert events.undecodable == 3
     assert caplog.text.count("cannot decode an event of 'level'") == 2
+
+
+def test_event_keeps_its_class_across_topics_and_a_guess_is_reported(api, caplog):
+    warn_once.cache_clear()
+    with api.topic("doors.*", Opened | Closed).subscribe() as events:
+        api.topic("doors.closed", Closed).publish(Closed("front"))
+        api.topic("doors.closed").publish(Closed("back"))
+        assert values(events, 2) == [Closed("front"), Closed("back")]
+        assert "names no class" not in caplog.text
+        api.topic("doors.closed").publish({"door": "side"})
+        assert values(events, 1) == [Opened("side")]
+    assert "give the publisher's topic the type Opened | Closed" in caplog.text
+
+
+def test_subclass_keeps_its_class_across_topics(api):
+    with api.topic("pets.*", Animal).subscribe() as events:
+        api.topic("pets.dogs", Dog).publish(Dog("rex", tricks=2))
+        assert values(events, 1) == [Dog("rex", tricks=2)]
+
+
+def test_undecodable_durable_event_becomes_a_dead_letter_and_holds_up_no_other(api, node):
+    with api.topic("payments", int).subscribe(queue="books", durable=True) as events:
+        for payment in ("refund", 1):
+            api.topic("payments").publish(payment, durable=True)
+        assert values(events, 1) == [1]
+        assert events.undecodable == 1
+    (letter,) = node.do(node.network.dead_letters())
+    assert "cannot decode an event of 'payments' as int" in repr(letter)
+
+
+def test_retained_values_can_be_cleared_and_expire(api, node):
+    topic = api.topic("level", int)
+    with pytest.raises(zmesh.UsageError, match="no effect without retain=True"):
+        topic.publish(1, ttl_s=1)
+    with pytest.raises(zmesh.UsageError, match="positive"):
+        topic.publish(1, retain=True, ttl_s=0)
+    began_ms = time.time() * 1000
+    topic.publish(1, key="expired", retain=True, ttl_s=0.001)
+    topic.publish(2, key="cleared", retain=True)
+    topic.publish(3, key="kept", retain=True, ttl_s=3600)
+    topic.clear_retained(key="cleared")
+    with topic.subscribe(last_values=True) as events:
+        topic.publish(4)
+        kept = events.receive(PATIENCE_S)
+        assert (kept.value, values(events, 1)) == (3, [4])
+    assert kept.publisher == node.network.node_id
+    assert began_ms - 1 <= kept.published_at_ms <= time.time() * 1000
 
 
 def test_retained_values_outlive_their_publisher(api, node):

@@ -337,7 +337,7 @@ async def listen(
     pattern: str = "",
 ) -> Reports:
     """Print messages until interrupted, or until ``count`` have arrived. Retained messages come first, if requested."""
-    from zmesh.gateway.services.topics import observing  # It imports the node.
+    from zmesh.gateway.services.topics import join_topic, observing  # It imports the node.
 
     group = [pattern, *group] if pattern and pattern not in group else group
     _show_hints(context, group)
@@ -346,7 +346,7 @@ async def listen(
         if newest or lossless:
             agent.on_missed(lambda missed: context.show(missed_report(missed)))
             for name in group:
-                await agent.join_group(name, last=last or 0, last_values=last_values, newest=newest)
+                await join_topic(context.network, agent, name, last=last or 0, last_values=last_values, newest=newest)
         else:
             has_id = agent_id is not None
             items = await stack.enter_async_context(

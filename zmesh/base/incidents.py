@@ -174,6 +174,8 @@ class IncidentKind(enum.StrEnum):
     """Messages are waiting, because all of an agent's concurrent handlers hang."""
     TOO_MANY_GROUPS = "too_many_groups"
     """A peer publishes to so many groups that this node cannot keep track of them all."""
+    RETAINED_LIMIT = "retained_limit"
+    """Retained values have reached 80% of a limit, or one of them is too large to be stored."""
     DEAD_LETTER = "dead_letter"
     """The handler of a durable message has failed too often."""
     DEAD_LETTER_DROPPED = "dead_letter_dropped"

@@ -55,6 +55,7 @@ __all__ = [
     "reader_of",
     "reduce_to_declared",
     "unpack",
+    "warn_of_guesses",
     "write",
     "write_in_order",
 ]
@@ -115,7 +116,7 @@ def unpack(payload: Payload, kind: object = Any) -> Any:
     except Mismatch as error:
         raise UsageError(f"cannot deserialize this payload as {name_of(kind)}: {error}") from None
     if reader.twins and not has_json and not wire.may_contain(payload, wire.CLASS_MARK):
-        _warn_of_guesses(reader, value)
+        warn_of_guesses(reader, value, "send it with pack(value, {0} | {1})")
     return value
 
 
@@ -167,14 +168,17 @@ def reduce_to_declared(kind: Type, value: object, *, as_json: bool = True, warns
     return reduced
 
 
-def _warn_of_guesses(reader: Reader, value: object) -> None:
-    """Earlier versions packed no names, and neither does a sender that has loaded only one of two twins."""
+def warn_of_guesses(reader: Reader, value: object, advice: str) -> None:
+    """Earlier versions packed no names, and neither does a sender that has loaded only one of two twins.
+
+    ``advice`` is formatted with the names of the two classes.
+    """
     for union, column in graph.columns(reader.type, (value,), graph.OVERLAPS):
         for cls in set(map(type, column)):
             if twin := reader.twins.get((union, cls)):
                 warn_once(
                     f"a payload names no class, and is read as `{cls.__name__}`, although `{twin.__name__}` has the "
-                    f"same fields: send it with pack(value, {cls.__name__} | {twin.__name__})"
+                    f"same fields: {advice.format(cls.__name__, twin.__name__)}"
                 )
 
 

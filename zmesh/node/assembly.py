@@ -55,12 +55,14 @@ from zmesh.registry.registry import Registry
 from zmesh.security import Verifier
 from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl, certified_roles
+from zmesh.state.channel import Service
 from zmesh.state.lazy_start import LazyStart, load_state
 
 # These modules are imported lazily, so that clients start faster (see ``zmesh/state/lazy_start.py``).
 if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination
     from zmesh.state.state import StateHost
+    from zmesh.topics.retained.service import RetainedValues
 
 logger = logging.getLogger("zmesh")
 
@@ -217,6 +219,7 @@ class Node:
         self.group_directory = self._make_group_directory()
         self._files = FileService(self.home.directory, self.durable, self.registry, self.auditor, self._incidents)
         self._lazy_start: LazyStart | None = None
+        self._retained: RetainedValues | None = None
         self._state_host = None if is_state_lazy else self._make_state_host()
         self.agent_manager = self._make_agent_manager()
         self._partitions = Partitions(self.plane.runtime, self.registry, self._has_majority)
@@ -336,7 +339,7 @@ class Node:
         from zmesh.node.state_codec import codec_for
         from zmesh.state.state import StateHost
 
-        return StateHost(
+        host = StateHost(
             self.plane,
             self.registry,
             self.home,
@@ -346,6 +349,8 @@ class Node:
             peers=self.initial_sync,
             codec_for=codec_for,
         )
+        host.channel.listen(Service.RETAINED, self._receive_retained)
+        return host
 
     def _make_pairing(self) -> Pairing:
         return Pairing(
@@ -408,6 +413,18 @@ class Node:
             self._coordination = self._make_coordination()
             self._state_host.start()
         return self._state_host, self._coordination
+
+    @property
+    def retained(self) -> RetainedValues:
+        """The retained values of typed topics. The part is created when this node or a peer first uses it."""
+        if self._retained is None:
+            from zmesh.topics.retained.service import RetainedValues
+
+            self._retained = RetainedValues(self)
+        return self._retained
+
+    def _receive_retained(self, node_id: str, payload: bytes) -> None:
+        self.retained.channel.receive(node_id, payload)
 
     def _has_majority(self) -> bool | None:
         return None if self._state_host is None else self._state_host.has_majority()
@@ -511,6 +528,8 @@ class Node:
         # Stop the handlers while shared state is still running, so that their last writes reach other nodes.
         await self.plane.mailboxes.stop_handlers(leaving)
         await self.agent_manager.groups.leave_mesh(drain_s)
+        if self._retained is not None:
+            await self._retained.leave(drain_s)
         if self._state_host is not None:
             await self._state_host.leave()
         self.policy.leave()

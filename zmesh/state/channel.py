@@ -42,6 +42,7 @@ class Service(enum.IntEnum):
     STRONG = 3  # commands to the Raft store, and their results
     MEMBERS = 4  # a ``MemberMessage``: for or from a replica that runs on another node than its owner
     JOBS = 5  # messages between the workers of a durable function and their dispatcher
+    RETAINED = 6  # reads and writes of the retained values of typed topics
 
 
 class _StateQueue:

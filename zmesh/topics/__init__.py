@@ -10,5 +10,6 @@ Clients import the first three modules, which therefore import neither asyncio n
 - ``decorator``: ``@zmesh.subscriber``.
 - ``local``: the backend on a node, which also serves the node's clients.
 - ``reader``: reads the batches of a subscription in asyncio, with a timeout.
+- ``retained``: the newest value of each topic and key, in the weak store.
 - ``server``: the handler of a decorated function's agent.
 """

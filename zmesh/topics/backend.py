@@ -22,9 +22,14 @@ class PublishOptions(Struct, frozen=True, omit_defaults=True):
     retain: bool = False
     durable: bool = False
     sealed: bool = False
+    ttl_s: float | None = None
+    clear: bool = False
+    """Instead of publishing the events, clear the retained values of their keys."""
 
 
 PLAIN: Final = PublishOptions()
+RETAIN: Final = PublishOptions(retain=True)
+CLEAR: Final = PublishOptions(clear=True)
 
 
 class PackedEvent(Struct, array_like=True, eq=False, gc=False):
@@ -82,6 +87,18 @@ class EventBatch(Struct, omit_defaults=True):
     """How many events were dropped just before this batch."""
     is_on_own_node: bool = False
     """The first batch has this if it comes from the client's own node, so the field is never sent over a socket."""
+    agent_id: int = 0
+    """The first batch names the subscription's agent, unless the node runs version 0.6."""
+    sources: list[tuple[int, str, int]] = []
+    """Runs of consecutive events: their count, their publisher, and their time. A node of version 0.6 sends none."""
+
+
+class EventRejection(Struct):
+    """Makes a dead letter of the durable event that a subscription has just received, and cannot decode."""
+
+    agent_id: int
+    durable_id: str
+    reason: str
 
 
 # So many empty batches follow a durable event. Taking the first one acknowledges the event, and the second one confirms
@@ -108,5 +125,7 @@ class TopicBackend(Protocol):
 
     async def flush(self, topic: str) -> None:
         """Wait until the node has all events that were published to the topic."""
+
+    async def reject(self, rejection: EventRejection) -> None: ...
 
     def subscribe(self, options: SubscribeOptions) -> BatchStream: ...

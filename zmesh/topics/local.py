@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable
 from hashlib import blake2b
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from zmesh.base.model import Encoding, MissedMessages
 from zmesh.errors import JournalError, NotJoined
@@ -15,18 +15,23 @@ from zmesh.functions.service import FunctionService
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
+from zmesh.security.policy.rules import Act
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
     NO_JOURNAL,
     PLAIN,
-    EncodedEvent,
+    RETAIN,
     EventBatch,
+    EventRejection,
     PackedEvent,
     PublishBatch,
     PublishOptions,
     SubscribeOptions,
 )
 from zmesh.topics.reader import AsyncBatchStream
+
+if TYPE_CHECKING:
+    from zmesh.topics.retained.service import RetainedValues
 
 # A batch for a subscriber ends with the frame that reaches this size.
 BATCH_BYTES: Final = 256 * 1024
@@ -38,6 +43,17 @@ NO_JOURNAL_DELAY_S: Final = 0.25
 _PACKED: Final = Encoding.PACKED
 
 
+class RetainingNode(Protocol):
+    """The part of a node that ``NodeParts`` cannot name, because functions are in a lower layer than topics."""
+
+    @property
+    def retained(self) -> RetainedValues: ...
+
+
+def _retained_of(node: NodeParts) -> RetainedValues:
+    return cast("RetainingNode", node).retained
+
+
 class LocalTopics:
     """Publishes from the agent that also calls functions, and registers one agent for each subscription."""
 
@@ -45,7 +61,7 @@ class LocalTopics:
         self._functions = functions
 
     def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> Awaitable[object]:
-        if options is PLAIN:
+        if options is PLAIN or (options is RETAIN and _retained_of(self._functions.node()).writer.is_retaining(topic)):
             return self._functions.caller().publish(topic, payload, key=key, encoding=_PACKED)
         return self.publish_batch(PublishBatch(topic, [PackedEvent(payload, key)], options))
 
@@ -56,14 +72,29 @@ class LocalTopics:
         topic = batch.topic
         durable = batch.options.durable
         sealed = batch.options.sealed
-        if batch.options.retain:
-            manager.groups.retain_last_values(topic)
+        ttl_s = batch.options.ttl_s
+        if batch.options.clear:
+            node.plane.runtime.access.check(Act.PUBLISH, topic, agent.agent_id)
+            for event in batch.events:
+                await _retained_of(node).writer.clear(topic, event.key, agent.agent_id)
+            return
+        if batch.options.retain and not _retained_of(node).writer.is_retaining(topic):
+            await _retained_of(node).writer.retain(topic)
         if durable:
             if node.config.client:
                 raise JournalError(NO_JOURNAL)
             await manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
         for event in batch.events:
-            await agent.publish(topic, event.payload, key=event.key, durable=durable, sealed=sealed, encoding=_PACKED)
+            receipt = await agent.publish(
+                topic, event.payload, key=event.key, durable=durable, sealed=sealed, encoding=_PACKED
+            )
+            if ttl_s:
+                _retained_of(node).writer.set_ttl(topic, event.key, receipt._number, ttl_s)
+
+    async def reject(self, rejection: EventRejection) -> None:
+        mailbox = self._functions.node().plane.mailboxes.get(rejection.agent_id)
+        if mailbox is not None:
+            mailbox.reader.reject_durable(rejection.durable_id, rejection.reason)
 
     async def flush(self, topic: str) -> None:
         """The node has each event when ``publish`` returns."""
@@ -88,7 +119,7 @@ class LocalTopics:
             agent.on_missed(reader.record_gap)
             node.agent_manager.groups.never_stall_for(agent.agent_id)
             await join(node, agent, options)
-            yield EventBatch(is_first=True, is_on_own_node=node.config.client)
+            yield EventBatch(is_first=True, is_on_own_node=node.config.client, agent_id=agent.agent_id)
             while True:
                 if is_on_demand:
                     yield EventBatch()
@@ -127,7 +158,11 @@ async def join(node: NodeParts, agent: Agent, options: SubscribeOptions, functio
     """Subscribe an agent. ``function`` is the qualified name of a decorated subscriber, which a deploy may update."""
     agent.is_lasting = options.durable
     await node.agent_manager.recipients.prepare_subscription(agent, options.topic, options.queue, function)
-    await agent.join_group(options.topic, queue=options.queue, newest=options.newest, last_values=options.last_values)
+    if options.last_values:
+        async with _retained_of(node).following(agent.agent_id, [options.topic], is_newest=options.newest):
+            await agent.join_group(options.topic, newest=options.newest, last_values=True)
+    else:
+        await agent.join_group(options.topic, queue=options.queue, newest=options.newest)
 
 
 class MailboxReader:
@@ -158,13 +193,13 @@ class MailboxReader:
         missed = 0
         while self._gaps and self._gaps[0][0] < self._taken:
             missed += self._gaps.popleft()[1]
-        durable_id = first.message_id if first.is_durable else ""
-        events = [(first.group or "", first.payload, int(first.encoding), first.key, first.retained, durable_id)]
+        result = EventBatch(missed=missed)
+        _add_event(result, first, first.message_id if first.is_durable else "")
         if not is_alone:
-            self._add_waiting(events, BATCH_BYTES - len(first.payload))
-        return EventBatch(events, missed=missed)
+            self._add_waiting(result, BATCH_BYTES - len(first.payload))
+        return result
 
-    def _add_waiting(self, events: list[EncodedEvent], room_bytes: int) -> None:
+    def _add_waiting(self, result: EventBatch, room_bytes: int) -> None:
         """Take whole frames up to the next gap, which is several times faster than reading each message."""
         backlog = self._mailbox.backlog
         while backlog and room_bytes > 0 and not (self._gaps and self._gaps[0][0] <= self._taken):
@@ -179,6 +214,16 @@ class MailboxReader:
             self._taken += count
             room_bytes -= count * batch.credit_bytes
             topic = messages[0].group if messages else None
-            if topic is not None:
-                is_retained = messages[0].retained
-                events += [(topic, each.payload, each.encoding, each.key, is_retained, "") for each in messages]
+            if topic is not None and messages[0].retained:
+                # Unlike the messages of a frame, retained ones differ in their topics, publishers and times.
+                for message in messages:
+                    _add_event(result, message, "")
+            elif topic is not None:
+                result.events += [(topic, each.payload, each.encoding, each.key, False, "") for each in messages]
+                result.sources.append((len(messages), messages[0].sender_node or "", messages[0].timestamp))
+
+
+def _add_event(batch: EventBatch, message: ReceivedMessage, durable_id: str) -> None:
+    topic = message.group or ""
+    batch.events.append((topic, message.payload, int(message.encoding), message.key, message.retained, durable_id))
+    batch.sources.append((1, message.sender_node or "", message.timestamp))

@@ -16,7 +16,7 @@ from zmesh.errors import HandledElsewhere, UsageError
 from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.context import PlainCall
 from zmesh.functions.decorator import FunctionOptions, check_function_options, is_decorated, is_unbound
-from zmesh.functions.encoding import Mismatch, decode_payload, name_of, reader_of
+from zmesh.functions.encoding import Mismatch, name_of, reader_of
 from zmesh.functions.middleware import CallInfo, Middleware, MiddlewareChain
 from zmesh.functions.server import DEFAULT_THREADS, MakeContext
 from zmesh.functions.signatures import Signature
@@ -27,7 +27,7 @@ from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.registry.health import HealthCheck
 from zmesh.topics.decorator import SubscriberOptions
 from zmesh.topics.local import QUEUE_LIMIT, join, queue_member_id, report_stalls
-from zmesh.topics.topic import Event
+from zmesh.topics.topic import Event, decode_event
 
 logger = logging.getLogger("zmesh.topics")
 # How often an event that has arrived early checks whether the startup code of its object has finished.
@@ -134,7 +134,7 @@ class SubscriberServer:
 
     def _argument(self, message: ReceivedMessage, topic: str) -> object:
         try:
-            value = decode_payload(message.payload, message.encoding, self._reader)
+            value = decode_event(message.payload, message.encoding, self._reader)
         except Mismatch as error:
             # The mailbox logs this class without a traceback.
             kind = name_of(self._reader.type.annotation)
@@ -142,6 +142,7 @@ class SubscriberServer:
         if not self._takes_event:
             return value
         durable_id = message.message_id if message.is_durable else ""
-        event = Event(topic, value, message.key, message.retained, durable_id, self._has_gap)
+        source = message.sender_node or "", message.timestamp
+        event = Event(topic, value, message.key, message.retained, durable_id, self._has_gap, *source)
         self._has_gap = False
         return event

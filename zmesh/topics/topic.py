@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
+from itertools import chain, repeat
 from math import inf
 from typing import Any, Final, Generic, Self, TypeVar
 
@@ -15,15 +17,28 @@ from zmesh.base.model import Encoding
 from zmesh.base.public import exported_from
 from zmesh.base.wildcards import is_pattern
 from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
-from zmesh.functions.encoding import UNREADABLE, UNWRITABLE, Mismatch, Reader, decode_payload, name_of, reader_of
-from zmesh.functions.values import graph
+from zmesh.functions.encoding import (
+    UNREADABLE,
+    UNWRITABLE,
+    Mismatch,
+    Reader,
+    decode_payload,
+    name_of,
+    reader_of,
+    warn_of_guesses,
+)
+from zmesh.functions.values import classes, graph, sending, wire
+from zmesh.functions.values.resolver import CACHED_TYPES
 from zmesh.messaging.validation import check_seconds, checked_group, checked_group_name, checked_key
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
+    CLEAR,
     NO_JOURNAL,
     PLAIN,
+    RETAIN,
     BatchStream,
     EncodedEvent,
+    EventRejection,
     PublishOptions,
     SubscribeOptions,
     TopicBackend,
@@ -32,12 +47,17 @@ from zmesh.topics.backend import (
 T = TypeVar("T")
 # How long the end of a ``with`` block waits for the node. Without an acknowledgement, the event is delivered again.
 ACKNOWLEDGE_TIMEOUT_S: Final = 5.0
+# A longer ttl is shortened to a century, so that the store's times cannot overflow.
+MAX_TTL_S: Final = 100 * 365 * 86_400
 _PACKED: Final = int(Encoding.PACKED)
 
 
 @exported_from("zmesh")
 class Event(Struct, Generic[T], frozen=True):
-    """A value that was published to a topic, as a subscriber receives it."""
+    """A value that was published to a topic, as a subscriber receives it.
+
+    Comparisons ignore ``publisher`` and ``published_at_ms``, so a test can compare an event with the one it expects.
+    """
 
     topic: str
     """The name that the value was published to. It has no wildcards."""
@@ -51,6 +71,22 @@ class Event(Struct, Generic[T], frozen=True):
     """The id of a durable event, which is the same in each redelivery. It is empty for other events."""
     after_gap: bool = False
     """Whether events before this one may be missing, because of slow reading, a network outage or a restart."""
+    publisher: str = ""
+    """The name of the node that has published the event. For an attached client, that is the client's node."""
+    published_at_ms: int = 0
+    """When the event was published, in ms since the epoch by the publisher's clock."""
+
+    def _compared(self) -> tuple[object, ...]:
+        return self.topic, self.value, self.key, self.retained, self.durable_id, self.after_gap
+
+    def __eq__(self, other: object) -> bool:
+        return self._compared() == other._compared() if isinstance(other, Event) else NotImplemented
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(self._compared())
 
 
 @exported_from("zmesh")
@@ -71,13 +107,22 @@ class Topic(Generic[T]):
         """The topic's name, or a pattern with wildcards."""
         self._backend = backend
         self._is_pattern = is_pattern(name)
+        # This is decided at the first publication, when the program has defined its classes.
+        self._needs_names: bool | None = None
         try:
             self._reader = reader_of(kind)
         except Mismatch as error:
             raise UsageError(f"topic {name!r}: the type {name_of(kind)} cannot be serialized: {error}") from None
 
     async def publish(
-        self, value: T, *, key: str = "", retain: bool = False, durable: bool = False, sealed: bool = False
+        self,
+        value: T,
+        *,
+        key: str = "",
+        retain: bool = False,
+        ttl_s: float | None = None,
+        durable: bool = False,
+        sealed: bool = False,
     ) -> None:
         """Send a value to every subscriber of the topic, and to one member of each queue group.
 
@@ -86,7 +131,9 @@ class Topic(Generic[T]):
         Args:
             value: A value of the topic's type.
             key: What the value is about. Retained values and ``newest=True`` keep the last value of each key.
-            retain: From now on, the node keeps the topic's last values for subscribers with ``last_values=True``.
+            retain: Keep the value in the mesh for subscribers with ``last_values=True``, until a newer one replaces it.
+                The node then also retains the topic's later values.
+            ttl_s: With ``retain``, how long to keep this value. By default, it never expires.
             durable: Store the event on disk before returning, and deliver it until it is handled. The limit is 1 MiB.
             sealed: Encrypt the event end to end for the nodes that subscribe now.
 
@@ -101,8 +148,37 @@ class Topic(Generic[T]):
             checked_group_name(self.name)
         if key != "":
             checked_key(key)
-        options = _checked_options(retain, durable, sealed) if retain or durable or sealed else PLAIN
-        await self._backend.publish(self.name, self._pack(value), key, options)
+        options = PLAIN
+        if durable or sealed or ttl_s is not None:
+            options = _checked_options(PublishOptions(bool(retain), bool(durable), bool(sealed), ttl_s))
+        elif retain:
+            options = RETAIN
+        payload = self._pack(value)
+        if self._needs_names is not False:
+            payload = self._with_class_names(value, payload)
+        await self._backend.publish(self.name, payload, key, options)
+
+    async def clear_retained(self, *, key: str = "") -> None:
+        """Remove the retained value of a key, whichever machine has published it. Subscribers get no event for this.
+
+        Args:
+            key: The key that the value was published with.
+
+        Raises:
+            UsageError: The topic's name has a wildcard.
+            Refused: The mesh's policy does not allow publishing to the topic.
+        """
+        await self._backend.publish(checked_group_name(self.name), b"", "" if key == "" else checked_key(key), CLEAR)
+
+    def _with_class_names(self, value: T, payload: bytes) -> bytes:
+        """Name the classes that a subscriber with a wider type could mistake, as ``zmesh.pack(value)`` does."""
+        if self._needs_names is None:
+            self._needs_names = _may_be_mistaken(self._reader, len(sys.modules))
+        is_plain = self._reader.type.annotation is Any and type(value).__module__ == "builtins"
+        if is_plain or not self._needs_names or wire.may_contain(payload, wire.CLASS_MARK):
+            return payload
+        named = sending.with_likely_names(value)
+        return payload if named is value else wire.write(named)
 
     def prepare(
         self, value: T, key: str, *, retain: bool, durable: bool, sealed: bool
@@ -111,8 +187,8 @@ class Topic(Generic[T]):
         checked_group_name(self.name)
         if key != "":
             checked_key(key)
-        payload = self._pack(value)
-        options = _checked_options(retain, durable, sealed)
+        payload = self._with_class_names(value, self._pack(value))
+        options = _checked_options(PublishOptions(bool(retain), bool(durable), bool(sealed)))
         return payload, partial(self._backend.publish, self.name, payload, key, options)
 
     def _pack(self, value: T) -> bytes:
@@ -167,10 +243,28 @@ class Topic(Generic[T]):
         return f"<Topic {self.name!r} of {name_of(self._reader.type.annotation)}>"
 
 
-def _checked_options(retain: bool, durable: bool, sealed: bool) -> PublishOptions:
-    if retain and (durable or sealed):
+def _checked_options(options: PublishOptions) -> PublishOptions:
+    if options.retain and (options.durable or options.sealed):
         raise UsageError("retain=True cannot be combined with durable=True or sealed=True")
-    return PublishOptions(bool(retain), bool(durable), bool(sealed))
+    if options.ttl_s is None:
+        return options
+    check_seconds(ttl_s=options.ttl_s)
+    if not options.retain:
+        raise UsageError("ttl_s limits how long a value is retained, so it has no effect without retain=True")
+    return PublishOptions(retain=True, ttl_s=float(min(options.ttl_s, MAX_TTL_S)))
+
+
+@lru_cache(CACHED_TYPES)
+def _may_be_mistaken(reader: Reader, _module_count: int) -> bool:
+    """Whether the type has a subclass, or a class with the same fields as another. An import may add such a class."""
+    if reader.type.annotation is Any:
+        return True
+    records = [each for each in graph.all_types(reader.type) if isinstance(each, graph.Record)]
+    # A reader without zmesh that forbids unknown fields would refuse the name.
+    if any(each.forbids_unknown for each in records):
+        return False
+    records = [each for each in records if each.flavor is not graph.Flavor.TYPED_DICT]
+    return any(len(classes.lineage(each.cls)) > 1 or classes.has_twin(each) for each in records)
 
 
 def _check_class(kind: graph.Type, value: object, decoded: object) -> None:
@@ -198,12 +292,14 @@ class Subscription(Generic[T]):
         self.missed = 0
         """How many events were dropped while this subscriber was slow or cut off, not counting losses in a restart."""
         self.undecodable = 0
-        """How many events were skipped because they did not have the topic's type."""
+        """How many events were skipped because they did not have the topic's type. Durable ones are dead letters."""
         self._backend = backend
         self._options = options
         self._reader = reader
         self._stream: BatchStream | None = None
-        self._events: deque[EncodedEvent] = deque()
+        self._events: deque[tuple[EncodedEvent, tuple[int, str, int]]] = deque()
+        self._agent_id = 0
+        self._rejection: EventRejection | None = None
         self._starts = 0
         self._has_gap = False
         self._owes_acknowledgement = False
@@ -270,17 +366,20 @@ class Subscription(Generic[T]):
     def _take(self) -> Event[T] | None:
         """Return the next event that has arrived and can be decoded."""
         while self._events:
-            topic, payload, encoding, key, is_retained, durable_id = self._events.popleft()
+            (topic, payload, encoding, key, is_retained, durable_id), (_, publisher, at_ms) = self._events.popleft()
             try:
-                value = _decode(payload, encoding, self._reader)
+                value = decode_event(payload, encoding, self._reader)
             except Exception as error:  # noqa: BLE001 - the validators of the user's type may raise anything
                 self.undecodable += 1
+                kind = name_of(self._reader.type.annotation)
+                if durable_id and self._agent_id:
+                    reason = f"cannot decode an event of {topic!r} as {kind}: {error}"
+                    self._rejection = EventRejection(self._agent_id, durable_id, reason)
                 # Logging at powers of two keeps a wrong publisher from flooding the log.
                 if durable_id or self.undecodable.bit_count() == 1:
-                    kind = name_of(self._reader.type.annotation)
                     self._warn(f"cannot decode an event of {topic!r} as {kind} ({self.undecodable} skipped): {error}")
                 continue
-            event = Event(topic, value, key, is_retained, durable_id, self._has_gap)
+            event = Event(topic, value, key, is_retained, durable_id, self._has_gap, publisher, at_ms)
             self._has_gap = False
             self._owes_acknowledgement = durable_id != ""
             return event
@@ -311,6 +410,9 @@ class Subscription(Generic[T]):
         self._owes_acknowledgement = False
         try:
             self._is_waiting = True
+            if self._rejection is not None:
+                await self._backend.reject(self._rejection)
+                self._rejection = None
             batch = await stream.receive(None if deadline == inf else max(0.0, deadline - stream.clock()))
         except JournalError as error:
             if not self._starts or str(error) != NO_JOURNAL:
@@ -323,8 +425,10 @@ class Subscription(Generic[T]):
         if batch is None:
             self._is_closed = True
             return
-        self._events.extend(batch.events)
+        runs = batch.sources or [(len(batch.events), "", 0)]
+        self._events.extend(zip(batch.events, chain.from_iterable(repeat(run, run[0]) for run in runs), strict=True))
         if batch.is_first:
+            self._agent_id = batch.agent_id
             self._starts += 1
             if self._starts > 1:
                 self._has_gap = True
@@ -343,7 +447,12 @@ class Subscription(Generic[T]):
         logging.getLogger("zmesh.topics").warning("the subscription to %r %s", self._options.topic, text)
 
 
-def _decode(payload: bytes, encoding: int, reader: Reader) -> Any:
+def decode_event(payload: bytes, encoding: int, reader: Reader) -> Any:
+    """Warns if the payload fits several members of a union, and names none of them. Raises ``Mismatch``."""
+    if reader.twins and not wire.may_contain(payload, wire.CLASS_MARK):
+        value = decode_payload(payload, encoding, reader)
+        warn_of_guesses(reader, value, "give the publisher's topic the type {0} | {1}, or tag the classes")
+        return value
     if encoding == _PACKED:
         try:
             return reader.quickly(payload)

@@ -194,3 +194,15 @@ async def test_subscriber_takes_waiting_events_in_bounded_batches(mesh):
         event = await events.receive()
         assert a.statistics().messages_queued == 7
     assert type(event).__module__ == "zmesh"
+
+
+@simulated
+async def test_durable_event_that_a_loop_cannot_decode_becomes_a_dead_letter(mesh):
+    a, b = await mesh.pair()
+    async with b.topic("payments", int).subscribe(queue="books", durable=True) as events:
+        await a.topic("payments").publish("refund", durable=True)
+        with pytest.raises(zmesh.RequestTimeout):
+            await events.receive(5)
+        assert events.undecodable == 1
+    (letter,) = await a.dead_letters() + await b.dead_letters()
+    assert "cannot decode an event of 'payments' as int" in repr(letter)

@@ -36,7 +36,14 @@ class BlockingTopic(Generic[T]):
         self._topic = topic
 
     def publish(
-        self, value: T, *, key: str = "", retain: bool = False, durable: bool = False, sealed: bool = False
+        self,
+        value: T,
+        *,
+        key: str = "",
+        retain: bool = False,
+        ttl_s: float | None = None,
+        durable: bool = False,
+        sealed: bool = False,
     ) -> None:
         """Send a value to every subscriber of the topic, and to one member of each queue group.
 
@@ -45,7 +52,9 @@ class BlockingTopic(Generic[T]):
         Args:
             value: A value of the topic's type.
             key: What the value is about. Retained values and ``newest=True`` keep the last value of each key.
-            retain: From now on, the node keeps the topic's last values for subscribers with ``last_values=True``.
+            retain: Keep the value in the mesh for subscribers with ``last_values=True``, until a newer one replaces it.
+                The node then also retains the topic's later values.
+            ttl_s: With ``retain``, how long to keep this value. By default, it never expires.
             durable: Store the event on disk before returning, and deliver it until it is handled. The limit is 1 MiB.
             sealed: Encrypt the event end to end for the nodes that subscribe now.
 
@@ -56,7 +65,19 @@ class BlockingTopic(Generic[T]):
             JournalError: The event is durable, and the machine has no ``zmesh-node`` or no disk space.
             MessageTooLarge: The serialized value exceeds ``max_message_bytes``.
         """
-        run_blocking(self._topic.publish(value, key=key, retain=retain, durable=durable, sealed=sealed))
+        run_blocking(self._topic.publish(value, key=key, retain=retain, ttl_s=ttl_s, durable=durable, sealed=sealed))
+
+    def clear_retained(self, *, key: str = "") -> None:
+        """Remove the retained value of a key, whichever machine has published it. Subscribers get no event for this.
+
+        Args:
+            key: The key that the value was published with.
+
+        Raises:
+            UsageError: The topic's name has a wildcard.
+            Refused: The mesh's policy does not allow publishing to the topic.
+        """
+        run_blocking(self._topic.clear_retained(key=key))
 
     def flush(self) -> None:
         """Wait until the node has every event that this client has published to the topic.
@@ -116,7 +137,7 @@ class BlockingSubscription(Generic[T]):
 
     @property
     def undecodable(self) -> int:
-        """How many events were skipped because they did not have the topic's type."""
+        """How many events were skipped because they did not have the topic's type. Durable ones are dead letters."""
         return self._subscription.undecodable
 
     def receive(self, timeout_s: float | None = None) -> Event[T]:

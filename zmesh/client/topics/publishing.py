@@ -24,8 +24,9 @@ from msgspec.structs import replace
 from zmesh.base.lazy import load
 from zmesh.base.limits import RECORD_OVERHEAD_BYTES
 from zmesh.client.sender import RequestSender, run_blocking
+from zmesh.errors import ConfigurationError
 from zmesh.node.clients.messages import Op, Options, Request, encode
-from zmesh.topics.backend import PackedEvent, PublishBatch, PublishOptions, SubscribeOptions
+from zmesh.topics.backend import EventRejection, PackedEvent, PublishBatch, PublishOptions, SubscribeOptions
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -50,7 +51,9 @@ def subscribe_request(options: SubscribeOptions) -> Request:
 
 
 def _request(batch: PublishBatch) -> Request:
-    return Request(Op.TOPIC_PUBLISH, batch.topic, encode(batch), _RESEND)
+    # A node of version 0.6 would ignore these two options, so they have an operation that it does not support.
+    op = Op.TOPIC_RETAIN if batch.options.ttl_s or batch.options.clear else Op.TOPIC_PUBLISH
+    return Request(op, batch.topic, encode(batch), _RESEND)
 
 
 class Burst:
@@ -203,7 +206,7 @@ class ClientPublisher(ABC):
             await self.flush(topic)
         began = time.monotonic()
         await self._sender.perform(_request(PublishBatch(topic, [PackedEvent(payload, key)], options)))
-        if not (options.durable or options.sealed) and self._bursts.count(topic, began):
+        if not (options.durable or options.sealed or options.clear) and self._bursts.count(topic, began):
             self._start_burst(topic, options)
 
     async def flush(self, topic: str) -> None:
@@ -214,6 +217,11 @@ class ClientPublisher(ABC):
             self._bursts.remove(topic, burst)
             if error is not None:
                 raise error
+
+    async def reject(self, rejection: EventRejection) -> None:
+        # The node that has delivered the event may have been replaced by an older one. The event then comes again.
+        with suppress(ConfigurationError):
+            await self._sender.perform(Request(Op.TOPIC_REJECT, "", encode(rejection)))
 
     async def flush_all(self) -> None:
         """Finish every burst before the error of any is raised."""

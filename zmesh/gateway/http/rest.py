@@ -59,6 +59,7 @@ from zmesh.gateway.services.functions import (
 )
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import STRONG, ClientState
+from zmesh.gateway.services.topics import join_topic
 from zmesh.gateway.services.values import MEDIA_TYPES, Format, encoding_of, json_of, value_fields
 from zmesh.node.network import node_of
 from zmesh.security import Act
@@ -495,10 +496,11 @@ class _Backlog:
 
 async def _group_events(request: Request, group: str, params: ListenParams) -> Events:
     backlog = _Backlog(is_conflating=params.newest)
-    agent = await gateway_of(request).network.register_agent(handler=backlog.add, metadata={"kind": "gateway"})
+    network = gateway_of(request).network
+    agent = await network.register_agent(handler=backlog.add, metadata={"kind": "gateway"})
     try:
         agent.on_missed(backlog.miss)
-        await agent.join_group(group, last=params.last, last_values=params.last_values, newest=params.newest)
+        await join_topic(network, agent, group, last=params.last, last_values=params.last_values, newest=params.newest)
         if hint := mqtt_hint(group):
             yield "", f" {hint}"
         while True:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from zmesh.base.wildcards import matches
 from zmesh.errors import HandledElsewhere, NetworkError, Refused
 from zmesh.gateway.services.authorization import SUBSCRIBE
+from zmesh.gateway.services.topics import join_topic
 
 if TYPE_CHECKING:
     from zmesh import Agent
@@ -84,7 +85,9 @@ class ClientSubscriptions:
             self._has_newest = True
         self._left.discard(group)
         try:
-            await self._agent.join_group(group, last=last, last_values=last_values, queue=queue, newest=newest)
+            await join_topic(
+                self._rights.network, self._agent, group, last=last, last_values=last_values, queue=queue, newest=newest
+            )
         except NetworkError:
             if before is None:
                 self._groups.pop(group, None)
@@ -182,7 +185,9 @@ class ClientSubscriptions:
             if group in self._left:
                 self._left.remove(group)
                 queue, last_values, newest = self._groups[group]
-                await self._agent.join_group(group, queue=queue, last_values=last_values, newest=newest)
+                await join_topic(
+                    self._rights.network, self._agent, group, queue=queue, last_values=last_values, newest=newest
+                )
         elif group not in self._left:
             self._left.add(group)
             await self._agent.leave_group(group)

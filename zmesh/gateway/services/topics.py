@@ -140,6 +140,27 @@ def _agent_name(network: AgentNetwork, agent_id: int) -> str:
     return next(filter(None, names), f"agent {agent_id}")
 
 
+async def join_topic(
+    network: AgentNetwork,
+    agent: Agent,
+    topic: str,
+    *,
+    last: int = 0,
+    last_values: bool = False,
+    queue: str | None = None,
+    newest: bool = False,
+) -> None:
+    """Like ``Agent.join_group``, but ``last_values`` includes the stored values of typed topics."""
+    async with contextlib.AsyncExitStack() as stack:
+        if last_values and queue is None:
+            following = node_of(network).retained.following(agent.agent_id, [topic], is_newest=newest)
+            await stack.enter_async_context(following)
+        elif last:
+            # After an earlier join with ``last_values``, the requested messages would be dropped as repetitions.
+            node_of(network).retained.unfollow(agent.agent_id, topic)
+        await agent.join_group(topic, last=last, last_values=last_values, queue=queue, newest=newest)
+
+
 @contextlib.asynccontextmanager
 async def observing(
     network: AgentNetwork,
@@ -159,12 +180,17 @@ async def observing(
     """
     node = node_of(network)
     manager = node.agent_manager
-    observer = await manager.groups.observe(agent.agent_id, groups, checked_last(last, last_values))
+    follower = None
+    async with contextlib.AsyncExitStack() as stack:
+        if last_values:
+            following = node.retained.following(agent.agent_id, groups, is_observer=True)
+            follower = await stack.enter_async_context(following)
+        observer = await manager.groups.observe(agent.agent_id, groups, checked_last(last, last_values))
     agent.on_missed(observer.add_missed)
     reading = node.plane.runtime.tasks.spawn(observer.read_mailbox(agent, keeps_durable=keeps_durable))
     try:
         for group in groups:
             await manager.recipients.announce_membership(agent, group, None, is_present=True)
-        yield observer.read()
+        yield observer.read() if follower is None else follower.filter_observed(observer.read())
     finally:
         reading.cancel()

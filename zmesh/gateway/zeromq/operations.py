@@ -35,6 +35,7 @@ from zmesh.gateway.services import functions
 from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import ClientState
+from zmesh.gateway.services.topics import join_topic
 from zmesh.gateway.services.values import MAX_VALUE_BYTES, encoding_of
 from zmesh.gateway.websocket.messages import agent_row
 from zmesh.gateway.zeromq.messages import MajordomoRequest, decode_map
@@ -221,7 +222,7 @@ class MajordomoOperations:
         agent = await self._network.register_agent(handler=events.add, metadata={"token": self._caller.name})
         try:
             agent.on_missed(lambda missed: events.miss(missed.count))
-            await agent.join_group(given.topic, queue=given.queue, last_values=given.last_values)
+            await join_topic(self._network, agent, given.topic, queue=given.queue, last_values=given.last_values)
             await send_part(write({"subscribed": given.topic}, encoding is Encoding.JSON))
             await events.send_all(send_part, encoding)
         finally:

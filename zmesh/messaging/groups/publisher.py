@@ -46,7 +46,7 @@ from zmesh.messaging.groups.local_members import (
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
 from zmesh.messaging.groups.observers import Observer, Observers
 from zmesh.messaging.groups.queue_groups import QueuedDelivery, Queues
-from zmesh.messaging.groups.retention import Retention, RetentionRules
+from zmesh.messaging.groups.retention import NEARLY_FULL, OnRetained, Retention, RetentionRules, report_retained_topics
 from zmesh.messaging.groups.subscriber import Subscriptions
 from zmesh.messaging.groups.topics import BroadcastTopic, PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
@@ -212,6 +212,7 @@ class Groups:
         self._plain_bytes = min(INLINE_BYTES, runtime.max_message_bytes - QUEUED_BYTES)
         self._published = self.publisher.published
         self._retentions: RetentionRules[Retention] = RetentionRules()
+        self._on_retained: dict[str, OnRetained] = {}
         self._pauses = PausedWatches(runtime.incidents)
         # This maps an agent id to ``{group name: queue name}``, for the queue groups that the agent has joined.
         self._in_queues: dict[int, dict[str, str]] = {}
@@ -503,8 +504,10 @@ class Groups:
     async def _open_topic(self, group: str | None) -> PublishedTopic:
         """Create a group's topic on its first publication, or after the topic was evicted."""
         name = None if group is None else checked_group_name(group)
-        if name is not None and self.publisher.is_crowded:
-            await self._make_room()
+        # Retained topics cannot be evicted, so they must leave room for others.
+        limit = MAX_GROUPS if self._retentions.of(name or "") else MAX_GROUPS + MAX_GROUPS // 10
+        if name is not None and (self.publisher.is_crowded or len(self._published) >= limit):
+            await self._make_room(limit)
         topic = self._published.get(name)
         if topic is None:
             topic = self._published[name] = self.publisher.topic(name)
@@ -513,18 +516,18 @@ class Groups:
                 self.publisher.invitations.invite_subscribers(name)
         return topic
 
-    async def _make_room(self) -> None:
+    async def _make_room(self, limit: int) -> None:
         """Forget unused groups. Raises ``UsageError`` if there are still too many."""
         with suppress(TimeoutError):
             async with asyncio.timeout(GROUP_TIMEOUT_S):
                 # A topic with unsent messages cannot be evicted, so let the event loop send them first.
                 await asyncio.sleep(0)
                 self.publisher.forget_idle()
-                while len(self._published) >= MAX_GROUPS:
+                while len(self._published) >= limit:
                     # Wait and retry. A topic cannot be evicted while its messages are unacknowledged.
                     await asyncio.sleep(ROOM_INTERVAL_S)
                     self.publisher.forget_idle()
-        if len(self._published) >= MAX_GROUPS:
+        if len(self._published) >= limit:
             raise UsageError(
                 f"a node can publish to at most {MAX_GROUPS} groups that have subscribers or retained messages: reuse "
                 "group names, or use names with fewer tokens"
@@ -543,18 +546,27 @@ class Groups:
             if topic.matches(group):
                 self._retain(topic)
 
-    def retain_last_values(self, group: str) -> None:
+    def retain_last_values(self, group: str, on_retained: OnRetained) -> None:
         """Retain a group's latest messages for late subscribers, unless the group already has a ``Retention``.
 
         The retention buffer is made large enough for the largest allowed message.
         """
+        self._on_retained[group] = on_retained
         if self._retentions.of(group) is None:
             self.retain(group, Retention(limit_bytes=max(Retention().limit_bytes, self._runtime.max_message_bytes)))
+        elif group in self._published:
+            self._published[group].on_retained = on_retained
+
+    def forget_last_values(self, group: str) -> None:
+        """Undo ``retain_last_values``, so that the group's topic can be evicted."""
+        del self._on_retained[group]
+        self.retain(group, None)
 
     def _retain(self, topic: PublishedTopic) -> None:
         """Give a topic the retention setting of the latest ``retain`` call that matches its group."""
         retention = self._retentions.of(topic.origin.group) if topic.origin.group is not None else None
         topic.retained = None if retention is None else retention.new_records()
+        topic.on_retained = self._on_retained.get(topic.origin.group or "")
         if retention is not None and self._is_wide:
             # Joining returns after the retained messages have arrived, so a subscriber must know whom to ask.
             self._list(topic)
@@ -917,6 +929,8 @@ class Publisher:
         # These are the topics that local agents have published to, by group name. The key None stands for broadcasts.
         self.published: dict[str | None, PublishedTopic] = {}
         self._tidy_at = SPARE_TOPICS
+        # This many topics had retained messages at the last eviction. They do not count against peers' subscriptions.
+        self._retaining = 0
         # This remembers where the message numbering of each evicted topic stopped. If a recreated topic started from 1
         # again, message ids would repeat, and subscribers could drop new messages as duplicates.
         self._past: OrderedDict[bytes, PastTopic] = OrderedDict()
@@ -999,7 +1013,7 @@ class Publisher:
     @property
     def is_crowded(self) -> bool:
         """Whether there are so many topics that ``forget_idle`` should run before another is created."""
-        return len(self._topics) >= self._tidy_at or len(self.published) >= MAX_GROUPS
+        return len(self._topics) >= self._tidy_at
 
     def forget_idle(self) -> None:
         """Evict idle topics, which would pile up in a program that uses each group name only once."""
@@ -1007,6 +1021,7 @@ class Publisher:
             if name != BROADCAST_TOPIC and topic.is_idle:
                 self._forget(topic)
         self._tidy_at = 2 * len(self._topics) + SPARE_TOPICS
+        self._retaining = sum(1 for topic in self.published.values() if topic.retained)
 
     def _forget(self, topic: PublishedTopic) -> None:
         del self._topics[topic.topic]
@@ -1018,6 +1033,12 @@ class Publisher:
         if len(self._past) > MAX_PAST_TOPICS:
             _, oldest = self._past.popitem(last=False)
             self._other_past = PastTopic(max(oldest.next_record, self._other_past.next_record))
+
+    def next_number(self, group: str) -> int:
+        """Return the number that the group's next frame will begin with, even if its topic was evicted."""
+        name = topic_of(group)
+        found = self._topics.get(name)
+        return (self._past.get(name, self._other_past) if found is None else found.machine).next_record
 
     def has_topic(self, group: str) -> bool:
         """Whether the group's topic exists. A local publication or a peer's subscription creates the topic."""
@@ -1193,9 +1214,9 @@ class Publisher:
         return report_with(MessageState.SENT, "published, but not yet acknowledged by every subscribed node")
 
     def _has_room(self) -> bool:
-        if len(self._topics) >= MAX_TOPICS_FOR_PEERS:
+        if len(self._topics) - self._retaining >= MAX_TOPICS_FOR_PEERS:
             self.forget_idle()
-        return len(self._topics) < MAX_TOPICS_FOR_PEERS
+        return len(self._topics) - self._retaining < MAX_TOPICS_FOR_PEERS
 
     def refuse_subscription(self) -> None:
         """Count a subscription that is malformed, or exceeds a limit."""
@@ -1343,12 +1364,19 @@ class Publisher:
         if now >= self._lag_check_at:
             self._lag_check_at = now + LAG_CHECK_S
             self._check_lagging()
+            self._check_retained()
         is_lagging = self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER)
         was_full = self.history.is_full
         history_due = self.history.tick(now)
         for topic in self._topics.values() if was_full and not self.history.is_full else ():
             topic.update_room()
         return min(min(self._behind.values(), default=inf), history_due, self._lag_check_at if is_lagging else inf)
+
+    def _check_retained(self) -> None:
+        """Typed topics do not count, because they are dropped from memory once their values are stored."""
+        topics = self.published.values() if len(self.published) >= NEARLY_FULL * MAX_GROUPS else ()
+        retaining = sum(1 for topic in topics if topic.retained and topic.on_retained is None)
+        report_retained_topics(self._runtime.incidents, "groups", retaining, MAX_GROUPS)
 
     def _check_lagging(self) -> None:
         """End the incident of each lagging subscriber that has caught up, or is gone."""

@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Final, Generic, TypeVar
 
 from msgspec import Struct
 
+from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.public import exported_from
 from zmesh.base.wildcards import WildcardIndex, covers, is_pattern, overlaps
 from zmesh.errors import ConfigurationError
-from zmesh.messaging.protocol.topics import RetainedStore
+from zmesh.messaging.protocol.topics import RetainedMessage, RetainedStore
 
 T = TypeVar("T")
 MAX_LAST: Final = 1_000_000
 MAX_LIMIT_BYTES: Final = 1 << 30
 MAX_KEYS: Final = 1_000_000
+# ``zmesh doctor`` reports a limit on retained values once this share of it is used.
+NEARLY_FULL: Final = 0.8
+
+# This is called with a group's name and the retained messages of each frame.
+OnRetained = Callable[[str, Iterable[RetainedMessage]], None]
 
 
 @exported_from("zmesh")
@@ -88,3 +95,16 @@ class RetentionRules(Generic[T]):
     def _forget(self, group: str) -> None:
         if self._declared.pop(group, None) is not None:
             self._index.discard(group, group)
+
+
+def report_retained_topics(incidents: IncidentLog, source: str, topics: int, limit: int) -> None:
+    """Begin or end the incident about the number of topics whose retained values exist only in this node's memory."""
+    if topics < NEARLY_FULL * limit:
+        incidents.end(IncidentKind.RETAINED_LIMIT, source=source)
+        return
+    reason = (
+        f"the retained values of {topics:,} topics exist only in this node's memory, and beyond {limit:,} it refuses "
+        "new retained topics: use keys instead of topics, or clear old values. Typed topics have no such limit if a "
+        "node may store shared state, and no member runs version 0.6 or earlier"
+    )
+    incidents.begin(IncidentKind.RETAINED_LIMIT, source=source, reason=reason)

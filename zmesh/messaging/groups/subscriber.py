@@ -610,8 +610,7 @@ class Subscriptions:
                 for members in self._member_tables(node_id):
                     members.report_missed(feed.topic, feed.origin, expected, effect.count, feed.was_forbidden)
                 logger.warning("lost %d message(s) from node %s in %s: %s", effect.count, node_id, where, why)
-                if feed.was_forbidden:
-                    self._replay_missed(feed, range(expected, expected + effect.count))
+                self._replay_missed(feed, range(expected, expected + effect.count))
                 expected += effect.count
             else:
                 self._send_control(
@@ -630,7 +629,7 @@ class Subscriptions:
                     feed.hold(held_bytes, self._members.count(feed.topic) + observers.count(feed.topic))
 
     def _replay_missed(self, feed: TopicFeed, missed: range) -> None:
-        """Request the retained messages that agents missed while the access policy forbade the group."""
+        """Request the retained messages among those that agents have missed, in an outage or because of the policy."""
         feed.was_forbidden = False
         for agent_id, last in self._members.retained_wanted(feed.topic).items():
             self.replays.start(feed, agent_id, last, is_new=False, missed=missed)

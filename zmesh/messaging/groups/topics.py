@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Sequence
-from itertools import repeat
 from typing import Final
 
 from msgspec import Struct
@@ -44,6 +43,7 @@ from zmesh.messaging.groups.local_members import (
     retained_batch,
 )
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
+from zmesh.messaging.groups.retention import OnRetained
 from zmesh.messaging.groups.slow_consumers import ConsumerCredit
 from zmesh.messaging.groups.topic_meter import TopicMeter
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
@@ -221,6 +221,7 @@ class PublishedTopic(SendQueue):
         "listed_at",
         "machine",
         "meter",
+        "on_retained",
         "origin",
         "receipt_prefix",
         "retained",
@@ -238,6 +239,7 @@ class PublishedTopic(SendQueue):
         self.origin = Origin(runtime.node_id, self.receipt_prefix, group_of(topic))
         # If retention is enabled, this stores the group's latest messages for agents that join later.
         self.retained: RetainedStore | None = None
+        self.on_retained: OnRetained | None = None
         # This node's record has listed the group among its ``publications`` since this time.
         self.listed_at: float | None = None
         # ``append_plain`` has a fast path for consecutive messages from one agent: it appends them to ``_payloads``.
@@ -653,13 +655,21 @@ class PublishedTopic(SendQueue):
         self, retained: RetainedStore, record_groups: Iterable[TopicRecordGroup], first: int, timestamp: int
     ) -> None:
         evicted = retained.evicted
-        for record_group in record_groups:
-            for payload, key in zip(record_group.payloads, record_group.keys or repeat(""), strict=False):
-                retained.add(
-                    RetainedMessage(first, timestamp, record_group.from_agent, key, payload, record_group.encoding)
-                )
-                first += 1
+        messages = []
+        for each in record_groups:
+            keys = each.keys or [""] * len(each.payloads)
+            # Skip the messages that a later one in the same frame would replace.
+            kept = range(len(keys)) if retained.last > 1 else sorted({key: at for at, key in enumerate(keys)}.values())
+            messages += [
+                RetainedMessage(first + at, timestamp, each.from_agent, keys[at], each.payloads[at], each.encoding)
+                for at in kept
+            ]
+            first += len(keys)
+        for message in messages:
+            retained.add(message)
         self._runtime.statistics.retained_evicted += retained.evicted - evicted
+        if self.on_retained is not None:
+            self.on_retained(self.origin.group or "", messages)
 
     def send_retained(self, node_id: str, control: TopicControl) -> None:
         """Answer a REPLAY or REPLAY_MORE request with a page of retained messages, which may be empty."""

@@ -112,6 +112,8 @@ class Mailbox:
         self._tracing = tracing
         self._max_bytes = max_bytes
         self.delivered = 0
+        # If set, this may remove messages from each batch before it is delivered.
+        self.filter_batch: Callable[[Batch], None] | None = None
         self._suspended = 0
         self._in_flight = limits.in_flight
         # If true, a full mailbox drops messages instead of making senders wait. Publishers and local senders need no
@@ -189,6 +191,10 @@ class Mailbox:
         Returns how many messages still use their sender's flow control credit. The mailbox releases that credit later,
         through ``batch.credit_window``.
         """
+        if self.filter_batch is not None:
+            self.filter_batch(batch)
+            if not batch.left:
+                return 0
         if not self._timers.is_awake:
             self._timers.wake()
         self.delivered += batch.left

@@ -23,6 +23,7 @@ from zmesh.messaging.mailboxes.handlers import (
     for_log,
 )
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
+from zmesh.messaging.protocol.durable import UNDECODABLE
 
 logger = logging.getLogger("zmesh.handlers")
 MAX_UNANSWERED: Final = 65_536  # Beyond this many unanswered requests, the oldest is forgotten.
@@ -139,6 +140,10 @@ class BacklogReader:
                 text = f"agent {self._agent_id} was closed before it replied"
                 self._answers.failure(message._reply_to, message, CANCELLED, text)
 
+    def reject_durable(self, message_id: str, reason: str) -> None:
+        """Make a dead letter of a durable message that its reader cannot decode."""
+        self._durable.reject(message_id, reason)
+
     def fail_unfinished_durable(self) -> None:
         for message in self._durable.take_all():
             self._reporter.report_closed(message, message._reply_to)
@@ -203,6 +208,12 @@ class ReadMessages:
         message._reply_to = None
         logger.error("the asyncio task that received %s raised an exception", for_log(message), exc_info=error)
         self._fail(outbox, message, *describe_error(error))
+
+    def reject(self, message_id: str, reason: str) -> None:
+        for message in self._open.values():
+            if message.message_id == message_id and message._reply_to is not None:
+                self._fail(message._reply_to, message, UNDECODABLE, reason)
+                message._reply_to = None
 
     def take_all(self) -> list[ReceivedMessage]:
         """Take the messages that are not done, because the agent is closed."""

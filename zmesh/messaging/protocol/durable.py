@@ -29,6 +29,11 @@ if TYPE_CHECKING:
     import random
 
 
+# A message that fails with this type of error becomes a dead letter at once. Retries would fail alike, and would hold
+# up the sender's later messages for minutes.
+UNDECODABLE: Final = "zmesh.Undecodable"
+
+
 class RemovalCause(enum.Enum):
     """Why a message is deleted from a journal.
 
@@ -1151,7 +1156,7 @@ class DurableReceiver:
             sequence.waiting.appendleft(rest)
             self._watch(sequence, rest)
         effects: list[ReceiverEffect] = []
-        if pending.attempts >= self._attempts:
+        if pending.attempts >= self._attempts or error.startswith(UNDECODABLE):
             effects.append(MakeDeadLetter(pending.span, error, pending.attempts))
         elif expires_at is not None and expires_at <= now:
             effects.append(DeleteMessages((pending.span,), RemovalCause.EXPIRED))

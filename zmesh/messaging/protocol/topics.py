@@ -689,10 +689,10 @@ class ReplayPage(Struct, frozen=True):
 class RetainedStore:
     """The last ``last`` messages of each key; those without a key share one. Beyond a limit, the oldest are evicted."""
 
-    __slots__ = ("_by_key", "_last", "_limit_bytes", "_max_keys", "_records", "evicted", "size")
+    __slots__ = ("_by_key", "_limit_bytes", "_max_keys", "_records", "evicted", "last", "size")
 
     def __init__(self, last: int, limit_bytes: int, max_keys: int) -> None:
-        self._last = last
+        self.last = last
         self._limit_bytes = limit_bytes
         self._max_keys = max_keys
         self._records: OrderedDict[int, RetainedMessage] = OrderedDict()  # in the order of their numbers
@@ -706,13 +706,23 @@ class RetainedStore:
     def add(self, record: RetainedMessage) -> None:
         """Add a record, whose number is the highest so far. If its key has too many, the key's oldest is removed."""
         numbers = self._by_key.setdefault(record.key, deque())
-        if len(numbers) >= self._last:
+        if len(numbers) >= self.last:
             self.size -= self._records.pop(numbers.popleft()).size
         numbers.append(record.number)
         self._records[record.number] = record
         self.size += record.size
         while self.size > self._limit_bytes or len(self._by_key) > self._max_keys:
             self._evict_oldest()
+
+    def last_of(self, key: str) -> RetainedMessage | None:
+        return self._records[self._by_key[key][-1]] if key in self._by_key else None
+
+    def discard(self, key: str, until: int) -> None:
+        """Remove a key's records up to and including number ``until``."""
+        while key in self._by_key and self._by_key[key][0] <= until:
+            self.size -= self._records.pop(self._by_key[key].popleft()).size
+            if not self._by_key[key]:
+                del self._by_key[key]
 
     def last_records(self, count: int) -> list[RetainedMessage]:
         return list(self._records.values())[-count:]

@@ -6,19 +6,22 @@ from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
 from zmesh.functions.service import FunctionService
-from zmesh.node.clients.messages import Request, decode, encode
-from zmesh.topics.backend import PublishBatch, SubscribeOptions
+from zmesh.node.clients.messages import Op, Request, decode, encode
+from zmesh.topics.backend import EventRejection, PublishBatch, SubscribeOptions
 from zmesh.topics.local import LocalTopics
 
 
 class TopicOperations:
-    """The ``Area`` of ``topic.publish`` and ``topic.subscribe``."""
+    """The ``Area`` of the operations that begin with ``topic.``."""
 
     def __init__(self, _network: object, functions: FunctionService) -> None:
         self._topics = LocalTopics(functions)
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
-        await self._topics.publish_batch(decode(request.payload, type=PublishBatch))
+        if request.op is Op.TOPIC_REJECT:
+            await self._topics.reject(decode(request.payload, type=EventRejection))
+        else:
+            await self._topics.publish_batch(decode(request.payload, type=PublishBatch))
         return b""
 
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:

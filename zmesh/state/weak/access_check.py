@@ -17,6 +17,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from zmesh.base.model import RESERVED_KEYS
 from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import ANYTHING, Act
 from zmesh.state.protocol.anti_entropy import (
@@ -118,8 +119,8 @@ class WeakAccessCheck:
         return self._access.explain(node_id, Act.READ, key)
 
     def shows(self, key: str) -> bool:
-        """Whether listings and watches on this node may show a key."""
-        return self._access.shows(key)
+        """Whether listings and watches on this node may show a key. They never show zmesh's own keys."""
+        return not key.startswith(RESERVED_KEYS) and self._access.shows(key)
 
     @property
     def is_restricted(self) -> bool:

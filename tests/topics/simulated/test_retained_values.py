@@ -1,0 +1,341 @@
+"""The retained values of typed topics, between simulated nodes."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import zmesh
+from tests.support.directed import directed
+from tests.support.meshes import simulated
+from tests.support.real_meshes import node_of, until
+from zmesh.gateway.services.topics import join_topic, observing
+from zmesh.testing import inspect_node
+from zmesh.topics.retained.messages import ReadValues, RetainedValue, WriteValues, shard_of_topic
+
+HUB = b'[hubs]\nnodes = ["a"]\nmay.do = "everything"\n'
+TOPICS_ONLY = b'[everyone]\nmay.administer = true\nmay.publish = ["open"]\nmay.subscribe = ["open"]\n'
+# In this time, a subscriber polls the store at least twice.
+QUIET_S = 7.0
+
+
+async def received(events, quiet_s=QUIET_S):
+    found = []
+    while True:
+        try:
+            found.append(await events.receive(quiet_s))
+        except zmesh.RequestTimeout:
+            return found
+
+
+async def retained(network, pattern, quiet_s=QUIET_S, **options):
+    async with network.topic(pattern).subscribe(last_values=True, **options) as events:
+        return [event.value for event in await received(events, quiet_s)]
+
+
+def limits(network):
+    return [problem.reason for problem in node_of(network).problems() if problem.kind == "retained_limit"]
+
+
+@pytest.mark.parametrize("newest", [False, True])
+@pytest.mark.parametrize("skew_s", [0, 30, -30])
+@simulated
+async def test_late_subscriber_gets_only_the_newest_value_whatever_the_clocks_say(mesh, newest, skew_s):
+    a, b = await mesh.pair()
+    c = await mesh.node("c")
+    mesh.simulation.host("b").clock.step_wall(skew_s)
+    for room, first, second in (("hall", a, b), ("lab", b, a), ("attic", b, c), ("cellar", c, b)):
+        await first.topic(f"setpoints.{room}").publish(18, retain=True)
+        await asyncio.sleep(1)
+        await second.topic(f"setpoints.{room}").publish(22, retain=True)
+    await asyncio.sleep(1)
+    for node in (a, b, c):
+        assert await retained(node, "setpoints.*", newest=newest) == [22] * 4
+
+
+@simulated
+async def test_value_stored_under_a_wrong_clock_does_not_block_later_ones(mesh):
+    a, b = await mesh.pair()
+    for name in "ab":
+        mesh.simulation.host(name).clock.step_wall(50)
+    await a.topic("level").publish(1, retain=True)
+    await asyncio.sleep(2)
+    for name in "ab":
+        mesh.simulation.host(name).clock.step_wall(-50)
+    await b.topic("level").publish(2, retain=True)
+    await asyncio.sleep(1)
+    assert await retained(a, "level") == [2]
+
+
+@pytest.mark.parametrize("newest", [False, True])
+@simulated
+async def test_value_that_is_not_stored_yet_wins_over_the_stored_one(mesh, newest):
+    a, b = await mesh.pair()
+    await a.topic("level").publish(1, retain=True)
+    await asyncio.sleep(1)
+    await a.topic("other").publish(0, retain=True)
+    await asyncio.sleep(0.05)
+    await a.topic("level").publish(2, retain=True)
+    assert await retained(b, "level", newest=newest) == [2]
+
+
+@simulated
+async def test_fast_changes_arrive_once_each_and_their_writes_are_conflated(mesh):
+    a, b = await mesh.pair()
+    async with b.topic("level").subscribe(last_values=True) as events:
+        for level in range(500):
+            await a.topic("level").publish(level, retain=True)
+            await asyncio.sleep(0.01)
+        came = await received(events)
+    assert [(event.value, event.retained, event.publisher) for event in came] == [(n, False, "a") for n in range(500)]
+    assert came[-1].published_at_ms - came[0].published_at_ms == pytest.approx(4990, abs=50)
+    copies = node_of(a).state_host.weak.copies.values()
+    assert 10 <= sum(sum(copy.shard.context.vector.values()) for copy in copies) <= 22
+
+
+@simulated
+async def test_plain_event_is_not_followed_by_the_older_retained_value(mesh):
+    a, b = await mesh.pair()
+    await a.topic("level").publish(1, retain=True)
+    async with a.topic("level").subscribe(last_values=True) as events:
+        await asyncio.sleep(0.1)
+        await b.topic("level").publish(2)
+        assert [event.value for event in await received(events)] == [1, 2]
+
+
+@simulated
+async def test_delayed_event_is_followed_by_the_newer_value(mesh):
+    a, b = await mesh.pair()
+    c = await mesh.node("c")
+    await b.topic("level").publish(0, retain=True)
+    async with c.topic("level").subscribe(last_values=True) as events:
+        with mesh.simulation.partition("a"):
+            publishing = asyncio.create_task(a.topic("level").publish(1, retain=True))
+            await asyncio.sleep(0.1)
+            await b.topic("level").publish(2, retain=True)
+            await asyncio.sleep(1)
+        await publishing
+        assert (await received(events, 20))[-1].value == 2
+
+
+@simulated
+async def test_value_of_a_script_that_has_exited_arrives_after_an_outage(mesh):
+    _, valve = await mesh.pair()
+    script = await mesh.node("script", client=True)
+    async with valve.topic("level").subscribe(last_values=True) as events:
+        with mesh.simulation.partition("b"):
+            await asyncio.sleep(8)
+            for level in range(3):
+                await script.topic("level").publish(level, retain=True)
+            await script.leave_network()
+        (event,) = await received(events, 20)
+    assert (event.value, event.retained, event.publisher) == (2, True, "script")
+
+
+@simulated
+async def test_byte_level_value_arrives_after_a_short_outage_and_starts_no_store(mesh):
+    a, b = await mesh.pair()
+    a.retain("level")
+    publisher = await a.register_agent()
+    came = []
+    await (await b.register_agent(handler=lambda each: came.append(each.payload))).join_group("level", last_values=True)
+    await publisher.publish("level", b"1")
+    await until(lambda: came == [b"1"], "the first value arrives")
+    with mesh.simulation.partition("b"):
+        await asyncio.sleep(1)
+        await publisher.publish("level", b"2")
+        await asyncio.sleep(7)
+    await a.topic("plain").publish(1)
+    await asyncio.sleep(12)
+    assert came == [b"1", b"2"]
+    assert [node_of(node).state_host.weak.replicator.machine for node in (a, b)] == [None, None]
+
+
+@simulated
+async def test_raw_values_stay_per_publisher_and_histories_stay_whole(mesh):
+    a, b = await mesh.pair()
+    a.retain("log", zmesh.Retention(last=3))
+    for node in (b, a):
+        node.retain("raw")
+        await (await node.register_agent()).publish("raw", node.node_id.encode())
+        await asyncio.sleep(0.1)
+    for line in range(5):
+        await a.topic("log").publish(line, retain=True)
+    await asyncio.sleep(1)
+    assert sorted(await retained(a, "raw")) == [b"a", b"b"]
+    assert await retained(b, "log") == [2, 3, 4]
+
+
+@simulated
+async def test_cleared_and_expired_values_are_gone_for_every_kind_of_subscriber(mesh):
+    a, b = await mesh.pair()
+    for key in ("cleared", "expiring", "renewed", "kept"):
+        await a.topic("doors").publish(key, key=key, retain=True)
+    await asyncio.sleep(1)
+    await b.topic("doors").publish("for 5 s", key="expiring", retain=True, ttl_s=5)
+    await a.topic("doors").publish("for 5 s", key="renewed", retain=True, ttl_s=5)
+    await a.topic("doors").publish("for good", key="renewed", retain=True)
+    await b.topic("doors").clear_retained(key="cleared")
+    await asyncio.sleep(4)
+    assert sorted(await retained(a, "doors", 0.5)) == ["for 5 s", "for good", "kept"]
+    await asyncio.sleep(0.6)
+    assert sorted(await retained(a, "doors")) == ["for good", "kept"]
+    agent = await b.register_agent()
+    await agent.join_group("doors", last_values=True)
+    assert [(await anext(agent)).key for _ in range(2)] == ["kept", "renewed"]
+    assert b.statistics().messages_queued == 0
+
+
+@pytest.mark.parametrize("is_observer", [False, True])
+@simulated
+async def test_gateway_and_commands_get_the_stored_values_once(mesh, is_observer):
+    a, b = await mesh.pair()
+    await a.topic("doors.back").publish("open", retain=True)
+    await b.topic("doors.front").publish("open", retain=True)
+    await b.leave_network()
+    agent = await a.register_agent()
+    came = []
+
+    async def listen():
+        if is_observer:
+            async with observing(a, agent, ["doors.*"], last_values=True) as items:
+                async for item in items:
+                    came.append(item.group)
+        await join_topic(a, agent, "doors.*", last_values=True)
+        async for message in agent:
+            came.append(message.group)
+
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(listen(), QUIET_S)
+    assert came == ["doors.back", "doors.front"]
+
+
+@simulated
+async def test_value_too_large_for_the_store_stays_in_memory_and_replaces_the_stored_one(mesh):
+    a, b = await mesh.pair()
+    await a.topic("map").publish(b"small", retain=True)
+    await asyncio.sleep(1)
+    await b.topic("map").publish(bytes(1024 * 1024), retain=True)
+    await b.topic("plan").publish(bytes(1024 * 1024 - 5), retain=True)
+    await asyncio.sleep(1)
+    assert await retained(a, "map") == [bytes(1024 * 1024)]
+    (incident,) = inspect_node(b).incidents_of("retained_limit")
+    assert "'map'" in incident.reason
+    await b.leave_network()
+    assert [len(value) for value in await retained(a, "*")] == [1024 * 1024 - 5]
+
+
+@simulated
+async def test_registers_are_no_keys_of_the_shared_state(mesh):
+    a = await mesh.node("a")
+    watches = [asyncio.ensure_future(anext(a.state.watch(prefix))) for prefix in ("", "~")]
+    await a.topic("level").publish(1, retain=True)
+    await asyncio.sleep(1)
+    assert inspect_node(a).state.keys == ("~retained/level",)
+    assert await a.state.keys() == await a.state.keys("~") == []
+    assert [watch.cancel() for watch in watches] == [True, True]
+    with pytest.raises(zmesh.UsageError):
+        await a.state.register("~retained/level").get()
+
+
+@simulated
+async def test_permission_for_a_topic_is_enough_and_is_checked_by_the_server(mesh):
+    a, b = await mesh.pair()
+    c = await mesh.node("c")
+    await a.apply_policy(HUB + TOPICS_ONLY)
+    await a.topic("secret").publish("code", retain=True)
+    await b.topic("open").publish(1, retain=True)
+    await b.leave_network()
+    assert await retained(c, "open") == [1]
+    assert inspect_node(c).state.shards == ()
+    with pytest.raises(zmesh.Refused):
+        await retained(c, "secret")
+    with pytest.raises(zmesh.Refused):
+        await c.topic("secret").clear_retained()
+    # A node that does not apply the policy to itself gets no further.
+    channel = node_of(c).retained.channel
+    assert (
+        await channel.request("a", lambda ticket: ReadValues(ticket, "secret", {shard_of_topic("secret"): 0})) is None
+    )
+    forged = RetainedValue("secret", "", b"\x01", zmesh.Encoding.PACKED, "c", 1, 1, 1, 1 << 50, 1 << 50, 0)
+    await channel.request("a", lambda ticket: WriteValues(ticket, [forged]))
+    assert await retained(a, "secret") == ["code"]
+
+
+@simulated
+async def test_values_stay_in_memory_if_no_node_may_store_state(mesh):
+    a, b = await mesh.pair()
+    await a.apply_policy(TOPICS_ONLY)
+    await b.topic("open").publish(1, retain=True)
+    await asyncio.sleep(1)
+    await a.topic("open").publish(2, retain=True)
+    assert await retained(a, "open") == [2]
+    assert (await retained(b, "open"))[-1] == 2
+    assert node_of(a).problems() == node_of(b).problems() == []
+
+
+@directed
+async def test_publisher_waits_with_its_writes_while_a_released_node_is_a_member(mesh):
+    a = await mesh.node("a")
+    old = await mesh.node("old")
+    await old.call(node_of(old.network).own_record.change, protocol_revision=0)
+    await asyncio.sleep(3)
+    await a.call(a.network.topic("level").publish, 1, retain=True)
+    assert await a.call(retained, a.network, "level") == [1]
+    assert inspect_node(a.network).state.keys == ()
+    await old.leave()
+    await mesh.until(lambda: inspect_node(a.network).state.keys, 5.0)
+
+
+@pytest.mark.slow
+@simulated
+async def test_typed_topics_beyond_the_limit_of_the_memory_are_kept_in_the_store(mesh):
+    a = await mesh.node("a")
+    for number in range(10_500):
+        await a.topic(f"orders.{number}").publish(number, retain=True)
+    await a.topic("alarm").publish(True)
+    assert sorted(await retained(a, "orders.*")) == list(range(10_500))
+    assert limits(a) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_typed", [False, True])
+@simulated
+async def test_topics_that_are_only_in_memory_are_reported_and_leave_room_for_others(mesh, is_typed):
+    a, b = await mesh.pair()
+    await a.apply_policy(b'[everyone]\nmay.administer = true\nmay.publish = [">"]\nmay.subscribe = [">"]\n')
+    agent = await a.register_agent()
+    if not is_typed:
+        a.retain("orders.*")
+
+    async def publish(numbers):
+        for name in (f"orders.{number}" for number in numbers):
+            await (a.topic(name).publish(1, retain=True) if is_typed else agent.publish(name, b"1"))
+        await asyncio.sleep(3)
+
+    await publish(range(7999))
+    assert limits(a) == []
+    await publish([7999])
+    assert "8,000 topics" in limits(a)[0]
+    await publish(range(8000, 10_000))
+    with pytest.raises(zmesh.UsageError, match="at most 10000"):
+        await publish([10_000])
+    async with b.topic("alarm").subscribe() as events:
+        await a.topic("alarm").publish(True)
+        assert (await events.receive(5)).value is True
+
+
+@pytest.mark.slow
+@simulated
+async def test_full_shard_is_reported_and_still_takes_changes(mesh):
+    a, b = await mesh.pair()
+    for key in range(34):
+        await b.topic("maps").publish(bytes(1_000_000), key=str(key), retain=True)
+        await asyncio.sleep(0.5)
+        assert bool(limits(a) + limits(b)) == (key >= 26)
+    await b.topic("maps").publish(b"new", key="new", retain=True)
+    await asyncio.sleep(1)
+    await b.topic("maps").publish(b"changed", key="0", retain=True)
+    await b.leave_network()
+    assert [len(value) for value in await retained(a, "maps")] == [1_000_000] * 33 + [7]

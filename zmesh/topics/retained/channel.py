@@ -1,0 +1,132 @@
+"""``RetainedChannel``: finds the server of a shard's retained values, and exchanges messages with it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from hashlib import blake2b
+from itertools import count
+from math import inf
+from typing import Any, Final
+
+from zmesh.functions.backends.node_interface import NodeParts
+from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.state.channel import Service
+from zmesh.topics.retained.messages import RetainedServiceMessage, ServerReply, decode_message, encode
+
+# More servers would each have fewer connections, but a subscription with a wildcard connects to all of them.
+MAX_SERVERS: Final = 32
+REQUEST_TIMEOUT_S: Final = 3.0
+# After a server has failed, its shards go to other servers for this long.
+AVOID_S: Final = 10.0
+# An estimate of a server's clock is trusted for this long, because either clock may be set at any time.
+CLOCK_VALID_S: Final = 1.0
+
+
+def _hash(text: str) -> bytes:
+    return blake2b(text.encode(), digest_size=8).digest()
+
+
+class RetainedChannel:
+    """Sends requests to the retained-value servers, one of which may be this node.
+
+    Every node computes the servers from its member table, by rendezvous hashing. Nodes need not agree on them: all
+    servers use the same weak store, so any of them can serve any shard. Agreement only makes a write visible sooner.
+    """
+
+    def __init__(self, node: NodeParts) -> None:
+        # This maps each type of message to its handler, which also gets the sender's name.
+        self.receivers: dict[type, Callable[[str, Any], None]] = {ServerReply: self._receive_reply}
+        self._runtime = node.plane.runtime
+        self._registry = node.registry
+        self._channel = node.state_host.channel
+        # Tickets begin at the node's start time, so that a late reply to its previous process matches no request.
+        self._tickets = count(self._runtime.incarnation * 1000)
+        self._replies: dict[tuple[str, int], asyncio.Future[ServerReply]] = {}
+        self._chosen_for: tuple[int, object] | None = None
+        self._servers: list[str] = []
+        self._rankings: dict[int, list[str]] = {}
+        self._has_released_members = False
+        self._avoided_until: dict[str, float] = {}
+        # For each server, this has how far its clock is ahead of this node's, and when that was last measured.
+        self._offsets_ms: dict[str, tuple[int, float]] = {}
+
+    def server_of(self, shard: int) -> str | None:
+        """Return None if no node may store shared state."""
+        self._choose_servers()
+        if shard not in self._rankings:
+            self._rankings[shard] = sorted(self._servers, key=lambda name: _hash(f"{name} {shard}"))
+        now = self._runtime.clock()
+        return min(self._rankings[shard], key=lambda name: max(now, self._avoided_until.get(name, now)), default=None)
+
+    @property
+    def has_released_members(self) -> bool:
+        """Whether a member runs version 0.6 or earlier, which would list the registers among its user's keys."""
+        self._choose_servers()
+        return self._has_released_members
+
+    def _choose_servers(self) -> None:
+        access = self._runtime.access
+        state = self._registry.table.version, access.enforced
+        if state == self._chosen_for:
+            return
+        self._chosen_for = state
+        records = self._registry.records_up()
+        self._has_released_members = not all(record.is_revision_7 for record in records)
+        # The first process of a permanent machine is the most likely one to keep running, and to be a replica.
+        ranks = {
+            record.node_id: (is_ephemeral(record.certificate), "/" in record.node_id)
+            for record in records
+            if record.is_revision_7 and not record.client and access.may_replicate_state(record.node_id)
+        }
+        best = min(ranks.values(), default=None)
+        servers = sorted((name for name, rank in ranks.items() if rank == best), key=_hash)[:MAX_SERVERS]
+        if servers != self._servers:
+            self._servers = servers
+            self._rankings = {}
+            self._avoided_until = {name: until for name, until in self._avoided_until.items() if name in servers}
+            self._offsets_ms = {name: offset for name, offset in self._offsets_ms.items() if name in servers}
+
+    def offset_ms(self, server: str) -> int:
+        """How far a server's clock is ahead of this node's. It is 0 unless a reply has proved a difference."""
+        return self._offsets_ms.get(server, (0, -inf))[0]
+
+    def knows_clock_of(self, server: str) -> bool:
+        return self._runtime.clock() < self._offsets_ms.get(server, (0, -inf))[1] + CLOCK_VALID_S
+
+    async def request(self, server: str, make_request: Callable[[int], RetainedServiceMessage]) -> ServerReply | None:
+        """Return None if the server refuses, or does not answer in time. ``make_request`` gets the ticket."""
+        runtime = self._runtime
+        ticket = next(self._tickets)
+        answered: asyncio.Future[ServerReply] = runtime.loop.create_future()
+        self._replies[server, ticket] = answered
+        sent_ms = runtime.wall_ms()
+        try:
+            self.send(server, make_request(ticket))
+            await asyncio.wait([answered], timeout=runtime.with_min_wait(REQUEST_TIMEOUT_S))
+        finally:
+            del self._replies[server, ticket]
+        if not answered.done() or answered.result().is_refused:
+            self._avoided_until[server] = runtime.clock() + AVOID_S
+            return None
+        reply = answered.result()
+        # As in NTP, the server has read its clock between the request and the reply, which bounds the offset.
+        offset_ms = min(max(self.offset_ms(server), reply.now_ms - runtime.wall_ms()), reply.now_ms - sent_ms)
+        self._offsets_ms[server] = offset_ms, runtime.clock()
+        return reply
+
+    def send(self, node_id: str, message: RetainedServiceMessage) -> None:
+        if node_id == self._runtime.node_id:
+            self._runtime.loop.call_soon(self.receivers[type(message)], node_id, message)
+        else:
+            self._channel.send(node_id, Service.RETAINED, encode(message))
+
+    def receive(self, node_id: str, payload: bytes) -> None:
+        """Raises ``ProtocolViolation``."""
+        message = decode_message(payload)
+        self.receivers[type(message)](node_id, message)
+
+    def _receive_reply(self, server: str, reply: ServerReply) -> None:
+        answered = self._replies.get((server, reply.ticket))
+        if answered is not None and not answered.done():
+            answered.set_result(reply)

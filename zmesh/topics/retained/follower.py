@@ -1,0 +1,272 @@
+"""``RetainedFollower``: gives one agent the stored values of its topics, whenever they are newer than its events."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+from typing import Final, TypeVar
+
+from msgspec import Struct
+
+from zmesh.base.model import Encoding
+from zmesh.base.wildcards import is_pattern, matches
+from zmesh.functions.backends.node_interface import NodeParts
+from zmesh.messaging.groups.local_members import id_prefix_of, opened_record, topic_of
+from zmesh.messaging.mailboxes.batches import Batch
+from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.outbox import Origin, ReceivedMessage, retained_messages
+from zmesh.messaging.protocol.topics import RetainedMessage
+from zmesh.security.policy.rules import Act
+from zmesh.state.protocol.crdt import SHARDS
+from zmesh.topics.retained.channel import RetainedChannel
+from zmesh.topics.retained.messages import PAGE_BYTES, ReadValues, RegisterId, RetainedValue, shard_of_topic
+
+T = TypeVar("T")
+POLL_S: Final = 2.0
+# A subscription begins after this long, even if the store has not answered. The stored values then arrive later.
+FIRST_READ_S: Final = 2.0
+# Beyond this many keys without a stored value, the follower forgets which of their events the agent has received.
+MAX_UNSTORED_KEYS: Final = 100_000
+
+
+class EventVersion(Struct, frozen=True, gc=False):
+    """Identifies an event, and orders it like ``RetainedValue.supersedes``."""
+
+    id_prefix: str
+    number: int
+    ordered_at_ms: int
+
+    def is_same(self, other: EventVersion) -> bool:
+        return self.number == other.number and self.id_prefix == other.id_prefix
+
+    def follows(self, other: EventVersion) -> bool:
+        if self.id_prefix == other.id_prefix:
+            return self.number > other.number
+        return (self.ordered_at_ms, self.id_prefix) > (other.ordered_at_ms, other.id_prefix)
+
+
+class RetainedFollower:
+    """Makes the last event that an agent receives for each topic and key at least as new as the stored value.
+
+    An agent gets values in three ways: live, from a publisher's memory, and from the store. ``_admit`` sees all of
+    them in the order of delivery, and drops the retained ones that are outdated or repeated. Live events are always
+    delivered, even if one publisher's overtake another's.
+
+    The follower also polls the store. If a stored value is newer than the agent's last event, and no event for its key
+    arrives until the next poll, the follower delivers that value. So it needs to detect neither outages nor losses.
+    """
+
+    def __init__(self, node: NodeParts, channel: RetainedChannel, mailbox: Mailbox) -> None:
+        self._node = node
+        self._runtime = node.plane.runtime
+        self._channel = channel
+        self.mailbox = mailbox
+        # For each followed pattern, this maps a shard to the server that was last read, and that server's cursor.
+        self._cursors: dict[str, dict[int, tuple[str, int]]] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._stored: dict[RegisterId, tuple[EventVersion, RetainedValue]] = {}
+        self._received: dict[RegisterId, EventVersion] = {}
+        # These registers were received or read since the last poll.
+        self._changed: dict[RegisterId, None] = {}
+        # At the last poll, these registers had a newer value than the event that is given here.
+        self._behind: dict[RegisterId, EventVersion | None] = {}
+        self._forget_at = MAX_UNSTORED_KEYS
+        self._followed_topic = ""
+        self._offset_ms = 0
+        self._unread_bytes = 0
+
+    async def follow(self, pattern: str, joined: asyncio.Event, *, is_observer: bool) -> None:
+        """Read the stored values, before the agent joins. They are delivered once ``joined`` is set."""
+        self.unfollow(pattern)
+        if not is_observer:
+            self.mailbox.filter_batch = self._filter_batch
+        self._received = {each: last for each, last in self._received.items() if not matches(pattern, each[0])}
+        shards = range(SHARDS) if is_pattern(pattern) else [shard_of_topic(pattern)]
+        self._cursors[pattern] = dict.fromkeys(shards, ("", 0))
+        was_read = asyncio.Event()
+        self._tasks[pattern] = self._runtime.tasks.supervise(
+            "follower of retained values", partial(self._run, pattern, was_read, joined)
+        )
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._runtime.with_min_wait(FIRST_READ_S)):
+                await was_read.wait()
+
+    def unfollow(self, pattern: str) -> None:
+        if self._cursors.pop(pattern, None) is not None:
+            self._tasks.pop(pattern).cancel()
+            self._followed_topic = ""
+        if not self._cursors:
+            self.mailbox.filter_batch = None
+
+    async def _run(self, pattern: str, was_read: asyncio.Event, joined: asyncio.Event) -> None:
+        await self._node.initial_sync.wait_until_complete()
+        await self._read(pattern)
+        was_read.set()
+        await joined.wait()
+        # A mailbox starts its handlers at once, which it cannot do from within a task.
+        self._runtime.loop.call_soon(self._deliver, [each for each in self._stored if matches(pattern, each[0])])
+        while True:
+            await asyncio.sleep(POLL_S)
+            if self.mailbox.closed or not self._is_member(pattern):
+                self.unfollow(pattern)
+                return
+            await self._read(pattern)
+            # One of the tasks is enough to deliver the values of all patterns.
+            if pattern == next(iter(self._tasks)):
+                self._runtime.loop.call_soon(self._deliver_overdue)
+
+    def _is_followed(self, topic: str) -> bool:
+        """Consecutive messages nearly always have the same topic, so one cached result saves most of the matching."""
+        if topic != self._followed_topic and any(matches(pattern, topic) for pattern in self._cursors):
+            self._followed_topic = topic
+        return topic == self._followed_topic
+
+    def _is_member(self, topic: str) -> bool:
+        return self._node.agent_manager.groups.is_member(self.mailbox.agent_id, topic)
+
+    def _may_subscribe(self, topic: str) -> bool:
+        return self._runtime.access.allows(Act.SUBSCRIBE, topic, self.mailbox.agent_id)
+
+    # -- reading the store ---------------------------------------------------------------------------------------------
+
+    async def _read(self, pattern: str) -> None:
+        if not self._may_subscribe(pattern):
+            return
+        by_server: dict[str, dict[int, int]] = {}
+        for shard, (last_server, cursor) in self._cursors[pattern].items():
+            if server := self._channel.server_of(shard):
+                by_server.setdefault(server, {})[shard] = cursor if server == last_server else 0
+        await asyncio.gather(*(self._read_from(pattern, *each) for each in by_server.items()))
+
+    async def _read_from(self, pattern: str, server: str, cursors: dict[int, int]) -> None:
+        while reply := await self._channel.request(server, partial(ReadValues, pattern=pattern, cursors=cursors)):
+            self._offset_ms = self._channel.offset_ms(server)
+            for value in reply.values:
+                self._take_stored(value)
+            cursors = {shard: reply.cursors.get(shard, cursor) for shard, cursor in cursors.items()}
+            self._cursors[pattern].update({shard: (server, cursor) for shard, cursor in cursors.items()})
+            if not reply.has_more:
+                return
+
+    def _take_stored(self, value: RetainedValue) -> None:
+        register = value.topic, value.key
+        if register in self._stored and self._stored[register][1].supersedes(value):
+            return
+        id_prefix = id_prefix_of(value.node_id, value.incarnation, topic_of(value.topic))
+        version = EventVersion(id_prefix, value.number, value.ordered_at_ms)
+        self._stored[register] = version, value
+        self._changed[register] = None
+        if register in self._received and self._received[register].is_same(version):
+            self._received[register] = version
+
+    # -- filtering what the agent receives -----------------------------------------------------------------------------
+
+    def _filter_batch(self, batch: Batch) -> None:
+        """The ``Mailbox.filter_batch`` of the agent. Only published messages have neither an origin nor a requester."""
+        if batch.origin is None and batch.reply_to is None:
+            messages = self._admit(batch.messages)
+            batch.messages = iter(messages)
+            batch.left = len(messages)
+
+    async def filter_observed(self, items: AsyncIterator[T]) -> AsyncIterator[T]:
+        async for item in items:
+            if not isinstance(item, ReceivedMessage) or self._admit([item]):
+                yield item
+
+    def _admit(self, messages: Iterable[ReceivedMessage]) -> list[ReceivedMessage]:
+        """Return the messages that the agent should receive, and record them as received."""
+        now_ms = self._runtime.wall_ms() + self._offset_ms
+        admitted = []
+        for message in messages:
+            origin = message._origin
+            if origin is not None and origin.group is not None and self._is_followed(origin.group):
+                register = origin.group, message._key
+                # An event cannot be from the future, whatever its publisher's clock says.
+                version = EventVersion(origin.id_prefix, message._number, min(message.timestamp, now_ms))
+                stored = self._stored.get(register)
+                if stored is not None and stored[0].is_same(version):
+                    version = stored[0]
+                last = self._received.get(register)
+                if last is not None and last.is_same(version):
+                    continue
+                # Raw bytes without a stored value come from the byte-level API, which retains values per publisher.
+                is_typed = stored is not None or message.encoding is Encoding.PACKED
+                if origin.is_retained and is_typed and _is_outdated(version, last, stored and stored[0]):
+                    continue
+                self._received[register] = version
+                if stored is not None:
+                    self._changed[register] = None
+            admitted.append(message)
+        return admitted
+
+    # -- delivering stored values --------------------------------------------------------------------------------------
+
+    def _is_behind(self, register: RegisterId) -> bool:
+        if register not in self._stored:
+            return False
+        last = self._received.get(register)
+        return last is None or self._stored[register][0].follows(last)
+
+    def _deliver_overdue(self) -> None:
+        """Deliver the values that the agent has lacked since the last poll. Newer ones may still be on their way."""
+        # A subscriber that has stopped reading gets no more values, so that its mailbox stays bounded.
+        if not self._unread_bytes:
+            self._deliver([each for each, last in self._behind.items() if self._received.get(each) == last])
+        now_ms = self._runtime.wall_ms() + self._offset_ms
+        behind = filter(self._is_behind, chain(self._behind, self._changed))
+        self._behind = {each: self._received.get(each) for each in behind if self._stored[each][1].is_alive(now_ms)}
+        self._changed = {}
+        if max(len(self._received), len(self._stored)) > self._forget_at:
+            self._stored = {each: stored for each, stored in self._stored.items() if stored[1].is_alive(now_ms)}
+            self._received = {each: last for each, last in self._received.items() if each in self._stored}
+            self._forget_at = len(self._stored) + MAX_UNSTORED_KEYS
+
+    def _deliver(self, registers: list[RegisterId]) -> None:
+        now_ms = self._runtime.wall_ms() + self._offset_ms
+        due = [self._stored[register] for register in registers if self._is_behind(register)]
+        due.sort(key=lambda stored: (stored[0].ordered_at_ms, stored[0].number))
+        patterns = [each for each in self._cursors if self._is_member(each) and self._may_subscribe(each)]
+        messages: list[ReceivedMessage] = []
+        size = 0
+        for version, value in due:
+            if value.is_alive(now_ms) and any(matches(pattern, value.topic) for pattern in patterns):
+                messages += self._messages_of(version, value)
+                size += value.size
+            if size >= PAGE_BYTES:
+                self._put(messages, size)
+                messages = []
+                size = 0
+        self._put(messages, size)
+
+    def _messages_of(self, version: EventVersion, value: RetainedValue) -> Iterable[ReceivedMessage]:
+        origin = Origin(value.node_id, version.id_prefix, value.topic, is_retained=True)
+        record = RetainedMessage(
+            value.number, value.published_at_ms, value.from_agent, value.key, value.payload, value.encoding
+        )
+        opened = opened_record(self._runtime, origin, record)
+        if opened is None:
+            # The loss is recorded, and another attempt would fail in the same way.
+            self._received[value.topic, value.key] = version
+            return ()
+        return retained_messages([opened], origin)
+
+    def _put(self, messages: list[ReceivedMessage], size: int) -> None:
+        if messages and not self.mailbox.closed:
+            credit_bytes = size // len(messages)
+            # Keep these two statements apart, because ``deliver`` may run handlers that call ``release``.
+            unread = self.mailbox.deliver(Batch(iter(messages), len(messages), self, None, credit_bytes, None))
+            self._unread_bytes += unread * credit_bytes
+
+    def release(self, size: int) -> None:
+        """The mailbox calls this when the agent has taken stored values."""
+        self._unread_bytes -= size
+
+
+def _is_outdated(version: EventVersion, last: EventVersion | None, stored: EventVersion | None) -> bool:
+    """Earlier messages of the stored value's own publisher are a history that its ``Retention`` keeps on purpose."""
+    if last is not None and not version.follows(last):
+        return True
+    return stored is not None and stored.id_prefix != version.id_prefix and stored.follows(version)

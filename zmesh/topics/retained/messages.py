@@ -1,0 +1,124 @@
+"""The messages of the state service RETAINED (docs/spec/05-broadcast.md, section 14)."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from zmesh.base.limits import GROUP_NAME_BYTES
+from zmesh.base.model import RESERVED_KEYS, Encoding
+from zmesh.errors import ProtocolViolation
+from zmesh.state.protocol.crdt import SHARDS, Count, shard_of
+
+# Each topic has one key in the weak store, so all its registers are in one shard.
+KEY_PREFIX: Final = f"{RESERVED_KEYS}retained/"
+# This is the weak store's limit for the data of one value.
+MAX_PAYLOAD_BYTES: Final = 1024 * 1024
+# A request or a reply ends with the value that reaches this size.
+PAGE_BYTES: Final = 256 * 1024
+# A value's fields other than its topic, key and payload take at most about this much.
+FIELD_BYTES: Final = 64
+
+_Topic = Annotated[str, Meta(min_length=1, max_length=GROUP_NAME_BYTES)]
+_Key = Annotated[str, Meta(max_length=255)]
+_Shard = Annotated[int, Meta(ge=0, lt=SHARDS)]
+# With this bound, the sum of a time and a duration still fits into a MessagePack integer.
+_Milliseconds = Annotated[int, Meta(ge=0, lt=1 << 60)]
+
+# A topic and a key, which together identify a register.
+RegisterId = tuple[str, str]
+
+
+def shard_of_topic(topic: str) -> int:
+    return shard_of(KEY_PREFIX + topic)
+
+
+class RetainedValue(Struct, array_like=True, frozen=True, gc=False):
+    """The content of a register: a published message, with the identity under which subscribers have received it."""
+
+    topic: _Topic
+    key: _Key
+    # An empty payload is a tombstone. It supersedes older values, for a value that was cleared or is too large.
+    payload: Annotated[bytes, Meta(max_length=MAX_PAYLOAD_BYTES)]
+    encoding: Encoding
+    node_id: str
+    incarnation: Count
+    from_agent: Annotated[int, Meta(ge=0)]
+    number: Count
+    # The time of publication, by the publisher's clock and by the server's. Only the latter orders publishers.
+    published_at_ms: _Milliseconds
+    ordered_at_ms: _Milliseconds
+    # With 0, the value never expires.
+    ttl_ms: _Milliseconds
+
+    @property
+    def size(self) -> int:
+        return len(self.topic) + len(self.key) + len(self.payload) + FIELD_BYTES
+
+    def is_alive(self, now_ms: int) -> bool:
+        return self.payload != b"" and (not self.ttl_ms or now_ms < self.ordered_at_ms + self.ttl_ms)
+
+    def has_publisher_of(self, other: RetainedValue) -> bool:
+        return self.node_id == other.node_id and self.incarnation == other.incarnation
+
+    def supersedes(self, other: RetainedValue) -> bool:
+        """Values of one process are ordered by their numbers, so a change of its clock cannot reorder them."""
+        if self.has_publisher_of(other):
+            return self._rank() > other._rank()
+        return (self.ordered_at_ms, self.node_id) > (other.ordered_at_ms, other.node_id)
+
+    def _rank(self) -> tuple[int, bool, int, int]:
+        """A tombstone has the number of the message before it. A ttl may be written after its value."""
+        return self.number, not self.payload, self.published_at_ms, self.ttl_ms
+
+
+class WriteValues(Struct, array_like=True, frozen=True, tag=0):
+    """Asks a server to store values. Without values, it only asks for the server's time."""
+
+    ticket: Count
+    values: list[RetainedValue]
+
+
+class ReadValues(Struct, array_like=True, frozen=True, tag=1):
+    """Asks for the values of a topic or pattern that have changed since each shard's cursor. The first cursor is 0."""
+
+    ticket: Count
+    pattern: _Topic
+    cursors: dict[_Shard, Count]
+
+
+class ServerReply(Struct, array_like=True, frozen=True, tag=2):
+    """Confirms that a write is on the server's disk, or has one page of a read."""
+
+    ticket: Count
+    now_ms: _Milliseconds
+    is_refused: bool = False
+    values: list[RetainedValue] = []
+    # These are the cursors that have advanced.
+    cursors: dict[_Shard, Count] = {}
+    has_more: bool = False
+
+
+class ValuesSuperseded(Struct, array_like=True, frozen=True, tag=3):
+    """Tells a publisher that the store has newer values than these, each given as (topic, key, number)."""
+
+    incarnation: Count
+    values: list[tuple[_Topic, _Key, Count]]
+
+
+RetainedServiceMessage = WriteValues | ReadValues | ServerReply | ValuesSuperseded
+
+encode: Final = msgspec.msgpack.Encoder().encode
+decode_value: Final = msgspec.msgpack.Decoder(RetainedValue).decode
+_decoder: Final = msgspec.msgpack.Decoder(RetainedServiceMessage)
+
+
+def decode_message(data: bytes) -> RetainedServiceMessage:
+    """Raises only ``ProtocolViolation``."""
+    try:
+        message: RetainedServiceMessage = _decoder.decode(data)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise ProtocolViolation("malformed_state", f"invalid message about retained values: {error}") from None
+    return message

@@ -1,0 +1,264 @@
+"""``RetainedServer``: reads and writes retained values in the weak store, for any node that the policy allows."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from functools import reduce
+from itertools import count, takewhile
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.wildcards import matches
+from zmesh.errors import NetworkError
+from zmesh.functions.backends.node_interface import NodeParts
+from zmesh.messaging.groups.retention import NEARLY_FULL
+from zmesh.security.policy.rules import Act
+from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, Shard, shard_of
+from zmesh.topics.retained.channel import RetainedChannel
+from zmesh.topics.retained.messages import (
+    KEY_PREFIX,
+    PAGE_BYTES,
+    ReadValues,
+    RegisterId,
+    RetainedValue,
+    ServerReply,
+    ValuesSuperseded,
+    WriteValues,
+    decode_value,
+    encode,
+    shard_of_topic,
+)
+
+# A register stays this long after its value was cleared or has expired. Until then, it supersedes the older values
+# that a disconnected publisher or replica may still have.
+TOMBSTONE_MS: Final = 24 * 3600 * 1000
+# Replicas hold their shards in memory. A shard takes no new registers beyond this size, and existing registers may grow
+# until it has twice the size. Each register counts with the memory that it takes in addition to its payload.
+MAX_SHARD_BYTES: Final = 32 * 1024 * 1024
+REGISTER_BYTES: Final = 1024
+# A stored time that is this far ahead comes from a wrong clock. A value that is at most this old then supersedes it.
+CLOCK_TOLERANCE_MS: Final = 1000
+# If the store is slow, requests pile up. Further ones are refused, and their senders try another server.
+MAX_OPEN_REQUESTS: Final = 4096
+
+
+class ShardIndex:
+    """The decoded registers of one shard, in the order of their last changes."""
+
+    def __init__(self, shard: Shard, positions: Iterator[int]) -> None:
+        self.shard = shard
+        self.size = 0
+        # These keys of the store have changed since they were indexed.
+        self.changed = {key: None for key in shard.all_keys() if key.startswith(KEY_PREFIX)}
+        self.registers: dict[RegisterId, tuple[int, RetainedValue]] = {}
+        self._items: dict[str, dict[Dot, CrdtItem]] = {}
+        self._positions = positions
+
+    def update(self) -> list[str]:
+        """Index the changed keys. Returns the keys from which it has removed superseded items."""
+        pruned = []
+        for key in self.changed:
+            before = self._items.pop(key, {})
+            items = self.shard.items(key)
+            differing = [item for dot, item in items.items() if before.pop(dot, None) is not item]
+            for name in dict.fromkeys(item.name for item in (*differing, *before.values())):
+                if superseded := self._update_register(key, name):
+                    # Otherwise a concurrent, older value would reappear when the newest one expires.
+                    self.shard.remove(key, superseded)
+                    pruned.append(key)
+            if items := self.shard.items(key):
+                self._items[key] = dict(items)
+        self.changed = {}
+        return pruned
+
+    def _update_register(self, key: str, name: bytes) -> list[Dot]:
+        """Returns the items that have lost against a concurrent write."""
+        values = {}
+        for dot, item in sorted(self.shard.part(key, ItemKind.REGISTER, name).items()):
+            with suppress(msgspec.MsgspecError, TypeError):
+                values[dot] = decode_value(item.value)  # type: ignore[arg-type]  # Only counters have a number.
+        register = key.removeprefix(KEY_PREFIX), name.decode(errors="replace")
+        if not values:
+            self.set(register, None)
+            return []
+        newest = reduce(lambda one, other: other if other.supersedes(one) else one, values.values())
+        self.set(register, newest)
+        return [dot for dot, value in values.items() if value is not newest and newest.supersedes(value)]
+
+    def set(self, register: RegisterId, value: RetainedValue | None) -> None:
+        before = self.get(register)
+        if value == before:
+            return
+        if before is not None:
+            del self.registers[register]
+            self.size -= len(before.payload) + REGISTER_BYTES
+        if value is not None:
+            self.registers[register] = next(self._positions), value
+            self.size += len(value.payload) + REGISTER_BYTES
+
+    def get(self, register: RegisterId) -> RetainedValue | None:
+        entry = self.registers.get(register)
+        return None if entry is None else entry[1]
+
+    def since(self, cursor: int) -> Iterable[tuple[int, RetainedValue]]:
+        """The registers that have changed after this position, oldest first."""
+        return reversed(list(takewhile(lambda entry: entry[0] > cursor, reversed(self.registers.values()))))
+
+
+class RetainedServer:
+    """Answers the requests of publishers and subscribers, and keeps no state about them.
+
+    The policy is checked by topic. The store's keys are reserved, so the API of shared state cannot reach them.
+    """
+
+    def __init__(self, node: NodeParts, channel: RetainedChannel) -> None:
+        self.is_leaving = False
+        self._runtime = node.plane.runtime
+        self._registry = node.registry
+        self._store = node.state_host.weak
+        self._channel = channel
+        self._indexes: dict[int, ShardIndex] = {}
+        self._changed: dict[str, None] | None = None
+        # Positions begin at the node's start time, so that a cursor from its previous process precedes all of them.
+        self._positions = count(self._runtime.incarnation * 1000)
+        self._open_requests = 0
+        channel.receivers[WriteValues] = channel.receivers[ReadValues] = self._receive
+
+    def _receive(self, node_id: str, request: WriteValues | ReadValues) -> None:
+        may_serve = self._runtime.access.may_replicate_state(self._runtime.node_id)
+        if may_serve and not self.is_leaving and self._open_requests < MAX_OPEN_REQUESTS:
+            self._open_requests += 1
+            self._runtime.tasks.spawn(self._answer(node_id, request), "request for retained values")
+        else:
+            self._channel.send(node_id, self._refusal(request))
+
+    def _refusal(self, request: WriteValues | ReadValues) -> ServerReply:
+        return ServerReply(request.ticket, self._runtime.wall_ms(), is_refused=True)
+
+    async def _answer(self, node_id: str, request: WriteValues | ReadValues) -> None:
+        try:
+            if isinstance(request, WriteValues):
+                reply = await self._write(node_id, request)
+            else:
+                reply = await self._read(node_id, request)
+        except NetworkError:  # The store reports its own faults.
+            reply = self._refusal(request)
+        finally:
+            self._open_requests -= 1
+        self._channel.send(node_id, reply)
+
+    async def _open(self, numbers: Iterable[int]) -> None:
+        """Bring the indexes of these shards up to date."""
+        store = self._store
+        uses = [store.uses[number] for number in numbers]
+        if self._changed is None:
+            _, self._changed = store.watchers.add_prefix(KEY_PREFIX)
+        await asyncio.gather(*(store.readable(use) for use in uses if not use.was_read))
+        for use in uses:
+            await store.readable(use)
+            shard = await store.writable(use, KEY_PREFIX)
+            if use.number not in self._indexes or self._indexes[use.number].shard is not shard:
+                self._indexes[use.number] = ShardIndex(shard, self._positions)
+        for key in self._changed:
+            if index := self._indexes.get(shard_of(key)):
+                index.changed[key] = None
+        self._changed.clear()
+        for use in uses:
+            if self._indexes[use.number].changed:
+                for key in self._indexes[use.number].update():
+                    store.wrote(use, key)
+                self._report_size(use.number)
+
+    async def _read(self, node_id: str, request: ReadValues) -> ServerReply:
+        if not self._runtime.access.may(node_id, Act.SUBSCRIBE, request.pattern):
+            return self._refusal(request)
+        await self._open(request.cursors)
+        now_ms = self._runtime.wall_ms()
+        values: list[RetainedValue] = []
+        cursors: dict[int, int] = {}
+        size = 0
+        for number, cursor in request.cursors.items():
+            for position, value in self._indexes[number].since(cursor):
+                if size >= PAGE_BYTES:
+                    return ServerReply(request.ticket, now_ms, False, values, cursors, has_more=True)
+                cursors[number] = position
+                if matches(request.pattern, value.topic):
+                    values.append(value if value.is_alive(now_ms) else replace(value, payload=b""))
+                    size += values[-1].size
+        return ServerReply(request.ticket, now_ms, False, values, cursors)
+
+    async def _write(self, node_id: str, request: WriteValues) -> ServerReply:
+        topics = dict.fromkeys(value.topic for value in request.values)
+        verdicts = {topic: self._runtime.access.may(node_id, Act.PUBLISH, topic) for topic in topics}
+        if None in verdicts.values():
+            return self._refusal(request)
+        shards = {topic: shard_of_topic(topic) for topic in topics if verdicts[topic]}
+        if shards:
+            numbers = dict.fromkeys(shards.values())
+            await self._open(numbers)
+            values = [value for value in request.values if value.topic in shards and value.node_id == node_id]
+            superseded = [self._put(shards[value.topic], value) for value in values]
+            for number in numbers:
+                self._report_size(number)
+            await self._store.flushed()
+            self._notify_publishers(filter(None, superseded))
+        return ServerReply(request.ticket, self._runtime.wall_ms())
+
+    def _put(self, number: int, value: RetainedValue) -> RetainedValue | None:
+        """Store a value unless its register has a newer one. Returns the loser, if it is from another publisher."""
+        index = self._indexes[number]
+        register = value.topic, value.key
+        stored = index.get(register)
+        now_ms = self._runtime.wall_ms()
+        ordered_at_ms = min(value.ordered_at_ms, now_ms)
+        superseded = None
+        if stored is not None and value.has_publisher_of(stored):
+            if not value.supersedes(stored):
+                return None
+            ordered_at_ms = max(ordered_at_ms, stored.ordered_at_ms)
+        elif stored is not None:
+            is_clock_wrong = stored.ordered_at_ms > now_ms + CLOCK_TOLERANCE_MS
+            if ordered_at_ms < (now_ms - CLOCK_TOLERANCE_MS if is_clock_wrong else stored.ordered_at_ms):
+                return value
+            ordered_at_ms = max(ordered_at_ms, stored.ordered_at_ms + 1)
+            superseded = stored
+        if stored is None and index.size >= MAX_SHARD_BYTES:
+            return None
+        payload = value.payload if index.size < 2 * MAX_SHARD_BYTES else b""
+        value = replace(value, ordered_at_ms=ordered_at_ms, payload=payload)
+        expires_ms = now_ms + value.ttl_ms + TOMBSTONE_MS if value.ttl_ms or not payload else 0
+        key = KEY_PREFIX + value.topic
+        index.shard.put(key, ItemKind.REGISTER, value.key.encode(), encode(value), self._store.stamp(), expires_ms)
+        index.set(register, value)
+        self._store.wrote(self._store.uses[number], key)
+        return superseded
+
+    def _notify_publishers(self, superseded: Iterable[RetainedValue]) -> None:
+        """Have publishers drop these values, which they would otherwise keep offering to late subscribers."""
+        by_publisher: dict[tuple[str, int], list[tuple[str, str, int]]] = {}
+        for value in superseded:
+            by_publisher.setdefault((value.node_id, value.incarnation), []).append(
+                (value.topic, value.key, value.number)
+            )
+        table = self._registry.table
+        for (node_id, incarnation), values in by_publisher.items():
+            if node_id in table.nodes and table.is_present(node_id):
+                self._channel.send(node_id, ValuesSuperseded(incarnation, values))
+
+    def _report_size(self, number: int) -> None:
+        index = self._indexes[number]
+        source = f"shard {number}"
+        if index.size < NEARLY_FULL * MAX_SHARD_BYTES:
+            self._runtime.incidents.end(IncidentKind.RETAINED_LIMIT, source=source)
+            return
+        topic, _ = next(reversed(index.registers))
+        reason = (
+            f"the retained values in the shard of {topic!r} take {index.size / MAX_SHARD_BYTES:.0%} of its limit, "
+            "beyond which new keys stay only in their publisher's memory: clear old values, or give them a ttl_s"
+        )
+        self._runtime.incidents.begin(IncidentKind.RETAINED_LIMIT, source=source, reason=reason)

@@ -1,0 +1,65 @@
+"""``RetainedValues``: the retained values of typed topics, as the other parts of a node use them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Final
+from weakref import WeakValueDictionary
+
+from zmesh.functions.backends.node_interface import NodeParts
+from zmesh.messaging.validation import checked_group
+from zmesh.topics.retained.channel import RetainedChannel
+from zmesh.topics.retained.follower import RetainedFollower
+from zmesh.topics.retained.server import RetainedServer
+from zmesh.topics.retained.writer import RetainedWriter
+
+# An observer or a ``newest=True`` subscriber gets the values in its publishers' memory only after it has joined. These
+# may be newer than the stored values, which therefore wait this long.
+MEMORY_FIRST_S: Final = 0.25
+
+
+class RetainedValues:
+    """A node's part in storing retained values. Creating it starts neither a task nor a store."""
+
+    def __init__(self, node: NodeParts) -> None:
+        self._node = node
+        self.channel = RetainedChannel(node)
+        self.writer = RetainedWriter(node, self.channel)
+        self._server = RetainedServer(node, self.channel)
+        # These are keyed by agent id. A follower is freed when it follows no more patterns.
+        self._followers: WeakValueDictionary[int, RetainedFollower] = WeakValueDictionary()
+
+    @asynccontextmanager
+    async def following(
+        self, agent_id: int, patterns: Sequence[str], *, is_newest: bool = False, is_observer: bool = False
+    ) -> AsyncIterator[RetainedFollower]:
+        """Give an agent the stored values of the topics that it joins within the block, until it leaves them.
+
+        An observer's messages bypass its mailbox, so the caller must pass them through ``filter_observed``.
+        """
+        mailbox = self._node.plane.mailboxes[agent_id]
+        follower = self._followers.get(agent_id)
+        if follower is None or follower.mailbox is not mailbox:
+            follower = self._followers[agent_id] = RetainedFollower(self._node, self.channel, mailbox)
+        joined = asyncio.Event()
+        try:
+            for pattern in patterns:
+                await follower.follow(checked_group(pattern), joined, is_observer=is_observer)
+            yield follower
+        finally:
+            if is_newest or is_observer:
+                self._node.plane.runtime.loop.call_later(MEMORY_FIRST_S, joined.set)
+            else:
+                joined.set()
+
+    def unfollow(self, agent_id: int, pattern: str) -> None:
+        follower = self._followers.get(agent_id)
+        if follower is not None:
+            follower.unfollow(pattern)
+
+    async def leave(self, timeout_s: float) -> None:
+        """Store the last values, and refuse further requests. Call this before the weak store hands over its data."""
+        await self.writer.leave(timeout_s)
+        self._server.is_leaving = True

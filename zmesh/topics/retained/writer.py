@@ -1,0 +1,253 @@
+"""``RetainedWriter``: copies the retained values of this node's typed topics from memory to the store."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.functions.backends.node_interface import NodeParts
+from zmesh.messaging.groups.publisher import MAX_GROUPS
+from zmesh.messaging.groups.retention import MAX_KEYS, report_retained_topics
+from zmesh.messaging.protocol.topics import RetainedMessage, RetainedStore
+from zmesh.topics.retained.channel import RetainedChannel
+from zmesh.topics.retained.messages import (
+    MAX_PAYLOAD_BYTES,
+    PAGE_BYTES,
+    RegisterId,
+    RetainedValue,
+    ValuesSuperseded,
+    WriteValues,
+    shard_of_topic,
+)
+
+# After a write, changes are conflated for this long. A crash loses at most the changes of that time.
+WRITE_INTERVAL_S: Final = 0.25
+RETRY_S: Final = 2.0
+# All values in memory are written again at this interval. That repeats a lost ``ValuesSuperseded`` long before the
+# tombstone is deleted, and restores values whose replicas have all lost their disks.
+REWRITE_INTERVAL_S: Final = 600.0
+# While the store is unavailable, the node remembers this many cleared or expired values.
+MAX_PENDING_TOMBSTONES: Final = 10_000
+# A node that has reached its limit of topics drops this many from memory at once, which spreads the cost of eviction.
+EVICTED_TOPICS: Final = MAX_GROUPS // 10
+
+
+class RetainedWriter:
+    """Writes the last message of each topic and key in the background.
+
+    A message stays in the publisher's memory afterwards, for subscribers that do not read the store or cannot reach
+    it. It is dropped there when it is cleared, expires, or is superseded by another publisher's value.
+    """
+
+    def __init__(self, node: NodeParts, channel: RetainedChannel) -> None:
+        self._node = node
+        self._runtime = node.plane.runtime
+        self._groups = node.agent_manager.groups
+        self._channel = channel
+        # This maps each retained topic to its shard, oldest topic first.
+        self._shards: dict[str, int] = {}
+        self._pending: dict[RegisterId, RetainedMessage] = {}
+        # For each value with a ttl, this has the message's number, the ttl in ms, and the timer that drops it.
+        self._ttls: dict[RegisterId, tuple[int, int, asyncio.TimerHandle]] = {}
+        self._has_pending = asyncio.Event()
+        self._writing = asyncio.Lock()
+        self._task: asyncio.Task[None] | None = None
+        channel.receivers[ValuesSuperseded] = self._receive_superseded
+
+    def is_retaining(self, topic: str) -> bool:
+        return topic in self._shards and self._memory_of(topic) is not None
+
+    async def retain(self, topic: str) -> None:
+        """Retain and store the topic's messages from now on."""
+        if len(self._shards) >= MAX_GROUPS:
+            await self.flush()
+            self._evict_stored_topics()
+        self._shards[topic] = shard_of_topic(topic)
+        self._groups.retain_last_values(topic, self._add)
+
+    def _evict_stored_topics(self) -> None:
+        unstored = self._unstored_topics()
+        for topic in list(islice((topic for topic in self._shards if topic not in unstored), EVICTED_TOPICS)):
+            del self._shards[topic]
+            self._groups.forget_last_values(topic)
+
+    def _unstored_topics(self) -> set[str]:
+        return {topic for (topic, _), message in self._pending.items() if message.payload}
+
+    def _memory_of(self, topic: str) -> RetainedStore | None:
+        published = self._groups.publisher.published.get(topic)
+        return None if published is None else published.retained
+
+    def _add(self, topic: str, messages: Iterable[RetainedMessage]) -> None:
+        for message in messages:
+            self._pending[topic, message.key] = message
+        self._has_pending.set()
+        if self._task is None:
+            self._task = self._runtime.tasks.supervise("writer of retained values", self._run)
+
+    def set_ttl(self, topic: str, key: str, number: int, ttl_s: float) -> None:
+        """Make a message expire. It may have been retained already, or even written."""
+        self._cancel_ttl((topic, key))
+        timer = self._runtime.loop.call_later(ttl_s, self._expire, topic, key)
+        self._ttls[topic, key] = number, max(1, round(ttl_s * 1000)), timer
+        memory = self._memory_of(topic)
+        message = None if memory is None else memory.last_of(key)
+        if message is not None and message.number == number:
+            # The copy keeps the confirmation of an earlier write from removing the entry.
+            self._add(topic, [replace(message)])
+
+    def _cancel_ttl(self, register: RegisterId) -> None:
+        if register in self._ttls:
+            self._ttls.pop(register)[2].cancel()
+
+    def _expire(self, topic: str, key: str) -> None:
+        number, _, _ = self._ttls.pop((topic, key))
+        self._drop(topic, key, number)
+        message = self._pending.get((topic, key))
+        if message is not None and message.number == number:
+            self._pending[topic, key] = replace(message, payload=b"")
+
+    def _drop(self, topic: str, key: str, number: int) -> None:
+        memory = self._memory_of(topic)
+        if memory is not None:
+            memory.discard(key, number)
+
+    async def clear(self, topic: str, key: str, from_agent: int) -> None:
+        """Replace a value with a tombstone, and try to write that. Otherwise a new subscriber could read the value."""
+        published = self._groups.publisher.published.get(topic)
+        if published is not None:
+            published.flush()
+        number = self._groups.publisher.next_number(topic) - 1
+        self._drop(topic, key, number)
+        self._cancel_ttl((topic, key))
+        self._add(topic, [RetainedMessage(number, self._runtime.wall_ms(), from_agent, key, b"")])
+        await self.flush()
+
+    def _receive_superseded(self, node_id: str, notice: ValuesSuperseded) -> None:
+        if notice.incarnation == self._runtime.incarnation and self._runtime.access.may_replicate_state(node_id):
+            for topic, key, number in notice.values:
+                self._drop(topic, key, number)
+
+    # -- writing -------------------------------------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        loop = self._runtime.loop
+        rewrite_at = loop.time() + REWRITE_INTERVAL_S
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(rewrite_at):
+                    await self._has_pending.wait()
+            if loop.time() >= rewrite_at:
+                rewrite_at = loop.time() + REWRITE_INTERVAL_S
+                self._add_all()
+            self._has_pending.clear()
+            is_written = await self.flush()
+            if not is_written:
+                self._has_pending.set()
+                self._limit_pending()
+            unstored = 0 if is_written else len(self._unstored_topics())
+            report_retained_topics(self._runtime.incidents, "typed topics", unstored, MAX_GROUPS)
+            await asyncio.sleep(WRITE_INTERVAL_S if is_written else RETRY_S)
+
+    def _add_all(self) -> None:
+        for topic in self._shards:
+            if memory := self._memory_of(topic):
+                self._add(topic, memory.last_records(MAX_KEYS))
+
+    def _limit_pending(self) -> None:
+        """While the store is unavailable, the limits of the memory also apply to the values that wait for it."""
+        tombstones = [register for register, message in self._pending.items() if not message.payload]
+        for register in tombstones[:-MAX_PENDING_TOMBSTONES]:
+            del self._pending[register]
+        for (topic, key), message in list(self._pending.items()):
+            memory = self._memory_of(topic)
+            if message.payload and (memory is None or memory.last_of(key) is None):
+                del self._pending[topic, key]
+
+    def _server_of(self, topic: str) -> str | None:
+        if self._channel.has_released_members:
+            return None
+        return self._channel.server_of(self._shards[topic] if topic in self._shards else shard_of_topic(topic))
+
+    async def flush(self, server: str | None = None) -> bool:
+        """Try once to write all pending values, by default to the servers of their shards. Returns whether all are."""
+        await self._node.initial_sync.wait_until_complete()
+        async with self._writing:
+            by_server: dict[str, list[RegisterId]] = {}
+            for register in self._pending:
+                usual = self._server_of(register[0])
+                if usual is None:
+                    return False
+                by_server.setdefault(server or usual, []).append(register)
+            return all(await asyncio.gather(*(self._write(*each) for each in by_server.items())))
+
+    async def _write(self, server: str, registers: list[RegisterId]) -> bool:
+        channel = self._channel
+        while registers:
+            if not channel.knows_clock_of(server) and not await self._send(server, []):
+                return False
+            page: dict[RegisterId, RetainedMessage] = {}
+            values = []
+            size = 0
+            while registers and size < PAGE_BYTES:
+                register = registers.pop()
+                if register in self._pending:
+                    page[register] = self._pending[register]
+                    values.append(self._value_of(register, page[register], channel.offset_ms(server)))
+                    size += values[-1].size
+            if not await self._send(server, values):
+                return False
+            for register, message in page.items():
+                if self._pending.get(register) is message:
+                    del self._pending[register]
+        return True
+
+    async def _send(self, server: str, values: list[RetainedValue]) -> bool:
+        return await self._channel.request(server, partial(WriteValues, values=values)) is not None
+
+    def _value_of(self, register: RegisterId, message: RetainedMessage, offset_ms: int) -> RetainedValue:
+        runtime = self._runtime
+        topic, key = register
+        payload = message.payload
+        if len(payload) > MAX_PAYLOAD_BYTES:
+            reason = (
+                f"a retained value of {topic!r} has {len(payload):,} bytes, but at most {MAX_PAYLOAD_BYTES:,} can be "
+                "stored: it stays in this node's memory, and is lost when the node stops"
+            )
+            runtime.incidents.report(IncidentKind.RETAINED_LIMIT, source=topic, reason=reason)
+            payload = b""
+        ttl = self._ttls.get(register)
+        return RetainedValue(
+            topic,
+            key,
+            payload,
+            message.encoding,
+            runtime.node_id,
+            runtime.incarnation,
+            message.from_agent,
+            message.number,
+            published_at_ms=message.timestamp,
+            ordered_at_ms=max(0, message.timestamp + offset_ms),
+            ttl_ms=ttl[1] if ttl is not None and ttl[0] == message.number else 0,
+        )
+
+    async def leave(self, timeout_s: float) -> None:
+        """Write the pending values before the node stops."""
+        own = self._runtime.node_id
+        may_serve = not self._node.config.client and self._runtime.access.may_replicate_state(own)
+        if self._task is not None:
+            self._task.cancel()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                # The other servers may be shutting down too, so the second attempt goes to this node's own disk.
+                if self._pending and not await self.flush():
+                    await self.flush(own if may_serve else None)
+        for register in list(self._ttls):
+            self._cancel_ttl(register)
