@@ -182,6 +182,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     publications: _GroupList = ()
     shortage: Count = 0  # an ``incidents.Shortage``: why the node may answer late, or not at all
     has_durable_groups: bool = False  # its journal has a copy of the directory of durable queue groups
+    is_in_full_epoch: bool = False  # it is one of the few nodes that store the weak store's shards for a large mesh
 
     @property
     def is_revision_7(self) -> bool:
@@ -224,6 +225,7 @@ class RecordChanges(TypedDict, total=False):
     serves_functions: bool
     shortage: int
     has_durable_groups: bool
+    is_in_full_epoch: bool
 
 
 class Contact(Struct, array_like=True, frozen=True):

@@ -45,6 +45,7 @@ from zmesh.state.consistency import (
     encode_causes_in_frames,
 )
 from zmesh.state.protocol.crdt import ItemKind
+from zmesh.state.protocol.placement import Epoch
 from zmesh.state.protocol.raft.messages import RaftSettings
 from zmesh.state.storage import StateHome
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
@@ -383,6 +384,9 @@ class StateHost:
             runtime.timers,
             is_ephemeral=is_on_ephemeral,
         )
+        self._announce = announce
+        self._is_in_full_epoch = False
+        self.weak.epochs.on_epoch.append(self._announce_epoch)
         self.past = CausalPast()
         self.channel.listen(Service.CAUSES, self._receive_causes)
         versioned = Versioned(self.weak)
@@ -397,6 +401,13 @@ class StateHost:
         plane.links.on_disconnected.append(self.strong.disconnected)
         plane.links.on_renewed.append(self.channel.session_renewed)
         plane.links.on_link += self.strong.session_began, self._greet
+
+    def _announce_epoch(self, epoch: Epoch) -> None:
+        """Let nodes that cannot read a full epoch find its nodes by their records."""
+        is_listed = epoch.is_full and any(node == self._runtime.node_id for node, _ in epoch.nodes)
+        if is_listed != self._is_in_full_epoch:
+            self._is_in_full_epoch = is_listed
+            self._announce(is_in_full_epoch=is_listed)
 
     def _make_strong(
         self,

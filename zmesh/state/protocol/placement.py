@@ -5,16 +5,19 @@ epoch is due, ``Placement`` assigns the shards to its nodes, and ``MoveProgress`
 shards. ``QuorumTally`` counts the answers of a shard's replicas.
 
 An epoch names one node of each machine (``one_per_machine``), so a majority of replicas is a majority of machines.
+In a large mesh it names only ``MAX_NODES`` of them, so that most joins and departures move nothing.
 ``Placement`` itself ignores machines. Its algorithm must never change, because all zmesh versions must derive the same
 replicas from an epoch.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import chain
+from math import inf
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -25,6 +28,8 @@ from zmesh.state.protocol.crdt import SHARDS
 REPLICAS: Final = 3
 # This is the size of a quorum: a majority of ``REPLICAS``.
 MIN_NODES: Final = 2
+# An epoch with this many nodes is *full*. Each of them stores six shards on average, so more would spread little load.
+MAX_NODES: Final = 32
 
 # This maps each node's name to the id of the machine that it runs on.
 MachineIds = Mapping[str, str]
@@ -43,6 +48,14 @@ class Epoch(NamedTuple):
     number: int
     nodes: tuple[PlacementCandidate, ...]
     before: tuple[PlacementCandidate, ...] = ()
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.nodes) == MAX_NODES
+
+    def names(self, node: str) -> bool:
+        """Whether the node is in the new or the old list."""
+        return any(candidate.node == node for candidate in (*self.nodes, *self.before))
 
 
 class EpochPlannerSettings(Struct, frozen=True):
@@ -75,6 +88,7 @@ class EpochPlanner:
         leaving: Container[str] = (),
         excluded_nodes: Container[str] = (),
         machine_ids: MachineIds = MappingProxyType({}),
+        is_limited: bool = True,
     ) -> Epoch | None:
         """Return the next epoch if the placement must change now, or else None.
 
@@ -82,6 +96,7 @@ class EpochPlanner:
         - ``ready`` maps each node to the last epoch for which it has received all its shards.
         - ``leaving`` lists the nodes that are about to stop.
         - ``excluded_nodes`` lists the nodes that the policy bars from storing shards. They are replaced at once.
+        - ``is_limited`` is false while a node before version 0.7 could store shards. Its planner lists all machines.
         """
         candidates = {candidate.node: candidate for candidate in up}
         self._up_since = {node: self._up_since.get(node, now) for node in candidates}
@@ -91,13 +106,20 @@ class EpochPlanner:
         self._machine_ids = {**remembered, **machine_ids}
         nodes = self._next_nodes(now, epoch, candidates, leaving, excluded_nodes)
         # Only replicas are awaited. A node without a shard is never sent anything, so it may not have opened its store.
-        if epoch.before and all(ready.get(node, 0) >= epoch.number for node in chain(*replicas_in(epoch.nodes))):
+        if epoch.before and all(ready.get(node, 0) >= epoch.number for node, _ in with_shards(epoch.nodes)):
             return Epoch(epoch.number + 1, epoch.nodes)
+        if is_limited and len(nodes) > MAX_NODES:
+            nodes = _limit(nodes, {node for node, _ in epoch.nodes})
         if nodes and nodes != epoch.nodes:
             # The new nodes need a complete source to copy the shards from. If the previous move is unfinished, that
             # source is ``epoch.before``, because ``epoch.nodes`` have not received all the data yet.
             return Epoch(epoch.number + 1, nodes, epoch.before or epoch.nodes)
         return None
+
+    def is_waiting(self, now: float) -> bool:
+        """Whether ``next_epoch`` may have another result later, even for the same arguments."""
+        last_arrival = max(self._up_since.values(), default=-inf)
+        return bool(self._gone_since) or now - last_arrival < self._settings.settle_s
 
     def _next_nodes(
         self,
@@ -135,6 +157,16 @@ class EpochPlanner:
         # Replace the missing node at once if another node runs on the same machine.
         avoided = self._gone_since if len(named) == MIN_NODES else ()
         return one_per_machine(remaining + settled, self._machine_ids, named, avoided)
+
+
+def _limit(nodes: Iterable[PlacementCandidate], present: Container[str]) -> tuple[PlacementCandidate, ...]:
+    """Choose ``MAX_NODES`` nodes, evenly from all zones. Within that rule, the ``present`` nodes stay."""
+    per_zone = Counter[str]()
+    ranked = []
+    for candidate in sorted(nodes, key=lambda each: (each.node not in present, each.node)):
+        per_zone[candidate.zone] += 1
+        ranked.append((per_zone[candidate.zone], candidate.node not in present, candidate))
+    return tuple(sorted(candidate for _, _, candidate in sorted(ranked)[:MAX_NODES]))
 
 
 def one_per_machine(
@@ -268,6 +300,12 @@ def _scores_of(node: str) -> tuple[bytes, ...]:
 def replicas_in(candidates: tuple[PlacementCandidate, ...]) -> tuple[tuple[str, ...], ...]:
     """Return, for each shard, the nodes among ``candidates`` that would store it."""
     return tuple(Placement(candidates).all_replicas())
+
+
+def with_shards(candidates: tuple[PlacementCandidate, ...]) -> tuple[PlacementCandidate, ...]:
+    """Return those of the ``candidates`` that would store a shard. They alone result in the same placement."""
+    replicas = set(chain(*replicas_in(candidates)))
+    return tuple(candidate for candidate in candidates if candidate.node in replicas)
 
 
 # -- quorums -----------------------------------------------------------------------------------------------------------

@@ -22,14 +22,15 @@ from zmesh.state.api.locks import Lock
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Get, KeyValue, Put, Relation, Txn
 from zmesh.state.protocol.placement import (
+    MAX_NODES,
     MIN_NODES,
     Epoch,
     EpochPlanner,
     EpochPlannerSettings,
     MoveProgress,
-    Placement,
     lose_majority,
     replicas_in,
+    with_shards,
 )
 from zmesh.state.strong.store import StrongStore
 from zmesh.state.weak.access_check import WeakAccessCheck
@@ -96,6 +97,8 @@ class EpochFollower:
         self._was_read = asyncio.Event()  # set once the store has said whether there is an epoch
         self._progress: MoveProgress | None = None
         self._epoch: Epoch | None = None
+        self._planners: list[str] = []  # the nodes that plan in a large mesh
+        self._settled: object = None  # the last inputs with which the planner had nothing to do, and nothing to await
         self._is_closed = False
         self._has_waited = False  # A hand-over has begun, and has not succeeded.
 
@@ -139,7 +142,7 @@ class EpochFollower:
     async def wait_for_first(self, timeout_s: float) -> int:
         """The present epoch's number. If there is none yet, begin the first one. Raises ``MinorityPartition``."""
         if self._epoch is None:
-            candidates = self._shard_map.choose(self._shard_map.find_candidates())
+            candidates = self._shard_map.first_nodes()
             if not candidates:
                 raise MinorityPartition("no node that stores shared state is currently in the mesh")
             if self._access_check.may_replicate(self._own):
@@ -174,7 +177,7 @@ class EpochFollower:
             self._is_serial_checked = True
             self._recovery.check_serial(int(serial[0].value) if serial else 0)
             # Publish a new serial before acknowledging anything, so that a rollback to before this start is detected.
-            if epoch and not self._is_client:
+            if epoch and not self._is_client and not self._is_left_out(_decode_epoch(epoch[0].value)):
                 await self._publish_serial(ANSWER_S)
         self._take(epoch)
         self._was_read.set()
@@ -186,7 +189,8 @@ class EpochFollower:
             if epoch is None or epoch.number <= self.number:
                 continue
             self._epoch = epoch
-            moves = zip(Placement(epoch.before).all_replicas(), Placement(epoch.nodes).all_replicas(), strict=True)
+            self._planners = [node for node, _ in with_shards(epoch.nodes)[:MAX_NODES]]
+            moves = zip(replicas_in(epoch.before), replicas_in(epoch.nodes), strict=True)
             self._progress = MoveProgress(self._own, epoch.number, list(moves))
             if self._progress.is_done:
                 self._announce_ready(epoch)
@@ -194,6 +198,10 @@ class EpochFollower:
                 call(epoch)  # this may call ``synchronised`` at once
             self._epoch_began.set()
             self._epoch_began = asyncio.Event()
+
+    def _is_left_out(self, epoch: Epoch | None) -> bool:
+        """Whether this node is one of the many in a large mesh that store no shards. They write nothing about it."""
+        return epoch is not None and len(epoch.nodes) >= MAX_NODES and not epoch.names(self._own)
 
     def synchronised(self, shard: int, node: str, epoch: int) -> None:
         """Record that this node has all data that ``node`` had of a shard when it knew this epoch."""
@@ -240,8 +248,12 @@ class EpochFollower:
         await self.wait_for(1)
         while True:
             await self._disk_has_changed.wait()
+            while self._is_left_out(self._epoch):
+                await self._epoch_began.wait()
             await self._publish_serial(ANSWER_S)
-            await asyncio.sleep(max(SERIAL_S, len(self._shard_map.find_candidates()) / SERIALS_PER_S))
+            is_full = self._epoch is not None and self._epoch.is_full
+            publishers = MAX_NODES if is_full else len(self._shard_map.find_candidates())
+            await asyncio.sleep(max(SERIAL_S, publishers / SERIALS_PER_S))
 
     # -- planning ------------------------------------------------------------------------------------------------------
 
@@ -252,14 +264,12 @@ class EpochFollower:
             await self._timers.until(self._may_plan, POLL_S)
             if self._epoch is None:
                 with suppress(NetworkError):
-                    await self.write(
-                        None, Epoch(1, self._shard_map.choose(self._shard_map.find_candidates())), ANSWER_S
-                    )
+                    await self.write(None, Epoch(1, self._shard_map.first_nodes()), ANSWER_S)
                 continue
             with suppress(NetworkError):
                 async with Lock(self._strong, PLANNER_LOCK, TTL_S, None, b"") as lock:
                     planner = EpochPlanner(EpochPlannerSettings())
-                    while lock.is_held:
+                    while lock.is_held and self._may_plan():
                         await self._begin_next(planner)
                         self._report_stalled_move()
                         await asyncio.sleep(POLL_S)
@@ -293,13 +303,23 @@ class EpochFollower:
     def _may_plan(self) -> bool:
         """Whether this node should plan. It plans the first epoch only if a policy may forbid others to write it."""
         is_needed = self._epoch is not None or (not self._access_check.is_open and self._strong.exists)
-        return is_needed and self._access_check.may_replicate(self._own)
+        if not is_needed or not self._access_check.may_replicate(self._own):
+            return False
+        # In a large mesh, only replicas wait for the planner's lock, as long as one of them can take it.
+        if self._own in self._planners or len(self._shard_map.find_candidates()) <= MAX_NODES:
+            return True
+        return not any(
+            self._shard_map.is_up(node) and self._access_check.may_replicate(node) for node in self._planners
+        )
 
     async def _begin_next(self, planner: EpochPlanner) -> None:
         ready = await self._numbers(READY_PREFIX)
         announced = await self._numbers(LEAVING_PREFIX)
         now = self._strong.clock()
         epoch = self._epoch
+        inputs = (planner, epoch, ready, announced, self._shard_map.version)
+        if inputs == self._settled:
+            return
         following = planner.next_epoch(
             now,
             epoch,
@@ -308,9 +328,11 @@ class EpochFollower:
             self._leaving(announced),
             self._shard_map.excluded_nodes(),
             self._shard_map.machine_ids(),
+            self._shard_map.may_limit_epoch(),
         )
         if following is None and epoch is not None:
             await self._forget_others(epoch, ready, announced)
+            self._settled = None if planner.is_waiting(now) else inputs
         elif following is not None and epoch is not None and await self.write(epoch, following, ANSWER_S):
             logger.info(
                 "shared state is now replicated on %s", ", ".join(candidate.node for candidate in following.nodes)
@@ -344,6 +366,7 @@ class EpochFollower:
         if (
             self._epoch is not None
             and not self._is_client
+            and not self._is_left_out(self._epoch)
             and self._disk_has_changed.is_set()
             and not self._strong.absence
         ):
@@ -361,6 +384,8 @@ class EpochFollower:
     async def _hand_over(self, min_nodes: int, least_wait_s: float) -> None:
         """Move shards to other nodes as far as they need it, if at least ``min_nodes`` of them stay."""
         if self._epoch is None or self._is_client or not self.is_enough_without([self._own], min_nodes):
+            return
+        if self._is_left_out(self._epoch):
             return
         planner = EpochPlanner(EpochPlannerSettings(min_nodes=min_nodes))
         self._has_waited = True

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zmesh.state.protocol.anti_entropy import Digest, Message, Push, ReadRequest
-from zmesh.state.protocol.placement import Placement, PlacementCandidate, majority
+from zmesh.state.protocol.placement import PlacementCandidate, majority, replicas_in
 
 MAX_PARTNERS: Final = 192  # 64 shards with 3 replicas each
 PARTNER_STARTS: Final = 8  # a partner that was absent for so many starts of this node counts as permanently gone
@@ -100,15 +100,15 @@ class DiskHistory:
             self._store()
 
     def misses_replica(
-        self, shard: int, candidates: Sequence[PlacementCandidate], chosen: Sequence[PlacementCandidate]
+        self, shard: int, candidates: Sequence[PlacementCandidate], *subsets: Sequence[PlacementCandidate]
     ) -> bool:
         """Whether an absent node may be the only one to know some of this node's dots in a shard.
 
-        The shard may have been placed on all ``candidates``, or on those ``chosen`` for their machines.
+        The shard may have been placed on all ``candidates``, or on one of the ``subsets`` of them.
         """
         up = {candidate.node: candidate for candidate in candidates}
         away = [candidate for candidate in self.former if candidate.node not in up]
-        replicas = (node for nodes in (candidates, chosen) for node in Placement((*nodes, *away)).replicas(shard))
+        replicas = (node for nodes in (candidates, *subsets) for node in replicas_in((*nodes, *away))[shard])
         return bool(away) and any(node not in up for node in replicas)
 
     @property

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Mapping, Sequence
 from itertools import chain, zip_longest
 from operator import attrgetter
+from typing import Final
 
 from zmesh.base.model import NodeStatus
 from zmesh.base.records import NodeRecord
@@ -14,6 +15,7 @@ from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.anti_entropy import NOBODY
 from zmesh.state.protocol.crdt import SHARDS, shard_of
 from zmesh.state.protocol.placement import (
+    MAX_NODES,
     MIN_NODES,
     Epoch,
     MachineIds,
@@ -21,11 +23,17 @@ from zmesh.state.protocol.placement import (
     PlacementCandidate,
     majority,
     one_per_machine,
+    with_shards,
 )
 from zmesh.state.weak.access_check import WeakAccessCheck
 
 # This lists the names of each shard's replicas, indexed by shard number.
 ReplicasByShard = Sequence[tuple[str, ...]]
+
+# The placement depends only on these fields of a record. Others, such as its subscriptions, may change all the time.
+_placement_fields: Final = attrgetter(
+    "node_id", "incarnation", "zone", "machine", "certificate", "protocol_revision", "is_in_full_epoch"
+)
 
 
 class ShardMap:
@@ -38,6 +46,9 @@ class ShardMap:
     Until the first epoch is agreed, the map normally uses one live node per machine. Older zmesh versions use every
     live node instead, so they look for a shard on different nodes. In case an older node joins, those nodes store the
     shard too. The map lists them as previous replicas.
+
+    A large mesh's epoch names only some machines. A node that cannot read it, because the Raft store is unavailable,
+    finds those machines by ``is_in_full_epoch`` in their records, and uses them as previous replicas.
     """
 
     def __init__(self, own: str, registry: Registry, access_check: WeakAccessCheck) -> None:
@@ -56,13 +67,16 @@ class ShardMap:
         self.previous_replicas: ReplicasByShard = ()
         self.fallback_replicas: Mapping[int, tuple[str, ...]] = NOBODY
         self._present_and_previous: ReplicasByShard = ()
+        self.announced: tuple[PlacementCandidate, ...] = ()  # the nodes with ``is_in_full_epoch``
         self._fallback_placement = Placement()
         self._rights_version = 0
-        # Periodic checks must not scan all members, so these results are kept until ``version`` changes.
+        # Periodic checks must not scan all members, so these results are kept until a member or its rights change.
         self._listed_at: Hashable = None
         self._eligible: list[NodeRecord] = []
         self._found: list[PlacementCandidate] = []
-        self._updated_at: Hashable = None
+        self._fields: list[Hashable] = []
+        self._version = 0
+        self._updated_at = -1
 
     # -- nodes, as the registry lists them now -------------------------------------------------------------------------
 
@@ -72,9 +86,10 @@ class ShardMap:
         return self._registry.table.version
 
     @property
-    def version(self) -> Hashable:
-        """Changes with the members or their rights. This node's rights also depend on its own agents."""
-        return self.members_version, self._rights_version, self._access_check.may_replicate(self._own)
+    def version(self) -> int:
+        """Grows whenever the nodes that may store shards change."""
+        self._list_members()
+        return self._version
 
     def rights_changed(self) -> None:
         """Record that a policy or a role has changed."""
@@ -93,12 +108,19 @@ class ShardMap:
         return self._found
 
     def _list_members(self) -> None:
-        if self._listed_at == self.version:
+        # This node's rights also depend on its own agents, which do not count for the members' version.
+        inputs = (self.members_version, self._rights_version, self._access_check.may_replicate(self._own))
+        if inputs == self._listed_at:
             return
-        self._listed_at = self.version
+        self._listed_at = inputs
         records = [each for each in self._registry.records_up() if not each.client]
         if not self._access_check.is_open:
             records = [each for each in records if self._access_check.may_replicate(each.node_id)]
+        fields: list[Hashable] = list(map(_placement_fields, records))
+        if fields == self._fields:
+            return
+        self._fields = fields
+        self._version += 1
         records.sort(key=attrgetter("node_id"))
         self._eligible = records
         # ``sparse_heartbeats`` serves as a version check: only releases that support ephemeral machines set it.
@@ -117,13 +139,22 @@ class ShardMap:
         """
         return one_per_machine(candidates, self.machine_ids()) if self._all_place_by_machine() else tuple(candidates)
 
+    def first_nodes(self) -> tuple[PlacementCandidate, ...]:
+        """Return the nodes of the first epoch, which leaves all shards where they are."""
+        chosen = self.choose(self.find_candidates())
+        return with_shards(chosen) if len(chosen) > MAX_NODES and self.may_limit_epoch() else chosen
+
+    def may_limit_epoch(self) -> bool:
+        """Whether all nodes that may store shards know that an epoch can leave out machines."""
+        return all(record.is_revision_7 for record in self._eligible_records())
+
     def _all_place_by_machine(self) -> bool:
         return all(record.places_by_machine for record in self._eligible_records())
 
     def has_spare_nodes(self) -> bool:
-        """Whether some eligible nodes would get no shards, because they share a machine with another node."""
+        """Whether some eligible nodes would get no shards, because they share a machine, or because they are many."""
         candidates = self.find_candidates()
-        return len(one_per_machine(candidates, self.machine_ids())) < len(candidates)
+        return len(candidates) > MAX_NODES or len(one_per_machine(candidates, self.machine_ids())) < len(candidates)
 
     def is_any_disk_up(self) -> bool:
         """Whether any live node on a permanent (not ephemeral) machine is allowed to store shards."""
@@ -225,13 +256,17 @@ class ShardMap:
         self._updated_at = self.version
         candidates = self.find_candidates()
         chosen = self.choose(candidates)
-        if not force and (candidates, chosen) == (self.candidates, self.chosen):
+        announced = tuple(
+            PlacementCandidate(record.node_id, record.zone) for record in self._eligible if record.is_in_full_epoch
+        )
+        if not force and (candidates, chosen, announced) == (self.candidates, self.chosen, self.announced):
             return False
         self.candidates = candidates
         self.chosen = chosen
+        self.announced = announced
         if self.epoch is None:
             self._placement.move_to(chosen)
-            before = tuple(candidates) if len(chosen) < len(candidates) else ()
+            before = announced or (tuple(candidates) if len(chosen) < len(candidates) else ())
             self._previous_placement.move_to(before)
         else:
             before = self.epoch.before

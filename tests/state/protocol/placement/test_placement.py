@@ -21,6 +21,8 @@ from zmesh.state.protocol.placement import (
     QuorumTally,
     majority,
     one_per_machine,
+    replicas_in,
+    with_shards,
 )
 
 NODES = st.dictionaries(st.integers(0, 15).map("n{}".format), st.sampled_from(["", "east", "west", "north"]))
@@ -204,3 +206,55 @@ def test_another_node_of_its_machine_replaces_a_replica_only_after_the_wait_for_
         up, ids = located(layout)
         assert planner.next_epoch(now, epoch, up, {}, machine_ids=ids) is None
     assert planner.next_epoch(6.0 + SETTINGS.gone_s, epoch, up, {}, machine_ids=ids) == Epoch(2, up, epoch.nodes)
+
+
+# -- large meshes ------------------------------------------------------------------------------------------------------
+
+
+def robots(count: int, zone: str = "") -> tuple[PlacementCandidate, ...]:
+    return tuple(sorted(PlacementCandidate(f"robot-{zone}{number}", zone) for number in range(count)))
+
+
+def settled(epoch: Epoch, up: tuple[PlacementCandidate, ...], **options: bool) -> Epoch | None:
+    """The next epoch, once all delays have passed."""
+    planner = EpochPlanner(EpochPlannerSettings())
+    planner.next_epoch(0.0, epoch, up, {}, **options)
+    assert planner.is_waiting(0.0)
+    return planner.next_epoch(10.0, epoch, up, {}, **options)
+
+
+def test_a_stuck_move_ends_without_the_nodes_that_get_no_shard() -> None:
+    """An earlier version has left this epoch. It ends before the next move, which would need the first nodes again."""
+    fleet = robots(100)
+    stuck = Epoch(7, fleet, robots(3, "depot"))
+    ready = {node: 7 for node, _ in with_shards(fleet)}
+    assert len(ready) < len(fleet)
+    assert EpochPlanner(EpochPlannerSettings()).next_epoch(0.0, stuck, fleet, ready) == Epoch(8, fleet)
+    ready.popitem()
+    assert EpochPlanner(EpochPlannerSettings()).next_epoch(0.0, stuck, fleet, ready).before == stuck.before
+
+
+def test_a_full_epoch_changes_only_when_one_of_its_nodes_is_gone() -> None:
+    fleet = robots(100)
+    full = Epoch(1, fleet[-32:])
+    assert settled(full, fleet) is None
+    following = settled(full, fleet[:-1])
+    assert following.nodes == (fleet[0], *fleet[-32:-1])
+    assert settled(Epoch(1, fleet), fleet) == Epoch(2, fleet[:32], fleet)
+
+
+def test_a_full_epoch_takes_in_a_new_zone() -> None:
+    east = robots(40, "east")
+    following = settled(Epoch(1, east[:32]), (*east, *robots(40, "west")))
+    assert Counter(zone for _, zone in following.nodes) == {"east": 16, "west": 16}
+    assert settled(Epoch(2, following.nodes), (*east, *robots(40, "west"))) is None
+
+
+def test_an_epoch_lists_all_machines_while_a_released_node_could_plan() -> None:
+    fleet = robots(40)
+    assert settled(Epoch(1, fleet[:32]), fleet, is_limited=False).nodes == fleet
+
+
+def test_the_nodes_with_shards_alone_have_the_same_placement() -> None:
+    fleet = (*robots(150, "east"), *robots(50, "west"))
+    assert replicas_in(with_shards(fleet)) == replicas_in(fleet)

@@ -23,6 +23,7 @@ from zmesh.state.protocol.anti_entropy import (
     KeyListing,
     Message,
     Observe,
+    ObserveSome,
     PageRequest,
     Push,
     QuorumRefusal,
@@ -107,6 +108,7 @@ MESSAGES = st.one_of(
     st.builds(ReadAnswer, NUMBERS, NUMBERS, SHARDS, KEYS, ITEM_LISTS, CONTEXTS),
     st.builds(QuorumRefusal, TICKETS, NUMBERS),
     st.builds(Observe, SHARDS, st.booleans()),
+    st.builds(ObserveSome, SHARDS, st.booleans(), st.lists(HASH, max_size=3).map(tuple)),
     st.builds(Unobserve, SHARDS),
     st.builds(ReplicaIdTransfer, SHARDS, DOTS),
     st.builds(KeepCopy, SHARDS),
@@ -118,7 +120,7 @@ WRONG = refused("10-anti-entropy")
 
 
 def test_the_page_has_a_vector_for_each_message() -> None:
-    names = "digest page_request page push ack read answer refusal observe unobserve transfer keep"
+    names = "digest page_request page push ack read answer refusal observe unobserve transfer keep observe_some"
     assert " ".join(VECTORS) == names
     assert len(WRONG) == 10
 

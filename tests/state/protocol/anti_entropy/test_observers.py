@@ -1,0 +1,122 @@
+"""A home selects and batches the changes for its observers."""
+
+from __future__ import annotations
+
+from tests.state.protocol.anti_entropy.mesh import Mesh, only
+from zmesh.state.protocol import crdt
+from zmesh.state.protocol.anti_entropy import AntiEntropy, ObserveSome, PageRequest, Push
+from zmesh.state.protocol.crdt import shard_of
+from zmesh.state.protocol.interests import Interests, interest_in, interest_in_removals
+
+KEY = "parcels"
+NUMBER = shard_of(KEY)
+
+
+def observed_by(count: int, interests: Interests) -> tuple[Mesh, list[str]]:
+    names = [f"robot-{number}" for number in range(count)]
+    mesh = Mesh(["home", *names], only(NUMBER, "home"))
+    for name in names:
+        mesh.do(name, mesh.machines[name].follow(NUMBER, interests) + mesh.machines[name].observe(NUMBER))
+    mesh.run_for(1.0)
+    return mesh, names
+
+
+def add(mesh: Mesh, name: str) -> None:
+    mesh.shard(name, NUMBER).count(KEY, 1)
+    mesh.settle()
+
+
+def total(mesh: Mesh, name: str) -> int:
+    return crdt.total(mesh.shard(name, NUMBER).items(KEY))
+
+
+def count_sent(mesh: Mesh, kind: type) -> int:
+    return sum(isinstance(message, kind) for _, _, message in mesh.sent)
+
+
+def test_interests_are_hashed_as_the_specification_says() -> None:
+    assert (interest_in("color"), interest_in("color", b"red"), interest_in_removals("n1~0a1b2c3d")) == (
+        1716930793,
+        3114972660,
+        3975736123,
+    )
+
+
+def test_many_readers_get_a_single_change_at_once_and_a_series_in_batches() -> None:
+    mesh, names = observed_by(20, None)
+    add(mesh, "home")
+    assert {total(mesh, name) for name in names} == {1}
+    for _ in range(50):
+        add(mesh, "home")
+        mesh.run_for(0.001)
+    mesh.run_for(0.06)
+    assert {total(mesh, name) for name in names} == {51}
+    assert count_sent(mesh, Push) == 2 * len(names)
+
+
+def test_few_readers_get_each_change_at_once() -> None:
+    mesh, names = observed_by(8, None)
+    for count in (1, 2):
+        add(mesh, "home")
+        assert {total(mesh, name) for name in names} == {count}
+
+
+def test_no_change_waits_longer_than_half_a_second() -> None:
+    mesh, names = observed_by(110, None)
+    add(mesh, "home")
+    add(mesh, "home")
+    mesh.run_for(0.5)
+    assert {total(mesh, name) for name in names} == {2}
+
+
+def test_writers_fetch_the_other_writes_more_rarely_the_more_they_are() -> None:
+    mesh, names = observed_by(40, frozenset())
+    for _ in range(12):
+        mesh.sent.clear()
+        for name in names:
+            add(mesh, name)
+        mesh.run_for(2.0)
+    assert 0 < count_sent(mesh, PageRequest) <= len(names) / 4
+    assert total(mesh, "home") == 12 * len(names)
+
+
+def test_a_forgotten_observer_catches_up_at_its_next_reminder() -> None:
+    mesh, names = observed_by(40, frozenset({interest_in(KEY)}))
+    for name in names:
+        add(mesh, name)
+    mesh.run_for(3.0)
+    for name in names:
+        mesh.machines["home"].copies[NUMBER].observers.discard(name)
+    add(mesh, "home")
+    mesh.run_for(2.2)
+    assert {total(mesh, name) for name in names} == {41}
+
+
+def test_a_writer_drops_its_copy_while_others_keep_writing() -> None:
+    mesh, (name,) = observed_by(1, frozenset())
+    add(mesh, name)
+    mesh.machines[name].release(mesh.now, NUMBER)
+    for _ in range(1400):
+        add(mesh, "home")
+        mesh.run_for(0.05)
+    assert mesh.machines[name].shard(NUMBER) is None
+
+
+def test_a_writer_that_becomes_a_replica_gets_what_was_left_out() -> None:
+    mesh, (name,) = observed_by(1, frozenset())
+    add(mesh, "home")
+    mesh.place(only(NUMBER, "home", name))
+    mesh.run_for(0.01)
+    assert total(mesh, name) == 1
+
+
+def test_a_released_home_is_asked_for_all_changes() -> None:
+    mesh = Mesh(["home", "robot"], only(NUMBER, "home"))
+    robot = mesh.machines["robot"] = AntiEntropy("robot", "robot~1", supports_interests=lambda _node: False)
+    mesh.place(mesh.replicas)
+    mesh.connect("robot")
+    mesh.do("robot", robot.follow(NUMBER, frozenset()) + robot.observe(NUMBER))
+    mesh.run_for(3.0)
+    add(mesh, "home")
+    assert total(mesh, "robot") == 1
+    assert not count_sent(mesh, ObserveSome)

@@ -1,0 +1,158 @@
+"""A node gets only the changes that it needs, and its reads and writes still behave as if it got all."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import zmesh
+from tests.support.directed import DirectedMesh, DirectedNode, directed
+from tests.support.real_meshes import node_of
+from zmesh.state.protocol.anti_entropy import ShardCopy
+from zmesh.state.protocol.crdt import Dot, ItemKind, shard_of
+
+KEY = "parcels"
+NEIGHBOUR = next(key for key in map("key/{}".format, range(9999)) if shard_of(key) == shard_of(KEY))
+ARRIVAL_S = 0.1  # enough for a push, and too short for a comparison of copies
+
+
+def copy_of(node: DirectedNode) -> ShardCopy:
+    return node_of(node.network).state_host.weak.copies[shard_of(KEY)]
+
+
+async def add(node: DirectedNode, amount: int = 1) -> None:
+    await node.call(lambda: node.network.state.counter(KEY).add(amount))
+
+
+async def start(mesh: DirectedMesh, *, has_many_writers: bool = True) -> tuple[DirectedNode, DirectedNode]:
+    """Return a replica and an observer that has only added to the counter."""
+    depot = await mesh.node("depot")
+    robot = await mesh.node("robot", client=True)
+    await add(depot)
+    if has_many_writers:
+        # These writers have come and gone. With 200, the robot compares its copy less than once per minute.
+        for number in range(200):
+            copy_of(depot).shard.context.add(Dot(f"former-{number}~1", 1))
+        await add(depot, 0)
+    await add(robot)
+    await asyncio.sleep(3.0)
+    return depot, robot
+
+
+@pytest.mark.parametrize("has_many_writers", [False, True])
+@directed
+async def test_a_writer_gets_no_additions_until_its_first_read(mesh: DirectedMesh, has_many_writers: bool) -> None:
+    depot, robot = await start(mesh, has_many_writers=has_many_writers)
+    before = dict(copy_of(robot).shard.items(KEY))
+    await add(depot, 10)
+    await asyncio.sleep(ARRIVAL_S)
+    assert copy_of(robot).shard.items(KEY) == before
+    await add(robot, 100)
+    assert await robot.call(robot.network.state.counter(KEY).value) == 112
+    await add(depot, 1000)
+    await asyncio.sleep(ARRIVAL_S)
+    assert await robot.call(robot.network.state.counter(KEY).value) == 1112
+
+
+@directed
+async def test_a_writer_does_not_restore_a_deleted_counter(mesh: DirectedMesh) -> None:
+    depot, robot = await start(mesh)
+    for _ in range(2):
+        await depot.call(depot.network.state.counter(KEY).delete)
+        await asyncio.sleep(ARRIVAL_S)
+        await add(robot, 5)
+        await asyncio.sleep(ARRIVAL_S)
+        assert await depot.call(depot.network.state.counter(KEY).value) == 5
+
+
+@directed
+async def test_a_write_replaces_values_that_its_node_has_never_read(mesh: DirectedMesh) -> None:
+    depot, robot = await start(mesh)
+    for value in range(2):
+        await depot.call(depot.network.state.multi_register(NEIGHBOUR).set, "old")
+        await depot.call(depot.network.state.set(KEY).add, "lamp")
+        await asyncio.sleep(ARRIVAL_S)
+        await robot.call(robot.network.state.multi_register(NEIGHBOUR).set, value)
+        await robot.call(robot.network.state.set(KEY).discard, "lamp")
+        await asyncio.sleep(ARRIVAL_S)
+        assert await depot.call(depot.network.state.multi_register(NEIGHBOUR).value) == [value]
+        assert await depot.call(depot.network.state.set(KEY).value) == []
+
+
+@directed
+async def test_a_node_gets_neither_other_keys_nor_other_fields_of_a_busy_shard(mesh: DirectedMesh) -> None:
+    depot, robot = await start(mesh)
+    await robot.call(robot.network.state.register(NEIGHBOUR).value)
+    await robot.call(robot.network.state.map(KEY).set, "robot", 1)
+    await depot.call(depot.network.state.map(KEY).set, "depot", 2)
+    await depot.call(depot.network.state.register(NEIGHBOUR).set, "north")
+    await asyncio.sleep(5.0)
+    assert copy_of(robot).shard.items(NEIGHBOUR)
+    assert not copy_of(robot).shard.part(KEY, ItemKind.MAP, b"depot")
+    assert await robot.call(robot.network.state.map(KEY).value) == {"depot": 2, "robot": 1}
+
+
+@directed
+async def test_a_causal_read_does_not_wait_for_a_change_that_was_left_out(mesh: DirectedMesh) -> None:
+    depot, robot = await start(mesh)
+    causal = {"consistency": zmesh.ConsistencyLevel.CAUSAL, "timeout_s": 0.5}
+    for value in (b"first", b"second"):
+        await add(depot)
+        await asyncio.sleep(ARRIVAL_S)
+        await depot.call(depot.network.state.put, NEIGHBOUR, value, **causal)
+        await asyncio.sleep(ARRIVAL_S)
+        for _ in range(2):
+            assert (await robot.call(robot.network.state.get, NEIGHBOUR, **causal)).data == value
+
+
+@directed
+async def test_a_first_read_without_any_replica_has_the_own_writes(mesh: DirectedMesh) -> None:
+    _, robot = await start(mesh)
+    mesh.power_off("depot")
+    await add(robot, 10)
+    began = mesh.now
+    await robot.call(robot.network.state.register(NEIGHBOUR).set, 1)
+    assert mesh.now - began <= 1.3
+    assert await robot.call(robot.network.state.counter(KEY).value) == 12
+
+
+async def stops_reading(mesh: DirectedMesh) -> None:
+    depot, robot = await start(mesh, has_many_writers=False)
+    await robot.call(robot.network.state.counter(KEY).value)
+    for _ in range(5):
+        await asyncio.sleep(25.0)
+        await add(robot)
+    assert copy_of(robot).announced is not None
+    await add(depot, 10)
+    await asyncio.sleep(ARRIVAL_S)
+    assert await robot.call(robot.network.state.counter(KEY).value) == 17
+
+
+test_a_node_that_has_not_read_for_two_minutes_is_no_reader = directed(stops_reading, longest_s=200.0)
+
+
+@pytest.mark.parametrize("kind", ["set", "map", "register", "key", "prefix"])
+@directed
+async def test_a_watch_reports_an_expiry_at_once(mesh: DirectedMesh, kind: str) -> None:
+    depot, robot = await mesh.node("depot"), await mesh.node("robot", client=True)
+    state = depot.network.state
+    write, watched, gone = {
+        "set": (lambda: state.set(KEY).add("lamp", ttl_s=2.5), robot.network.state.set, []),
+        "map": (lambda: state.map(KEY).set("lamp", 1, ttl_s=2.5), robot.network.state.map, {}),
+        "register": (lambda: state.register(KEY).set(1, ttl_s=2.5), robot.network.state.register, None),
+        "key": (lambda: state.key(KEY).put(b"1", ttl_s=2.5), robot.network.state.key, None),
+        "prefix": (lambda: state.flag(KEY).enable(ttl_s=2.5), lambda _: robot.network.state, KEY),
+    }[kind]
+    await depot.call(write)
+    watch = watched(KEY).watch()
+    await asyncio.sleep(ARRIVAL_S)
+    await robot.call(anext, watch)
+    await asyncio.sleep(1.0)
+    await depot.call(write)  # The first expiry no longer applies.
+    renewed = mesh.now
+    if kind == "prefix":
+        await robot.call(anext, watch)
+    assert await robot.call(anext, watch) == gone
+    assert 2.49 <= mesh.now - renewed <= 2.7
+    await robot.call(watch.aclose)
