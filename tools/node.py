@@ -83,6 +83,7 @@ from zmesh.tools.shutdown_watchdog import limiting_shutdown
 from zmesh.tools.store_process import StoreProcess
 from zmesh.tools.subprocesses import limit_wait_for_pools, start_guard
 from zmesh.tools.workers import reloader
+from zmesh.tools.workers.names import worker_number
 
 if TYPE_CHECKING:
     from zmesh import Agent, AgentNetwork, Incident, NearbyMesh, RegistryEvent
@@ -322,7 +323,9 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
                 supervisor.run(),
                 _report_workers_ready(network, program, echo, gateways, supervisor, clients),
             ]
-        elif program.settings.agent:
+        else:
+            coroutines.append(_deliver_for_former_workers(network, program.settings))
+        if runs_user_code:
             coroutines.append(store.run(is_used=program.application.needs_store))
         if takes_codes:
             coroutines.append(_announce_join_requests(context, log))
@@ -357,6 +360,15 @@ def _supervisor(network: AgentNetwork, program: _Program, echo: Agent, debuggers
 
     prompt = debuggers if _has_prompt(program.console) else None
     return Supervisor(network, echo, program.settings, program.log, program.stop, prompt=prompt)
+
+
+async def _deliver_for_former_workers(network: AgentNetwork, settings: NodeSettings) -> None:
+    """A node without workers may have had some before."""
+    journals = await asyncio.to_thread(keystore_of(network.config.with_changes(mesh=network.info().mesh)).journals)
+    if any(worker_number(network.node_id, name) for name in journals):
+        from zmesh.tools.workers.former_workers import FormerWorkers
+
+        await FormerWorkers(network, settings, lambda _: False).run()
 
 
 async def _report_workers_ready(

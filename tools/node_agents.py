@@ -28,6 +28,7 @@ from zmesh.errors import ConfigurationError
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork, HealthCheck
+    from zmesh.topics.handover import Handover
 
 _log = logging.getLogger("zmesh.node")
 
@@ -53,6 +54,7 @@ class AgentDefinition(msgspec.Struct, frozen=True):
     is_function: bool = False  # then ``handler`` is a typed function
     is_actor: bool = False  # then ``handler`` is a class with ``@zmesh.actor``
     middleware: tuple[Middleware, ...] = ()  # around a typed function
+    handover: Handover | None = None  # of a subscriber in a worker
 
 
 class Application(msgspec.Struct, frozen=True):

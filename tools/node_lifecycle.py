@@ -121,6 +121,11 @@ async def register(
     try:
         if definition.is_actor:
             return await network.serve(definition.handler, middleware=definition.middleware)
+        if definition.handover is not None:
+            from zmesh.node.network import serve_subscriber
+
+            options = agent_id, definition.health, definition.middleware
+            return await serve_subscriber(network, definition.handler, *options, handover=definition.handover)
         if not definition.is_function:
             return await network.register_agent(
                 agent_id, definition.capabilities, definition.handler, definition.metadata, health=definition.health

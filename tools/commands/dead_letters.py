@@ -8,8 +8,11 @@ prompt.
 
 from __future__ import annotations
 
+import os
+import signal
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -32,6 +35,7 @@ from zmesh.tools.framework.options import (
     whole_number,
 )
 from zmesh.tools.framework.output import clock_time, damage_reports, payload_text
+from zmesh.tools.workers.names import DELIVERY_PID_FILE
 
 if TYPE_CHECKING:
     from zmesh import (
@@ -42,6 +46,7 @@ if TYPE_CHECKING:
     from zmesh.security import Keystore
 
 MAX_NAMED: Final = 20  # an error message lists at most this many dead-letter ids
+EXIT_POLL_S: Final = 0.05
 
 
 @network_command(
@@ -315,9 +320,28 @@ def _with_stopped(
     try:
         return _with_stored(settings, node, act)
     except NodeIsRunning as error:
-        raise UsageError(
-            f"the node {error.node_id!r} is running, and --waiting needs a stopped one: stop it first"
-        ) from None
+        name = error.node_id
+    if not _stop_delivery_process(keystore_of(settings.network_config()), name, settings.timeout):
+        raise UsageError(f"the node {name!r} is running, and --waiting needs a stopped one: stop it first")
+    return _with_stored(settings, name, act)
+
+
+def _stop_delivery_process(keystore: Keystore, name: str, timeout_s: float) -> bool:
+    """Stop a process that only delivers a former worker's messages. Its node starts it again after a few seconds."""
+    pid = 0
+    with suppress(KeyError, OSError, ValueError):
+        pid = int(keystore.journals()[name].with_name(DELIVERY_PID_FILE).read_text())
+    deadline = time.monotonic() + timeout_s
+    is_signalled = False
+    while running := next((each for each in keystore.running() if each.node_id == name), None):
+        if running.pid != pid or time.monotonic() > deadline:
+            return False
+        if not is_signalled:
+            is_signalled = True
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGTERM)
+        time.sleep(EXIT_POLL_S)
+    return True
 
 
 def _with_stored(

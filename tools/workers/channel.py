@@ -15,8 +15,10 @@ import msgspec
 
 from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.workers.reloader import WorkingDirectory
+from zmesh.topics.backend import SubscribeOptions
+from zmesh.topics.handover import Remainder, Step
 
-MAX_LINE_BYTES: Final = 16 * 1024 * 1024
+MAX_LINE_BYTES: Final = 2**32  # One line has all events that a worker hands over, which flow control limits.
 MAX_TEXT_CHARS: Final = 100_000  # of an error or a traceback
 
 
@@ -41,6 +43,16 @@ class Join(_Message, frozen=True):
 
     is_drained: bool
     is_replacement: bool  # another worker stops when this one is ready, so all callers must know this one by then
+    successors: tuple[str, ...] = ()  # these subscribers wait for ``HandOver``
+    only_delivers: bool = False  # deliver what the journal has, send ``Drained``, and exit
+
+
+class HandOver(_Message, frozen=True):
+    """Perform one step of a handover for these subscribers, and answer with ``HandedOver``."""
+
+    step: Step
+    remainders: dict[str, Remainder]
+    timeout_s: float
 
 
 class Drain(_Message, frozen=True):
@@ -69,6 +81,12 @@ class Forked(_Message, frozen=True):
 class Loaded(_Message, frozen=True):
     has_fixed_ids: bool  # then two such workers cannot run at the same time
     has_message_handlers: bool  # their ids derive from the worker's name, and others may send to these ids
+    subscriptions: dict[str, SubscribeOptions] = {}  # by the name of the subscriber
+
+
+class HandedOver(_Message, frozen=True):
+    step: Step
+    remainders: dict[str, Remainder]
 
 
 class Ready(_Message, frozen=True):
@@ -110,8 +128,8 @@ class Exited(_Message, frozen=True):
     code: int
 
 
-_Order = Load | Join | Drain | Retire | Stop
-_Report = Forked | Loaded | Ready | Drained | Retired | ShutdownCode | Unhealthy | FatalError | Exited
+_Order = Load | Join | HandOver | Drain | Retire | Stop
+_Report = Forked | Loaded | Ready | HandedOver | Drained | Retired | ShutdownCode | Unhealthy | FatalError | Exited
 Message = _Order | _Report
 
 _decoder: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message, dec_hook=lambda kind, value: kind(value))

@@ -24,7 +24,7 @@ from zmesh.functions.jobs.workers.eviction import Hang, evict_jobs
 from zmesh.node.control.thread import BLOCKED_CHECKS
 from zmesh.node.network import node_of
 from zmesh.tools.hang_watchdog import HANG_SIGNAL
-from zmesh.tools.workers.channel import MAX_LINE_BYTES, Unhealthy
+from zmesh.tools.workers.channel import Unhealthy
 from zmesh.tools.workers.heartbeat import CONTROL_OFFSET, LOOP_OFFSET, SPARED_OFFSET
 from zmesh.tools.workers.process import WorkerProcess
 
@@ -37,6 +37,7 @@ EVICTION_TIMEOUT_S: Final = 5.0
 # watchdog waits longer, so the worker's jobs can be released before that watchdog kills the process.
 LATE_STOP_S: Final = 10.0
 CPU_SAMPLE_S: Final = 2.0
+MAX_DUMP_BYTES: Final = 16 * 1024 * 1024
 # A thread that wakes this many times within ``INTERRUPT_TIMEOUT_S`` is assumed to be waiting for the GIL. Such a thread
 # wakes every 5 ms, so it reaches the threshold even on a loaded machine.
 GIL_WAKEUPS: Final = 10
@@ -130,7 +131,7 @@ class HangMonitor:
                 # When ``kill`` is given a thread id, Linux prefers to deliver the signal to that thread.
                 os.kill(thread, HANG_SIGNAL)
             await asyncio.sleep(duration_s / len(threads))
-        return os.pread(file, MAX_LINE_BYTES, start)
+        return os.pread(file, MAX_DUMP_BYTES, start)
 
     async def _kill(self, hang: Hang) -> None:
         strong = self._node.state_host.strong.client

@@ -17,12 +17,15 @@ from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, Exited, FatalError, Forked, Load, Loaded, Message, Ready, Stop
 from zmesh.tools.workers.heartbeat import LOOP_OFFSET, TIMESTAMP, open_heartbeat_file
+from zmesh.topics.backend import SubscribeOptions
+from zmesh.topics.handover import Remainder, Step
 
 # The fork server gets the supervisor's import path, so that both use the same zmesh.
 FORK_SERVER: Final = (
     "import sys; sys.path[:] = sys.argv[2:]; from zmesh.tools.workers.fork_server import main; "
     "sys.exit(main(int(sys.argv[1])))"
 )
+HANDOVER_MARGIN_S: Final = 30.0  # for a worker to answer, beyond the time that its running events get
 KILL_TIMEOUT_S: Final = 5.0  # for a killed process to be gone; the kernel may hold it longer, as on a hung disk
 
 
@@ -99,10 +102,15 @@ class WorkerProcess:
         self._unsent = [channel.encode(load)]
         self._writer: asyncio.StreamWriter | None = None
         self._changed = asyncio.Event()
+        self._handed_over: dict[Step, dict[str, Remainder]] = {}
 
     @property
     def is_serving(self) -> bool:
-        return self.ready is not None and not (self.is_retiring or self.is_stopping or self.has_exited)
+        return self.ready is not None and not (self.is_retiring or self.is_stopping or self.has_exited or self.failure)
+
+    @property
+    def subscriptions(self) -> dict[str, SubscribeOptions]:
+        return {} if self.loaded is None else self.loaded.subscriptions
 
     @property
     def is_answering(self) -> bool:
@@ -151,7 +159,7 @@ class WorkerProcess:
             self.has_exited = True
             self._changed.set()
 
-    def receive(self, message: Message) -> None:
+    def receive(self, message: Message) -> None:  # noqa: C901  # It has one case for each message.
         match message:
             case Forked(pid):
                 self.pid = pid
@@ -160,6 +168,8 @@ class WorkerProcess:
                 self.loaded = message
             case Ready():
                 self.ready = message
+            case channel.HandedOver(step, remainders):
+                self._handed_over[step] = remainders
             case Drained():
                 self.is_drained = True
             case channel.ShutdownCode(is_running):
@@ -180,6 +190,14 @@ class WorkerProcess:
             self._unsent.append(channel.encode(message))
         elif not self._writer.is_closing():
             self._writer.write(channel.encode(message))
+
+    async def perform(self, order: channel.HandOver) -> dict[str, Remainder]:
+        """Have the worker perform a step of a handover. Returns nothing if it exits or hangs instead."""
+        self.send(order)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(order.timeout_s + HANDOVER_MARGIN_S):
+                await self._until(lambda: order.step in self._handed_over)
+        return self._handed_over.pop(order.step, {})
 
     def set_drained(self, *, is_on: bool) -> None:
         self.is_drained = False

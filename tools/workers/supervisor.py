@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import logging
 import socket
 import time
-import zlib
 from collections.abc import Iterable
 from functools import partial
 from itertools import count
@@ -16,7 +14,6 @@ from typing import Final
 from weakref import WeakSet
 
 from zmesh import Agent, AgentNetwork, IncidentKind, NodeStatus
-from zmesh.base.config import parse_advertised, parse_listen
 from zmesh.coordinator.coordination import add_drainable
 from zmesh.errors import ConfigurationError
 from zmesh.node.network import node_of
@@ -30,7 +27,10 @@ from zmesh.tools.node_log import NodeLog
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers.channel import Join, Load, Ready, Stop, Unhealthy
 from zmesh.tools.workers.fork_server import ORPHAN_POLL_S, ORPHAN_TIMEOUT_S
+from zmesh.tools.workers.former_workers import FormerWorkers
+from zmesh.tools.workers.handover import StandIns, Subscribers, hand_over, predecessors
 from zmesh.tools.workers.monitor import HangMonitor
+from zmesh.tools.workers.names import worker_number, worker_prefix, worker_settings
 from zmesh.tools.workers.process import ForkServer, WorkerFailed, WorkerProcess
 from zmesh.tools.workers.reloader import WorkingDirectory, changed_files, source_directories
 
@@ -48,8 +48,6 @@ RETIRE_POLL_S: Final = 1.0
 # For each configured worker, this many replaced ones may be finishing their work. Work that never ends must not fill
 # the machine with processes, so the oldest beyond that gets the grace period.
 MAX_REPLACED_PER_WORKER: Final = 3
-MAX_PREFIX_CHARS: Final = 18  # a node's name has at most 31 characters after the slash
-WORKERS_AT_USUAL_PORTS: Final = 65  # the range from 7650 has room for 100 nodes; further workers take random ports
 SETTLING_HEARTBEATS: Final = 2  # until other nodes know what this one knows
 
 
@@ -58,21 +56,14 @@ def backoff_s(exits: int) -> float:
     return min(MAX_BACKOFF_S, FIRST_BACKOFF_S * 2.0 ** min(exits - 1, 32))
 
 
-def worker_prefix(node_id: str) -> str:
-    """The names of a supervisor's workers, without their numbers. A machine may have several supervisors."""
-    machine, _, own = node_id.partition("/")
-    if len(own) > MAX_PREFIX_CHARS:
-        own = f"{own[: MAX_PREFIX_CHARS - 8]}{zlib.crc32(own.encode()):08x}"
-    return f"{machine}/{own}-worker-" if own else f"{machine}/worker-"
-
-
 class Supervisor:
     """Starts, restarts, replaces and stops the workers of one node.
 
     Each worker has a number, which is part of its node's name. A *keeper* task for each number restarts its worker with
     exponential backoff. A rolling restart starts a worker under the lowest free number, gives that number a keeper once
-    the worker serves, and then retires an old number. The supervisor is a ``Drainable``, so that draining its node
-    drains all workers.
+    the worker serves, and then retires an old number. The only worker hands its subscriptions over to its successor,
+    through stand-ins if the two cannot overlap. The supervisor is a ``Drainable``, so that draining its node drains all
+    workers.
     """
 
     def __init__(
@@ -111,6 +102,9 @@ class Supervisor:
         self._early_replacements = 0  # in a row, of workers that have reached the memory limit within ``STABLE_S``
         self._has_loaded = False  # whether the code has ever been imported
         self._last_traceback = ""
+        self._settling_s = SETTLING_HEARTBEATS * network.config.effective_timings.heartbeat_interval_s
+        self._stand_ins: StandIns | None = None
+        self._former_workers = FormerWorkers(network, settings, self._needs_name)
         self._is_drained = add_drainable(network.coordinator, self)
 
     # -- status --------------------------------------------------------------------------------------------------------
@@ -121,7 +115,12 @@ class Supervisor:
 
     def is_own(self, node_id: str) -> bool:
         """Whether a node is one of the workers."""
-        return node_id.startswith(self._prefix) and node_id.removeprefix(self._prefix).isdigit()
+        return worker_number(self._network.node_id, node_id) > 0
+
+    def _needs_name(self, name: str) -> bool:
+        return self._replacing.locked() or any(
+            each.name == name for each in (*self._processes, *self._workers.values())
+        )
 
     def why_not_ready(self) -> str:
         """For ``zmesh ready``: "" once all workers have started, and then for as long as one of them answers."""
@@ -150,6 +149,7 @@ class Supervisor:
                 for number in range(1, self._count + 1):
                     self._keep(self._spawn(number))
                 node_of(self._network).control.expect_joins([worker.name for worker in self._processes])
+                self._group.create_task(self._former_workers.run())
                 while True:
                     await self._stop.restart.wait()
                     self._stop.restart.clear()
@@ -184,7 +184,8 @@ class Supervisor:
 
     def _spawn(self, number: int) -> WorkerProcess:
         name = f"{self._prefix}{number}"
-        load = Load(self._worker_settings(name, number), name.partition("/")[2], self._has_prompt, self._directory)
+        settings = worker_settings(self._network, self._settings, name)
+        load = Load(settings, name.partition("/")[2], self._has_prompt, self._directory)
         worker = WorkerProcess(number, name, load)
         self._processes[worker] = asyncio.ensure_future(self._watch(worker))
         return worker
@@ -198,33 +199,20 @@ class Supervisor:
             monitoring.cancel()
             del self._processes[worker]
             self._announced.discard(worker)
+            self._former_workers.workers_changed.set()
 
-    def _worker_settings(self, name: str, number: int) -> NodeSettings:
-        """A worker finds the mesh through this node, which alone has the well-known port, the vote and the gateway."""
-        host, port = parse_listen(self._settings.listen)
-        local_host, local_port = node_of(self._network).local_address
-        return dataclasses.replace(
-            self._settings,
-            name=name,
-            home=self._network.config.home.absolute(),
-            mesh=self._network.info().mesh,
-            join=None,
-            listen=self._settings.listen if port is None and number <= WORKERS_AT_USUAL_PORTS else _address(host, 0),
-            advertise=tuple(each for each in self._settings.advertise if parse_advertised(each)[1] is None),
-            bootstrap=(_address(local_host, local_port),),
-            discover=(),
-            mdns=False,
-            voter=False,
-            relay=False,
-            http=None,
-            zmq=None,
-        )
+    async def _start(
+        self, worker: WorkerProcess, predecessor: Subscribers | None = None, *, is_replacement: bool = False
+    ) -> None:
+        """Let a new worker join, and wait until this node can call it. Raises ``WorkerFailed``.
 
-    async def _start(self, worker: WorkerProcess, *, is_replacement: bool = False) -> None:
-        """Let a new worker join, and wait until this node can call it. Raises ``WorkerFailed``."""
+        Subscribers that replace those of ``predecessor`` wait for ``_hand_over``.
+        """
         await worker.wait_until_loaded()
         self._has_loaded = True
-        worker.send(Join(self._is_drained, is_replacement))
+        await self._former_workers.release(worker.name)
+        successors = predecessors(predecessor.subscriptions, worker.subscriptions) if predecessor else {}
+        worker.send(Join(self._is_drained, is_replacement, tuple(successors)))
         await self._wait_until_announced(worker, must_be_healthy=is_replacement)
         self._announced.add(worker)
         self._last_traceback = ""
@@ -265,8 +253,11 @@ class Supervisor:
         while True:
             with contextlib.suppress(WorkerFailed):
                 if not is_started:
-                    await self._start(worker)
+                    await self._start(worker, self._stand_ins)
                 self._note_attempt(worker)
+                if self._stand_ins is not None:
+                    async with self._replacing:
+                        await self._hand_over(self._stand_ins, worker)
                 self._group.create_task(self._replace_when_unhealthy(worker))
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(worker.wait_until_exited(), STABLE_S)
@@ -308,7 +299,7 @@ class Supervisor:
                     worker = await self._dismiss(worker.number)
                 else:
                     await self._stop_workers([successor])
-        await asyncio.sleep(SETTLING_HEARTBEATS * self._network.config.effective_timings.heartbeat_interval_s)
+        await asyncio.sleep(self._settling_s)
         await self._stop_unhealthy(worker)
 
     async def _stop_unhealthy(self, worker: WorkerProcess) -> None:
@@ -375,10 +366,11 @@ class Supervisor:
 
     async def _release_callers(self) -> None:
         """Callers stop waiting once they know the successors of all old or unhealthy workers, or those have failed."""
-        await asyncio.sleep(SETTLING_HEARTBEATS * self._network.config.effective_timings.heartbeat_interval_s)
+        await asyncio.sleep(self._settling_s)
         async with self._replacing:
             if not self._stop.restart.is_set() and self._unhealthy.isdisjoint(self._workers.values()):
                 self._echo.metadata.pop(RELOADING_KEY, None)
+        self._former_workers.workers_changed.set()
 
     async def _retire(self, numbers: Iterable[int]) -> None:
         """Stop the workers with these numbers, and do not restart them."""
@@ -455,16 +447,17 @@ class Supervisor:
     async def _replace(self, number: int) -> bool:
         """Returns False if the new worker has failed, or another restart has been requested while it started."""
         worker = self._spawn(self._free_number())
+        predecessor = self._stand_ins or self._only_worker
         try:
-            await unless(self._stop.restart, self._start(worker, is_replacement=True))
+            await unless(self._stop.restart, self._start(worker, predecessor, is_replacement=True))
         except WorkerFailed:
             self._report_failed_restart(worker)
             return False
         if worker not in self._announced:
             await self._stop_workers([worker])
             return False
-        await asyncio.sleep(SETTLING_HEARTBEATS * self._network.config.effective_timings.heartbeat_interval_s)
-        if worker.has_exited:
+        await asyncio.gather(asyncio.sleep(self._settling_s), self._hand_over(predecessor, worker))
+        if not worker.is_serving:
             self._report_failed_restart(worker)
             return False
         self._keep(worker, is_started=True)
@@ -484,11 +477,29 @@ class Supervisor:
             if not is_loaded:
                 await self._stop_workers(workers)
                 return False
+        if self._stand_ins is None and (old := self._only_worker) is not None and old.subscriptions:
+            self._stand_ins = StandIns(self._network, old.subscriptions)
+            await self._stand_ins.start()
+            await self._hand_over(old, self._stand_ins)
         await self._retire(self._workers)
         for worker in workers:
             self._keep(worker)
         await unless(self._stop.restart, self._wait_until_known(workers))
         return True
+
+    @property
+    def _only_worker(self) -> WorkerProcess | None:
+        """The worker that hands over its subscriptions. Several workers have no common order of events to keep."""
+        (worker, *others) = self._workers.values()
+        return worker if not others and worker.is_serving and worker.is_answering else None
+
+    async def _hand_over(self, old: Subscribers | None, new: Subscribers) -> None:
+        if old is not None:
+            timeout_s = RELOAD_GRACE_S if self._settings.reload else self._network.config.grace_period_s
+            await hand_over(old, new, self._settling_s, timeout_s)
+        if self._stand_ins is not None and old is self._stand_ins and new.is_serving:
+            await self._stand_ins.close()
+            self._stand_ins = None
 
     async def _wait_until_known(self, workers: Iterable[WorkerProcess]) -> None:
         for worker in workers:
@@ -568,7 +579,3 @@ class Supervisor:
 
     async def leave(self, timeout_s: float) -> None:
         """``close`` has stopped the workers before the node leaves."""
-
-
-def _address(host: str, port: int) -> str:
-    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"

@@ -18,6 +18,8 @@ from importlib.machinery import ModuleSpec
 from pathlib import Path
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 import zmesh
 from zmesh import Agent, AgentNetwork
 from zmesh.base.model import NodeStatus, clean
@@ -40,6 +42,8 @@ from zmesh.tools.workers.channel import (
     Drained,
     FatalError,
     Forked,
+    HandedOver,
+    HandOver,
     Join,
     Load,
     Loaded,
@@ -48,12 +52,15 @@ from zmesh.tools.workers.channel import (
     Retired,
     Stop,
 )
+from zmesh.tools.workers.handover import perform
 from zmesh.tools.workers.heartbeat import WorkerWatchdog
 from zmesh.topics.decorator import subscriber_options_of
+from zmesh.topics.handover import Handover
 
 GREETING_TIMEOUT_S: Final = 5.0  # for all other nodes to answer a replacement; a stalled one must not stop a deployment
 DRAIN_STEP_S: Final = 3600.0  # a drain needs a timeout, and is repeated until the work is done
 RETIRE_POLL_S: Final = 0.05  # short, so that a busy worker finds a moment without running work
+DELIVERY_POLL_S: Final = 0.25
 FRESH_SOURCE_S: Final = 2.0  # the coarsest resolution of modification times
 
 
@@ -108,7 +115,7 @@ def _load_and_serve(supervisor: socket.socket, load: Load, heartbeat_file: int) 
     with log.capturing():
         load.directory.enter()
         with _fresh_imports():
-            application = load_application(settings.agent)
+            application = _with_handovers(load_application(settings.agent))
         fixed = [each for each in application.definitions if each.agent_id is not None]
         if fixed and (settings.workers or 1) > 1:
             raise ConfigurationError(
@@ -116,13 +123,22 @@ def _load_and_serve(supervisor: socket.socket, load: Load, heartbeat_file: int) 
                 "address the workers by capability, or use --workers 1"
             )
         has_handlers = any(not (each.is_function or each.is_actor) for each in application.definitions)
-        supervisor.sendall(channel.encode(Loaded(bool(fixed), has_handlers)))
+        subscriptions = {each.name: each.handover.subscription for each in application.definitions if each.handover}
+        supervisor.sendall(channel.encode(Loaded(bool(fixed), has_handlers, subscriptions)))
         stop = StopRequest([signal.SIGTERM])
         signal.signal(signal.SIGTERM, stop.receive)
         config = settings.network_config()
         worker = WorkerNode(AgentNetwork(config), application, log, stop, heartbeat_file, settings)
         with limiting_shutdown(stop, config.grace_period_s, load.label):
             zmesh.run(worker.run(supervisor.dup()))
+
+
+def _with_handovers(application: Application) -> Application:
+    definitions = []
+    for definition in application.definitions:
+        options = subscriber_options_of(definition.handler)
+        definitions.append(replace(definition, handover=Handover(options.subscription) if options else None))
+    return replace(application, definitions=tuple(definitions))
 
 
 class WorkerNode:
@@ -146,6 +162,8 @@ class WorkerNode:
         self._joins: asyncio.Queue[Join] = asyncio.Queue()
         self._drains: asyncio.Queue[Drain] = asyncio.Queue()
         self._retirements: asyncio.Queue[Retire] = asyncio.Queue()
+        self._handover_orders: asyncio.Queue[HandOver] = asyncio.Queue()
+        self._handovers = {each.name: each.handover for each in application.definitions if each.handover is not None}
         self._has_left_service = False
 
     async def run(self, supervisor: socket.socket) -> None:
@@ -170,6 +188,8 @@ class WorkerNode:
             match message:
                 case Join():
                     self._joins.put_nowait(message)
+                case HandOver():
+                    self._handover_orders.put_nowait(message)
                 case Drain():
                     self._drains.put_nowait(message)
                 case Retire():
@@ -188,13 +208,23 @@ class WorkerNode:
         threads = AbandonedThreads(network, ThreadPoolExecutor())
         with starting():
             await self._stop.unless_set(network.join_network(network.config.bootstrap))
-        if not self._stop.is_set:
+        if join.only_delivers:
+            async with _logging_incidents(network, self._log):
+                await self._stop.unless_set(self._deliver_journal(writer))
+        elif not self._stop.is_set:
             await self._serve(join, threads, writer)
+
+    async def _deliver_journal(self, writer: asyncio.StreamWriter) -> None:
+        while not node_of(self._network).durable.is_empty:  # noqa: ASYNC110 - no event marks that
+            await asyncio.sleep(DELIVERY_POLL_S)
+        writer.write(channel.encode(Drained()))
 
     async def _serve(self, join: Join, threads: AbandonedThreads, writer: asyncio.StreamWriter) -> None:
         network = self._network
         if join.is_drained:
             network.set_maintenance(True)
+        for name in join.successors:
+            self._handovers[name].has_predecessor = True
         watchdog = WorkerWatchdog(network, self._heartbeat_file, self._settings, threads, writer.write)
         serving = running(network, self._application, self._stop, watchdog)
         async with _logging_incidents(network, self._log), serving as agents:
@@ -205,10 +235,12 @@ class WorkerNode:
             agent_ids = tuple(agent.agent_id for agent in agents)
             writer.write(channel.encode(Ready(network.info().incarnation, agent_ids, tuple(served_names(agents)))))
             retiring = asyncio.ensure_future(self._retire(agents, threads, watchdog, writer))
+            handing_over = asyncio.ensure_future(self._follow_handovers(writer))
             try:
                 await self._stop.unless_set(self._follow_drains(writer, is_on=join.is_drained))
             finally:
                 await cancelled(retiring)
+                await cancelled(handing_over)
             await finish_running_work(network, self._stop)
             _report_shutdown_code(writer, is_running=True)
         _report_shutdown_code(writer, is_running=False)
@@ -220,6 +252,18 @@ class WorkerNode:
         others = [node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client)]
         pings = (network.ping(node.node_id, GREETING_TIMEOUT_S) for node in others)
         await asyncio.gather(*pings, return_exceptions=True)
+
+    async def _follow_handovers(self, writer: asyncio.StreamWriter) -> None:
+        try:
+            while True:
+                order = await self._handover_orders.get()
+                writer.write(channel.encode(HandedOver(order.step, await perform(self._handovers, order))))
+        except NetworkError as error:  # The supervisor treats this like a failed startup, and keeps the predecessor.
+            writer.write(channel.encode(FatalError(clean(str(error)), "")))
+            self._stop.hurry()
+        finally:
+            for handover in self._handovers.values():  # The grace period is for the events of a paused subscriber too.
+                handover.resume([])
 
     async def _follow_drains(self, writer: asyncio.StreamWriter, *, is_on: bool) -> None:
         while True:

@@ -72,6 +72,7 @@ if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination
     from zmesh.functions.jobs.handle import Jobs
     from zmesh.state.state import State
+    from zmesh.topics.handover import Handover
 
 __all__ = ["AgentNetwork"]
 
@@ -269,11 +270,8 @@ class AgentNetwork(RemoteFactory, Messenger):
             host = await self._functions.serve_actor(function, actor, middleware)
             self._node_on_loop.policy.warn_of([str(options.name) for _, options in actor.methods])
             return host
-        subscriber = subscriber_options_of(function)
-        if subscriber is not None:
-            server = SubscriberServer(function, name, middleware, self._node_on_loop, partial(Context, self))
-            subscriber = subscriber if concurrency is None else subscriber._replace(concurrency=concurrency)
-            return await server.start(subscriber, agent_id, health, self)
+        if subscriber_options_of(function) is not None:
+            return await serve_subscriber(self, function, agent_id, health, middleware, name, concurrency)
         agent = self._functions.serve(function, name, concurrency, agent_id, health, middleware)
         self._node_on_loop.policy.warn_of(agent.capabilities)
         return agent
@@ -1015,6 +1013,21 @@ class AgentNetwork(RemoteFactory, Messenger):
 
     def __repr__(self) -> str:
         return f"AgentNetwork({self._node.record.node_id!r})" if self._node is not None else "AgentNetwork(not joined)"
+
+
+async def serve_subscriber(
+    network: AgentNetwork,
+    function: Callable[..., Any],
+    agent_id: int | None,
+    health: HealthCheck | None,
+    middleware: Iterable[Middleware],
+    name: str | None = None,
+    concurrency: int | None = None,
+    handover: Handover | None = None,
+) -> Agent:
+    """``AgentNetwork.serve`` for a function with ``@zmesh.subscriber``. A worker also passes its ``handover``."""
+    server = SubscriberServer(function, name, middleware, network._node_on_loop, partial(Context, network), handover)
+    return await server.start(concurrency, agent_id, health, network)
 
 
 def node_of(network: AgentNetwork) -> Node:

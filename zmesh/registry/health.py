@@ -68,10 +68,11 @@ class HealthMonitor:
         self._check_tasks: dict[int, asyncio.Task[None]] = {}
         self._healthy: dict[int, bool] = {}
         self._starting: set[int] = set()
+        self._leaving: set[int] = set()
 
     def is_well(self, agent_id: int) -> bool:
-        """Whether the agent's last check passed. An agent without a check is healthy, unless it is starting."""
-        return self._healthy.get(agent_id, True) and agent_id not in self._starting
+        """Whether the agent's last check passed. An agent without a check is healthy, unless it starts or leaves."""
+        return self._healthy.get(agent_id, True) and agent_id not in self._starting and agent_id not in self._leaving
 
     def is_starting(self, agent_id: int) -> bool:
         """Whether the agent's startup code is still running. Other nodes are not told of such an agent."""
@@ -84,6 +85,13 @@ class HealthMonitor:
     def end_startup(self, agent_id: int) -> None:
         self._starting.discard(agent_id)
 
+    def set_leaving(self, agent_id: int, *, is_on: bool) -> None:
+        """Let an agent count as unhealthy, so that senders prefer its successor. The caller announces the change."""
+        if is_on:
+            self._leaving.add(agent_id)
+        else:
+            self._leaving.discard(agent_id)
+
     def watch(self, agent_id: int, health: HealthCheck | None) -> None:
         """Begin to check an agent, if it has a health check."""
         if health is not None:
@@ -94,6 +102,7 @@ class HealthMonitor:
     async def forget(self, agent_id: int) -> None:
         """Stop checking an agent, and cancel a check that runs."""
         self._healthy.pop(agent_id, None)
+        self._leaving.discard(agent_id)
         await self._stop(agent_id)
 
     async def close(self) -> None:

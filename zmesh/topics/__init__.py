@@ -12,4 +12,5 @@ Clients import the first three modules, which therefore import neither asyncio n
 - ``reader``: reads the batches of a subscription in asyncio, with a timeout.
 - ``retained``: the newest value of each topic and key, in the weak store.
 - ``server``: the handler of a decorated function's agent.
+- ``handover``: moves a decorated function's subscription to the next worker process.
 """

@@ -25,9 +25,12 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import Handler, is_coroutine_function
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.registry.health import HealthCheck
-from zmesh.topics.decorator import SubscriberOptions
+from zmesh.topics.decorator import SubscriberOptions, subscriber_options_of
 from zmesh.topics.local import QUEUE_LIMIT, join, queue_member_id, report_stalls
 from zmesh.topics.topic import Event, decode_event
+
+if typing.TYPE_CHECKING:
+    from zmesh.topics.handover import Handover
 
 logger = logging.getLogger("zmesh.topics")
 # How often an event that has arrived early checks whether the startup code of its object has finished.
@@ -47,6 +50,7 @@ class SubscriberServer:
         middleware: Iterable[Middleware],
         node: NodeParts,
         context: MakeContext,
+        handover: Handover | None,
     ) -> None:
         signature = Signature(function, name)
         self.name = signature.name
@@ -65,13 +69,15 @@ class SubscriberServer:
         self._context = context if signature.takes_context else None
         self._middleware = MiddlewareChain.of(middleware)
         self._node = node
+        self._handover = handover
         self._has_gap = False
 
     async def start(
-        self, options: SubscriberOptions, agent_id: int | None, health: HealthCheck | None, network: object
+        self, concurrency: int | None, agent_id: int | None, health: HealthCheck | None, network: object
     ) -> Agent:
         """Register the agent, and subscribe it."""
-        subscription, concurrency = options
+        subscription, declared = typing.cast("SubscriberOptions", subscriber_options_of(self._function))
+        concurrency = declared if concurrency is None else concurrency
         check_function_options(FunctionOptions(self.name, concurrency))
         if subscription.newest and concurrency != 1:
             raise UsageError(f"{self.name}: newest=True delivers one event at a time, so concurrency has no effect")
@@ -92,7 +98,10 @@ class SubscriberServer:
         report_stalls(self._node, self._mailbox, f"the subscriber {self.name}() of {subscription.topic!r}")
         self._agent.on_missed(self._report_gap)
         try:
-            await join(self._node, self._agent, subscription, self._qualified_name())
+            if self._handover is None:
+                await join(self._node, self._agent, subscription, self._qualified_name())
+            else:
+                await self._handover.start(self._node, self._agent, self._qualified_name())
         except BaseException:
             await self._agent.close()
             raise
@@ -109,7 +118,8 @@ class SubscriberServer:
             logger.warning("the subscriber %s has missed %d events of %r", self.name, missed.count, missed.group)
 
     async def _handle(self, message: ReceivedMessage) -> None:
-        if message.group is None:
+        handover = self._handover
+        if message.group is None or (handover is not None and handover.repeats and handover.is_repeat(message)):
             return
         while self._node.agent_manager.health.is_starting(self._agent.agent_id):
             self._mailbox.record_progress()
@@ -131,6 +141,8 @@ class SubscriberServer:
                 invocation.stop()
             raise_as_failure(error)
             raise
+        if handover is not None and handover.handled is not None:
+            handover.record_handled(message)
 
     def _argument(self, message: ReceivedMessage, topic: str) -> object:
         try:

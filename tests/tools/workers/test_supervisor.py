@@ -23,8 +23,9 @@ from tests.tools.workers.applications import (
 )
 from zmesh.base.config import NAME_PATTERN
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
+from zmesh.tools.workers.names import worker_prefix
 from zmesh.tools.workers.reloader import source_directories
-from zmesh.tools.workers.supervisor import KILL_MARGIN_S, STABLE_S, backoff_s, worker_prefix
+from zmesh.tools.workers.supervisor import KILL_MARGIN_S, STABLE_S, backoff_s
 
 HANG = """
 async def hang():

@@ -326,18 +326,19 @@ def _make(path: Path, schema: Schema) -> None:
         create(connection, schema, is_successor=is_successor)
 
 
-def holds_messages(path: Path) -> bool:
+def holds_messages(path: Path, *, with_received: bool = False) -> bool:
     """Whether a journal contains messages to be sent. This takes no lock, so its own process may open it at any time.
 
     The answer is exact if the last process closed the file. A killed process leaves a write-ahead log, which is not
-    read: then True means that there may be some.
+    read: then True means that there may be some. ``with_received`` also counts the messages that wait for a handler.
     """
     try:
         log = path.with_name(f"{path.name}-wal")
         if log.exists() and log.stat().st_size > 0:
             return True
         with closing(connect_to_read(path)) as connection:
-            return connection.execute("SELECT 1 FROM outbox LIMIT 1").fetchone() is not None
+            query = "SELECT 1 FROM outbox UNION ALL SELECT 1 FROM inbox WHERE ? LIMIT 1"
+            return connection.execute(query, (with_received,)).fetchone() is not None
     except (OSError, sqlite3.Error, UnicodeDecodeError, JournalError):
         return False  # the process that opens the file reports the error
 

@@ -226,6 +226,13 @@ class DurableMessages:
             self._runtime.statistics.dead_letter_dropped += loss.count
         self._incidents.report(kind, source=str(self._storage), reason=loss.detail)
 
+    @property
+    def is_empty(self) -> bool:
+        """Whether the journal is open, and has no message to send or to deliver. It may have dead letters."""
+        if self.outbox is None or self.inbox is None:
+            return False
+        return not (self.inbox.spans.by_row or any(True for _ in self.outbox.all_stored()))
+
     async def drain_and_transfer(self, timeout_s: float) -> None:
         """Before this node leaves, give the messages that it has published to queues to members that are present."""
         if self.outbox is not None:

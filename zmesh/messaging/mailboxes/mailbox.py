@@ -107,7 +107,7 @@ class Mailbox:
         self._timers = handlers.timers
         self._statistics = statistics
         self._watched = losses.watched
-        self._concurrency = concurrency
+        self._concurrency = self._paused_concurrency = concurrency
         self.clock = clock
         self._tracing = tracing
         self._max_bytes = max_bytes
@@ -240,7 +240,7 @@ class Mailbox:
             work.task = task
             in_flight += self._hold(batch, work)
             max_starts -= 1
-            if (self._is_saturated or (not max_starts and self._pause())) and not self.closed:
+            if (self._is_saturated or (not max_starts and self._postpone())) and not self.closed:
                 self._starting_batch = None
                 # Restore the unfiltered iterator. The backlog does its own check for expired messages.
                 batch.messages = messages
@@ -321,7 +321,7 @@ class Mailbox:
         self._starting_batch = None
         return self._hold(work.batch, work)
 
-    def _pause(self) -> bool:
+    def _postpone(self) -> bool:
         """Try to postpone the rest of a batch until the event loop's next tick. Returns whether it was postponed.
 
         Postponed messages wait in the backlog, and could overflow it. So a mailbox never pauses if an overflow would
@@ -735,10 +735,27 @@ class Mailbox:
         self._concurrency = sys.maxsize
         self._is_multiplexed = True
 
-    def stop_starting(self) -> None:
-        """Stop starting handlers, because the node is shutting down. New messages wait in the backlog."""
+    def pause(self) -> None:
+        """Stop starting handlers, because the node shuts down or another takes over. Messages wait in the backlog."""
+        self._paused_concurrency = self._concurrency or self._paused_concurrency
         self._concurrency = 0
         self._is_saturated = True
+
+    def resume(self, first: list[ReceivedMessage]) -> None:
+        """End a pause, if there is one. The messages ``first`` are handled before those in the backlog."""
+        self._concurrency = self._concurrency or self._paused_concurrency
+        self._is_saturated = self._suspended >= self._concurrency
+        self.backlog.put_back(Batch(iter(first), len(first), UNMETERED, None, 0, None, end=len(first)))
+        self._start_soon()
+        self.backlog.notify_ready()
+
+    def take_waiting(self) -> list[ReceivedMessage]:
+        """Remove the waiting messages that need no answer, for another process. Their senders see them as handled."""
+        batches = [batch for batch in self.backlog if batch.reply_to is None and not batch.is_durable]
+        taken = [message for batch in batches for message in self.backlog.take_out(batch, batch.left)]
+        for message in taken:
+            self._watched.ended(message)
+        return taken
 
     def close(self) -> None:
         """Drop the queued messages, report them as lost, and end every ``async for`` loop over the agent."""
@@ -1075,7 +1092,7 @@ class Mailboxes(dict[int, Mailbox]):
     async def stop_handlers(self, sparing: asyncio.Task[Any] | None) -> None:
         """Stop starting handlers, and cancel the running handlers. The task ``sparing`` is not cancelled."""
         for mailbox in self.values():
-            mailbox.stop_starting()
+            mailbox.pause()
         await self.handlers.close(sparing)
 
     def policy_changed(self) -> None:

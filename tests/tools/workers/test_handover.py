@@ -1,0 +1,120 @@
+"""Replacing the only worker loses, repeats and reorders no event, and a node delivers its former workers' messages."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import signal
+import threading
+from pathlib import Path
+
+import pytest
+
+import zmesh
+from tests.tools.programs import PATIENCE_S, config_of, run_via_node, soon, start_node
+from tests.tools.workers.applications import events, notes, supervisor, write_app
+
+SUBSCRIBERS = """
+def handle(kind, number):
+    time.sleep(0.06)
+    note(f"{kind} {number} {VERSION}")
+
+@zmesh.subscriber("plain")
+def plain(number: int) -> None:
+    handle("plain", number)
+
+@zmesh.subscriber("queued", queue="workers")
+def queued(number: int) -> None:
+    handle("queued", number)
+
+@zmesh.subscriber("stored", queue="workers", durable=True)
+def stored(number: int) -> None:
+    handle("stored", number)
+
+@zmesh.subscriber("copied")
+def copied(number: int) -> None:
+    handle("copied", number)
+"""
+IS_DURABLE = {"plain": False, "queued": False, "stored": True, "copied": True}
+
+SHOP = """
+@zmesh.function
+async def order(context: zmesh.Context, number: int) -> str:
+    await context.network.topic("orders", int).publish(number, durable=True)
+    return context.network.node_id
+"""
+
+
+def handled(home: Path, kind: str) -> list[int]:
+    return [int(line.split()[1]) for line in notes(home) if line.startswith(kind)]
+
+
+@pytest.mark.parametrize("reloads", [False, pytest.param(True, marks=pytest.mark.slow)])
+def test_replacing_the_only_worker_handles_each_event_once_and_in_order(tmp_path: Path, reloads: bool) -> None:
+    published = []
+    is_over = threading.Event()
+
+    def publish(mesh: zmesh.BlockingClient) -> None:
+        for number in itertools.count():
+            for kind, is_durable in IS_DURABLE.items():
+                mesh.topic(kind, int).publish(number, durable=is_durable)
+            published.append(number)
+            # The first events are a backlog, which the old worker does not finish.
+            if number > 40 and is_over.wait(0.08):
+                return
+
+    write_app(tmp_path, SUBSCRIBERS)
+    with supervisor(tmp_path, 1, *["--reload"] * reloads) as node:
+        node.event("banner")
+        with zmesh.connect(config_of(tmp_path)) as mesh:
+            publisher = threading.Thread(target=publish, args=(mesh,))
+            publisher.start()
+            try:
+                soon(lambda: notes(tmp_path), "no event is handled")
+                write_app(tmp_path, SUBSCRIBERS, version=2)
+                if not reloads:
+                    node.signal(signal.SIGHUP)
+                    node.event("workers_restarted")
+                soon(lambda: any(line.endswith(" 2") for line in notes(tmp_path) if "plain" in line), "the code is old")
+            finally:
+                is_over.set()
+                publisher.join()
+        soon(lambda: all(published[-1] in handled(tmp_path, kind) for kind in IS_DURABLE), "events are missing")
+        assert len(events(node, "worker_started")) == (2 if reloads else 3)
+    for kind in IS_DURABLE:
+        # A reload interrupts the event in progress, and a durable one is then handled again.
+        numbers = handled(tmp_path, kind)
+        assert [number for number, _ in itertools.groupby(numbers)] == published, kind
+        assert len(numbers) <= len(published) + reloads, kind
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("arguments", [("--agent", "app", "--workers", "1"), ()])
+def test_node_delivers_what_a_former_worker_has_published(tmp_path: Path, arguments: tuple[str, ...]) -> None:
+    def waiting() -> int:
+        ended = run_via_node("dead-letters", "list", "--json", "--waiting", "--node", "desk/worker-2", home=tmp_path)
+        assert ended.returncode == 0, ended.stderr
+        return sum(json.loads(line).get("messages", 0) for line in ended.stdout.splitlines())
+
+    write_app(tmp_path, SHOP)
+    with supervisor(tmp_path, 2) as node, zmesh.connect(config_of(tmp_path)) as mesh:
+        node.event("banner")
+        mesh.topic("orders", int).subscribe(queue="billing", durable=True).close()
+        publishers = [mesh.remote("order", timeout_s=PATIENCE_S)(number) for number in range(12)]
+    of_former = [number for number, name in enumerate(publishers) if name == "desk/worker-2"]
+    assert of_former
+    with start_node(tmp_path, "--name", "desk", *arguments) as node:
+        node.event("banner")
+        with zmesh.connect(config_of(tmp_path)) as mesh:
+
+            def is_delivering() -> bool:
+                return any(each.node_id == "desk/worker-2" for each in mesh.registry.nodes(zmesh.NodeStatus.ACTIVE))
+
+            soon(is_delivering, "no process has the former worker's name")
+            assert waiting() == len(of_former)
+            with mesh.topic("orders", int).subscribe(queue="billing", durable=True) as orders:
+                received = []
+                while not set(of_former) <= set(received):
+                    received.append(orders.receive(PATIENCE_S).value)
+            assert [number for number in received if number in of_former] == of_former
+            soon(lambda: not is_delivering(), "the delivery process stays")

@@ -1,0 +1,128 @@
+"""``FormerWorkers``: delivers the durable messages in the journals of workers that no longer run.
+
+Only a node with the journal's name can do that without changing the order and the ids of the messages. So a worker
+process without user code, the *delivery process*, runs under that name until the journal is empty.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from zmesh import AgentNetwork, IncidentKind
+from zmesh.base.sqlite.files import holds_messages
+from zmesh.node.network import node_of
+from zmesh.tools.framework.options import NodeSettings, keystore_of
+from zmesh.tools.framework.terminal import cancelled
+from zmesh.tools.hash_seed import seed_of
+from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S
+from zmesh.tools.workers.channel import Join, Load
+from zmesh.tools.workers.names import DELIVERY_PID_FILE, worker_number, worker_settings
+from zmesh.tools.workers.process import ForkServer, WorkerFailed, WorkerProcess
+from zmesh.tools.workers.reloader import WorkingDirectory
+
+CHECK_S: Final = 2.0  # Journals are checked repeatedly, because a dead letter may be replayed at any time.
+OVERDUE_S: Final = 15.0  # A journal that is not empty after this long is reported.
+RETRY_S: Final = 30.0  # after a delivery process has failed
+
+
+class FormerWorkers:
+    """Runs a delivery process for each unused worker name of this node whose journal has messages."""
+
+    def __init__(self, network: AgentNetwork, settings: NodeSettings, is_used: Callable[[str], bool]) -> None:
+        """``is_used`` returns whether a worker has a name, or is about to take it."""
+        self._network = network
+        self._settings = dataclasses.replace(settings, agent=(), worker_memory_limit=None)
+        self._is_used = is_used
+        self._keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
+        self._incidents = node_of(network).plane.runtime.incidents
+        self._deliveries: dict[str, asyncio.Task[None]] = {}
+        self._checked: dict[str, int] = {}  # the version of each journal that has needed no delivery
+        self.workers_changed = asyncio.Event()
+
+    async def run(self) -> None:
+        """Deliver until cancelled. A node without such journals only waits for ``workers_changed``."""
+        try:
+            while True:
+                self.workers_changed.clear()
+                journals = await asyncio.to_thread(self._keystore.journals)
+                own = self._network.node_id
+                unused = [name for name in journals if worker_number(own, name) and not self._is_used(name)]
+                for name in unused:
+                    await self._check(name, journals[name])
+                with contextlib.suppress(TimeoutError):
+                    await asyncio.wait_for(self.workers_changed.wait(), CHECK_S if unused else None)
+        finally:
+            await asyncio.gather(*map(self.release, list(self._deliveries)))
+
+    async def release(self, name: str) -> None:
+        """Stop the delivery process with this name, if there is one."""
+        if (delivery := self._deliveries.get(name)) is not None:
+            if not delivery.cancelling():
+                delivery.cancel()
+            await asyncio.wait([delivery])
+        self._checked.pop(name, None)
+
+    async def _check(self, name: str, path: Path) -> None:
+        if name in self._deliveries and not self._deliveries[name].done():
+            return
+        version = _version_of(path)
+        if self._checked.get(name) == version:
+            return
+        if any(node.node_id == name for node in await asyncio.to_thread(self._keystore.running)):
+            return
+        self._checked[name] = version
+        if await asyncio.to_thread(holds_messages, path, with_received=True) and not self._is_used(name):
+            self._deliveries[name] = asyncio.ensure_future(self._deliver(name, path))
+
+    async def _deliver(self, name: str, path: Path) -> None:
+        reason = (
+            f"the former worker {name} has durable messages that cannot be delivered yet: start their receivers. "
+            f"'zmesh dead-letters list --waiting --node {name}' shows those that it has to send"
+        )
+        overdue = asyncio.get_running_loop().call_later(
+            OVERDUE_S, lambda: self._incidents.begin(IncidentKind.MESSAGES_ELSEWHERE, source=name, reason=reason)
+        )
+        try:
+            process = await self._run_process(name, path.with_name(DELIVERY_PID_FILE))
+            if process.is_drained:
+                self._checked[name] = _version_of(path)
+            else:
+                await asyncio.sleep(RETRY_S if process.has_failed else CHECK_S)
+                self._checked.pop(name, None)
+        finally:
+            overdue.cancel()
+            self._incidents.end(IncidentKind.MESSAGES_ELSEWHERE, source=name)
+
+    async def _run_process(self, name: str, pid_file: Path) -> WorkerProcess:
+        settings = worker_settings(self._network, self._settings, name)
+        process = WorkerProcess(0, name, Load(settings, name.partition("/")[2], False, WorkingDirectory(b"", b"")))
+        fork_server = ForkServer(seed_of(node_of(self._network).home.identity.gate_public), None)
+        watching = asyncio.ensure_future(process.watch(fork_server))
+        try:
+            with contextlib.suppress(WorkerFailed):
+                await process.wait_until_loaded()
+                with contextlib.suppress(OSError):
+                    await asyncio.to_thread(pid_file.write_text, str(process.pid))
+                process.send(Join(is_drained=False, is_replacement=False, only_delivers=True))
+                await process.wait_until_exited()
+        finally:
+            process.request_stop(skips_grace_period=True)
+            await process.kill_after(STOP_TIMEOUT_S)
+            await cancelled(watching)
+            await fork_server.close()
+            with contextlib.suppress(OSError):
+                await asyncio.to_thread(pid_file.unlink)
+        return process
+
+
+def _version_of(path: Path) -> int:
+    """A number that changes whenever a process has written to a journal and closed it."""
+    try:
+        return path.stat().st_mtime_ns
+    except OSError:
+        return 0

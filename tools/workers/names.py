@@ -1,0 +1,60 @@
+"""The names of a node's workers, and the settings that go with them."""
+
+from __future__ import annotations
+
+import dataclasses
+import zlib
+from typing import TYPE_CHECKING, Final
+
+from zmesh.base.config import parse_advertised, parse_listen
+from zmesh.tools.framework.options import NodeSettings
+
+if TYPE_CHECKING:
+    from zmesh import AgentNetwork
+
+MAX_PREFIX_CHARS: Final = 18  # a node's name has at most 31 characters after the slash
+WORKERS_AT_USUAL_PORTS: Final = 65  # the range from 7650 has room for 100 nodes; further workers take random ports
+# This file lies beside a former worker's journal while a delivery process has it open (``former_workers.py``).
+DELIVERY_PID_FILE: Final = "delivery.pid"
+
+
+def worker_prefix(node_id: str) -> str:
+    """The names of a supervisor's workers, without their numbers. A machine may have several supervisors."""
+    machine, _, own = node_id.partition("/")
+    if len(own) > MAX_PREFIX_CHARS:
+        own = f"{own[: MAX_PREFIX_CHARS - 8]}{zlib.crc32(own.encode()):08x}"
+    return f"{machine}/{own}-worker-" if own else f"{machine}/worker-"
+
+
+def worker_number(supervisor: str, node_id: str) -> int:
+    """The number of one of this supervisor's workers, or 0 for any other node."""
+    number = node_id.removeprefix(worker_prefix(supervisor))
+    return int(number) if number != node_id and number.isdecimal() else 0
+
+
+def worker_settings(network: AgentNetwork, settings: NodeSettings, name: str) -> NodeSettings:
+    """A worker finds the mesh through its supervisor, which alone has the well-known port, the vote and the gateway."""
+    from zmesh.node.network import node_of  # 'zmesh --help' does not import the library
+
+    host, port = parse_listen(settings.listen)
+    has_usual_ports = port is None and worker_number(network.node_id, name) <= WORKERS_AT_USUAL_PORTS
+    return dataclasses.replace(
+        settings,
+        name=name,
+        home=network.config.home.absolute(),
+        mesh=network.info().mesh,
+        join=None,
+        listen=settings.listen if has_usual_ports else _address(host, 0),
+        advertise=tuple(each for each in settings.advertise if parse_advertised(each)[1] is None),
+        bootstrap=(_address(*node_of(network).local_address),),
+        discover=(),
+        mdns=False,
+        voter=False,
+        relay=False,
+        http=None,
+        zmq=None,
+    )
+
+
+def _address(host: str, port: int) -> str:
+    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"

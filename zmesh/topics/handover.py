@@ -1,0 +1,246 @@
+"""Moves a subscription from one process to its successor, so that no event is lost, repeated or reordered.
+
+Both processes are subscribed for a moment, but only one of them handles events. A supervisor orders the steps, and
+carries the predecessor's waiting events to the successor (docs/design/24-workers.md).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import enum
+import logging
+from contextlib import suppress
+from typing import Any, Final
+from zlib import crc32
+
+from msgspec import Struct
+
+from zmesh.base.model import Encoding, MessagePriority, MessageType
+from zmesh.base.wildcards import matches
+from zmesh.errors import NetworkError
+from zmesh.functions.backends.node_interface import NodeParts
+from zmesh.messaging.agent import Agent
+from zmesh.messaging.outbox import Origin, ReceivedMessage
+from zmesh.security.policy.rules import Act
+from zmesh.topics.backend import SubscribeOptions
+from zmesh.topics.local import join
+
+logger = logging.getLogger("zmesh.topics")
+
+# Publishers send durable events only a few ahead, so a subscriber has finished them once it was idle for this long.
+IDLE_S: Final = 0.25
+# A backlog of durable events delays a reload by at most this long.
+MAX_DURABLE_S: Final = 20.0
+POLL_S: Final = 0.02
+# A stand-in unsubscribes when its events need this much memory, because its successor may never start.
+MAX_KEPT_BYTES: Final = 64 * 1024 * 1024
+EVENT_OVERHEAD_BYTES: Final = 512
+
+
+class Step(enum.Enum):
+    """The steps of a handover, in their order."""
+
+    PAUSE = "pause"
+    """The predecessor begins no more events, and asks publishers to prefer other members of its queue group."""
+    SUBSCRIBE = "subscribe"
+    """The successor subscribes, but handles nothing yet."""
+    RELEASE = "release"
+    """The predecessor unsubscribes, finishes its running and its durable events, and returns the others."""
+    RESUME = "resume"
+    """The successor handles the returned events, and then its own. If it has died, the predecessor does."""
+
+
+class _ReturnedOrigin(Origin):
+    """Marks a message as one that the predecessor has returned."""
+
+
+class WaitingEvent(Struct, array_like=True):
+    """An event that its subscriber has not begun."""
+
+    topic: str
+    key: str
+    payload: bytes
+    encoding: Encoding
+    message_id: str
+    is_durable: bool
+    node_id: str
+    from_agent: int
+    timestamp: int
+    trace: dict[str, str]
+
+    @classmethod
+    def of(cls, message: ReceivedMessage) -> WaitingEvent:
+        content = message.group or "", message.key, bytes(message.payload), message.encoding
+        sender = message.sender_node or "", message.from_agent, message.timestamp, message.trace_headers
+        return cls(*content, message.message_id, message.is_durable, *sender)
+
+    def message(self) -> ReceivedMessage:
+        origin = _ReturnedOrigin(
+            self.node_id, "", self.topic, on_progress=(lambda _: None) if self.is_durable else None
+        )
+        head = self.from_agent, None, self.payload, MessageType.BROADCAST, self.timestamp, 0, MessagePriority.NORMAL
+        return ReceivedMessage(*head, self.message_id, self.encoding, origin, _key=self.key, _trace=self.trace or None)
+
+
+class Remainder(Struct):
+    """What a subscriber leaves to its successor."""
+
+    events: list[WaitingEvent] = []
+    # These are the fingerprints of events that the successor may receive too. It skips its own copies.
+    repeats: list[str] = []
+
+
+def follows_state(subscription: SubscribeOptions) -> bool:
+    """Whether a subscriber needs the current values as soon as it starts. It then takes nothing from a predecessor."""
+    return subscription.last_values or subscription.newest
+
+
+def _fingerprint(message: ReceivedMessage) -> str:
+    """What all subscribers' copies of an event have in common. Each copy of a durable event has its own id."""
+    if message.is_durable:
+        return f"{message.sender_node} {message.timestamp} {message.group} {crc32(message.payload)}"
+    return message.message_id
+
+
+class Handover:
+    """One subscriber's part in handovers, as the predecessor or as the successor."""
+
+    def __init__(self, subscription: SubscribeOptions) -> None:
+        self.subscription = subscription
+        self.has_predecessor = False
+        self._is_subscribed = False
+        self.repeats: set[str] = set()
+        # From ``PAUSE`` on, this collects the fingerprints of the durable events that are still handled here.
+        self.handled: list[str] | None = None
+
+    async def start(self, node: NodeParts, agent: Agent, function: str = "") -> None:
+        """Subscribe the agent, unless it has to wait for its predecessor. Raises ``Refused``."""
+        self._node = node
+        self._agent = agent
+        self._function = function
+        self._mailbox = node.plane.mailboxes[agent.agent_id]
+        if self.has_predecessor and not follows_state(self.subscription):
+            node.plane.runtime.access.check(Act.SUBSCRIBE, self.subscription.topic, agent.agent_id)
+            self._mailbox.pause()
+        else:
+            await self._subscribe()
+
+    def is_repeat(self, message: ReceivedMessage) -> bool:
+        """Whether the predecessor has handled or returned another copy of this event."""
+        if isinstance(message._origin, _ReturnedOrigin) or _fingerprint(message) not in self.repeats:
+            return False
+        self.repeats.remove(_fingerprint(message))
+        return True
+
+    def record_handled(self, message: ReceivedMessage) -> None:
+        if self.handled is not None and message.is_durable:
+            self.handled.append(_fingerprint(message))
+
+    async def perform(self, step: Step, remainder: Remainder, timeout_s: float) -> Remainder:
+        """``RELEASE`` waits up to ``timeout_s`` for running events, and returns the remainder that ``RESUME`` takes."""
+        if self._mailbox.closed:  # The user's code has closed the agent.
+            return Remainder()
+        if step is Step.RELEASE:
+            return await self._release(timeout_s)
+        if step is Step.PAUSE:
+            await self._pause()
+        else:
+            await self._subscribe()
+        if step is Step.RESUME:
+            self.handled = None
+            self._set_leaving(is_on=False)
+            self.repeats = set(remainder.repeats)
+            self.resume([event for event in remainder.events if matches(self.subscription.topic, event.topic)])
+        return Remainder()
+
+    def resume(self, events: list[WaitingEvent]) -> None:
+        """Handle these events, and then those that wait in the mailbox."""
+        self._mailbox.resume([event.message() for event in events])
+
+    async def _subscribe(self) -> None:
+        if not self._is_subscribed:
+            self._is_subscribed = True
+            await join(self._node, self._agent, self.subscription, self._function)
+
+    async def _unsubscribe(self) -> None:
+        self._is_subscribed = False
+        with suppress(NetworkError):
+            await self._agent.leave_group(self.subscription.topic)
+
+    async def _pause(self) -> None:
+        if follows_state(self.subscription):
+            await self._unsubscribe()
+        elif self.subscription.queue is None:
+            self.handled = []
+            self._mailbox.pause()
+        else:
+            self._set_leaving(is_on=True)
+
+    def _set_leaving(self, *, is_on: bool) -> None:
+        if self.subscription.queue is not None:
+            self._node.agent_manager.health.set_leaving(self._agent.agent_id, is_on=is_on)
+            self._node.agent_manager.announce(self._agent.agent_id)
+
+    async def _release(self, timeout_s: float) -> Remainder:
+        if follows_state(self.subscription):
+            return Remainder()
+        if self.subscription.queue is None:
+            await self._unsubscribe()
+        waiting = [each for each in self._mailbox.take_waiting() if each.group and not self.is_repeat(each)]
+        events = list(map(WaitingEvent.of, waiting))
+        self.resume([])
+        try:
+            await self._wait_until_idle(timeout_s)
+        except asyncio.CancelledError:
+            self.resume(events)
+            raise
+        if self.handled is None:
+            return Remainder(events)
+        return Remainder(events, [*self.handled, *map(_fingerprint, waiting)])
+
+    async def _wait_until_idle(self, timeout_s: float) -> None:
+        """Wait for ``timeout_s``, or longer while durable events that no other member can take are being handled."""
+        clock = self._node.plane.runtime.clock
+        began = busy_at = progress_at = clock()
+        delivered = self._mailbox.delivered
+        while clock() < min(busy_at + IDLE_S, progress_at + timeout_s, began + max(timeout_s, MAX_DURABLE_S)):
+            handled = len(self.handled or ())
+            await asyncio.sleep(POLL_S)
+            if self._mailbox.running or self._mailbox.backlog or self._mailbox.delivered != delivered:
+                busy_at = clock()
+                delivered = self._mailbox.delivered
+            if len(self.handled or ()) > handled:
+                progress_at = clock()
+
+
+class StandIn(Handover):
+    """Keeps a subscriber's events between the exit of its process and the start of the next one."""
+
+    def __init__(self, subscription: SubscribeOptions) -> None:
+        super().__init__(subscription)
+        self.has_predecessor = True
+        self._kept: list[ReceivedMessage] = []
+        self._kept_bytes = 0
+
+    async def _subscribe(self) -> None:
+        if not self.subscription.durable:  # Its events wait in journals, from where they arrive in order.
+            with suppress(NetworkError):  # The worker's own subscription then fails too, and reports why.
+                await super()._subscribe()
+
+    async def keep(self, message: Any) -> None:
+        """The handler of the stand-in's agent."""
+        if message.group is None or self.is_repeat(message):
+            return
+        self._kept.append(message)
+        self._kept_bytes += len(message.payload) + EVENT_OVERHEAD_BYTES
+        if self._kept_bytes > MAX_KEPT_BYTES and self._is_subscribed:
+            logger.warning("no more events of %r are kept until a worker has started", self.subscription.topic)
+            await self._unsubscribe()
+
+    async def _release(self, timeout_s: float) -> Remainder:
+        remainder = await super()._release(timeout_s)
+        events = [*map(WaitingEvent.of, self._kept), *remainder.events]
+        repeats = [*remainder.repeats, *map(_fingerprint, self._kept)] if self.subscription.queue is None else []
+        self._kept = []
+        self._kept_bytes = 0
+        return Remainder(events, repeats)
