@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -9,7 +11,9 @@ import pytest
 
 import zmesh
 from tests.client.test_programs import output_of
-from tests.support.real_meshes import PATIENCE_S
+from tests.support.real_meshes import PATIENCE_S, node_of
+from zmesh.state.strong.store import lease_in
+from zmesh.testing import inspect_node
 
 
 @pytest.mark.parametrize("api_kind", ["blocking", "async", "network", "blocking-own-node", "async-own-node"])
@@ -24,7 +28,7 @@ def test_lock_has_one_holder_and_its_fence_ends_with_it(api, caplog):
             assert not lock.is_lost
             tokens.append(lock.fencing_token)
             report.put("on time", fence=lock.fence)
-            with pytest.raises(zmesh.RequestTimeout, match="did not become free"):
+            with pytest.raises(zmesh.RequestTimeout, match=f"not become free .* 'door' .* process {os.getpid()} on"):
                 api.coordinator.lock("door", timeout_s=0).acquire()
             with pytest.raises(zmesh.UsageError, match="already held"):
                 lock.acquire()
@@ -49,18 +53,67 @@ def test_threads_of_one_client_exclude_each_other(api):
 
 
 @pytest.mark.parametrize("api_kind", ["blocking", "async"])
-def test_lock_is_lost_with_its_node_but_stays_taken_until_its_holder_has_finished(api, node):
-    for _ in range(2):
-        with api.coordinator.lock("door", ttl_s=600, timeout_s=0) as lock:
-            node.do(node.clients.drain())
-            node.stop_accepting()
-            lock.lost()
-            assert not lock.is_held
-            node.accept()
-            with pytest.raises(zmesh.LockLost):
-                api.state.strong("report").put(b"late", fence=lock.fence)
-            assert [holder.name for holder in node.do(node.network.coordinator.holders())] == ["door"]
-        assert node.do(node.network.coordinator.holders()) == []
+def test_lock_outlasts_restarts_of_its_node(api, node, make_worker, caplog):
+    with api.coordinator.lock("door", ttl_s=600, timeout_s=0, raise_if_lost=True) as lock:
+        for is_graceful in (True, False):
+            if is_graceful:
+                node.do(node.clients.drain())
+            renewed_until = lock.held_until
+            node.leave()
+            node = make_worker()
+            node.serve()
+            node.until(lambda until=renewed_until: lock.held_until > until, "the next node has renewed the lease")
+            api.state.strong("report").put(b"on time", fence=lock.fence)
+            with pytest.raises(zmesh.RequestTimeout, match=f"the process {os.getpid()} on the machine worker"):
+                node.do(node.network.coordinator.lock("door", timeout_s=0).acquire())
+    assert node.do(node.network.coordinator.holders()) == []
+    assert "lost" not in caplog.text
+
+
+@pytest.mark.parametrize("api_kind", ["blocking", "async"])
+def test_lock_that_has_ended_during_a_restart_is_not_resumed(api, node, caplog):
+    def lose(lock):
+        node.stop_accepting()
+        node.do(node_of(node.network).state_host.strong.client.revoke(lease_in(lock.fence), PATIENCE_S))
+        node.accept()
+        lock.lost()
+        assert not lock.is_held
+
+    with api.coordinator.lock("door", ttl_s=600) as lock:
+        lose(lock)
+    assert [record.levelname for record in caplog.records if "before its holder" in record.message] == ["ERROR"]
+    (incident,) = inspect_node(node.network).incidents_of("lease_lost")
+    assert f"{os.getpid()} has lost the lock 'door'" in incident.reason
+    strict = api.coordinator.lock("door", ttl_s=600, raise_if_lost=True)
+    with pytest.raises(zmesh.LockLost, match="'door' was lost before its holder had finished"), strict:
+        lose(strict)
+    with pytest.raises(ZeroDivisionError), strict:
+        lose(strict)
+        raise ZeroDivisionError
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_stopping_node_renews_locks_until_its_calls_have_ended(api, node):
+    may_end = threading.Event()
+    has_begun = threading.Event()
+
+    def work() -> None:
+        has_begun.set()
+        may_end.wait(PATIENCE_S)
+
+    node.serve(zmesh.function(work))
+    with ThreadPoolExecutor(1) as threads, api.coordinator.lock("door", ttl_s=3) as lock:
+        threads.submit(api.remote("work"))
+        assert has_begun.wait(PATIENCE_S)
+        draining = asyncio.run_coroutine_threadsafe(node.clients.drain(), node.loop)
+        node.until(lambda: node.clients.is_closing, "the node is stopping")
+        renewed_until = lock.held_until
+        node.until(lambda: lock.held_until > renewed_until + 0.5, "a renewal")
+        assert node.members() == ["worker"], "the client needs no node of its own"
+        may_end.set()
+        draining.result(PATIENCE_S)
+        node.stop_accepting()
+        node.accept()
 
 
 @pytest.mark.parametrize("api_kind", ["blocking", "async"])

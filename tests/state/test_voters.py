@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
+from random import Random
 
 import pytest
 
@@ -15,13 +16,16 @@ from zmesh.state.protocol.raft.messages import Configuration
 from zmesh.state.strong.access_check import needs_of
 from zmesh.state.strong.voters import (
     CHOICE_PREFIX,
+    SHORTLIST,
     AvailableNode,
     PlannedMembers,
     VoterPlan,
     VoterPlanner,
     VoterSettings,
     available_nodes,
+    choose_voters,
     refusal_of,
+    shortlist,
 )
 
 MARKS = {
@@ -403,3 +407,25 @@ def test_a_forked_process_is_a_worker_though_it_imports_zmesh_later() -> None:
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert done.stdout.split() == ["True", "False"]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_shortlist_of_a_large_mesh_leads_to_the_same_voters(seed: int) -> None:
+    random = Random(seed)
+    nodes = [
+        AvailableNode(
+            f"n{age}",
+            zone="main" if age < 250 else random.choice("ab"),
+            incarnation=age,
+            machine="crowded" if age < 100 else f"m{age}",
+            voter_preference=random.choice([VoterPreference.NAMED, VoterPreference.NO_VOTE]),
+            voter_count=7 if age == 240 else 0,
+            is_relayed=random.random() < 0.3,
+        )
+        for age in range(300)
+    ]
+    plan = VoterPlan((f"n{random.randrange(300)}",), {f"n{random.randrange(300)}": True, "n100": False})
+    short = shortlist(nodes, {"n230"}, plan, lambda name: True)
+    assert len(short) <= 2 * SHORTLIST + 2
+    assert {"n230", "n240"} <= {node.name for node in short}
+    assert choose_voters(short, plan, 7) == choose_voters(nodes, plan, 7)

@@ -40,7 +40,7 @@ from zmesh.registry.member_table import RegistryEventKind
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import KEYED
 from zmesh.security.policy.rules import Act
-from zmesh.state.api.locks import TTL_S, Locks, checked_lock_name
+from zmesh.state.api.locks import LEADER, TTL_S, Locks, checked_lock_name
 from zmesh.state.strong.access_check import LOCKS, WORK
 from zmesh.state.strong.store import Election, StrongStore, queue_position
 
@@ -98,6 +98,7 @@ LIVENESS_EVENTS: Final = (
     RegistryEventKind.NODE_RESTARTED,
     RegistryEventKind.NODE_RECOVERED,
     RegistryEventKind.NODE_JOINED,
+    RegistryEventKind.NODE_FORGOTTEN,
 )
 
 
@@ -121,7 +122,7 @@ class Coordination(Locks):
         may_be_busy: Callable[[str], bool] = lambda _node_id: False,
     ) -> None:
         """Internal. ``may_be_busy(node_id)`` returns whether an unresponsive node could be busy rather than dead."""
-        super().__init__(store, plane.runtime.node_id)
+        super().__init__(store, plane.runtime.node_id, plane.runtime.transports.pid)
         self._validity_s = validity_s_of(dead_after_s)
         self._partitions = partitions
         self._agent_manager = messenger
@@ -143,7 +144,7 @@ class Coordination(Locks):
 
     def leader(self, group: str) -> Election:
         """Return the leader election with this group name. Raises ``UsageError`` if the name is invalid."""
-        return Election(self._store, f"~leader/{checked_lock_name(group)}/")
+        return Election(self._store, f"{LEADER}/{checked_lock_name(group)}/", self._label)
 
     async def holders(self, *, timeout_s: float = HOLDERS_TIMEOUT_S) -> list[Holder]:
         """Return the current holders of all locks, elections and singletons.

@@ -281,6 +281,7 @@ class SimulatedTransports:
     """The ``Transports`` of a simulated node. ``take`` is called in its loop with each message for it."""
 
     def __init__(self, host: Host, loop: VirtualLoop) -> None:
+        self.pid = 1
         self._host = host
         self._loop = loop
         self._transports: list[ref[SimulatedTransport]] = []  # each ends with its link

@@ -11,6 +11,7 @@ only after that marker. If a connection breaks, the link resends all unacknowled
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 import socket
 from collections.abc import Callable
@@ -336,6 +337,7 @@ class NodeTransports:
         self.lease_clock: Callable[[], float] = clock_with_sleep()
         # The wall clock stays in nanoseconds, because a wrapper that converts the unit would cost an extra call.
         self.wall_ns: Callable[[], int] = time_ns
+        self.pid = os.getpid()
         self._loop = loop
         self._context = context
         self._keys = keys

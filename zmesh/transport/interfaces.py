@@ -166,6 +166,8 @@ class Transports(Protocol):
     peer publishes. The clocks are here so that a simulation replaces time and network together.
     """
 
+    pid: int  # of the node's process; a simulation has a constant, because the number appears in messages
+
     def clock(self) -> float:
         """The monotonic clock, in seconds."""
 

@@ -17,6 +17,7 @@ from tests.support.etcds import Etcd, need_etcd
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, until
 from zmesh.state.api.strong_keys import Transaction
 from zmesh.state.channel import Service
+from zmesh.state.protocol.kv_store import AgeRange
 from zmesh.testing import inspect_node
 
 
@@ -146,6 +147,23 @@ async def test_waiting_too_long_for_a_lock_times_out(home: Path, strong: str | N
             waited.match("the lock did not become free")
         async with b.coordinator.lock("door", timeout_s=PATIENCE_S):
             pass
+
+
+@in_loop
+async def test_keys_are_read_by_their_age(home: Path, strong: str | None) -> None:
+    async with pair(home, strong) as (a, b):
+        created = {name: await a.state.strong(f"queue/{name}").put(b"") for name in "cadb"}
+        await a.state.strong("queue/c").put(b"changed")
+        store = node_of(b).state_host.strong.client
+
+        async def names(**choice: int) -> str:
+            (page,) = (await store.read((AgeRange("queue/", **choice),), PATIENCE_S)).answers
+            assert not page.more, "the caller would read all keys"
+            return "".join(item.key[-1] for item in page.items)
+
+        assert await names(count=3) == "cad"
+        assert await names(count=2, created_by=created["d"]) == "da"
+        assert await names(count=2, created_by=created["c"]) == "c"
 
 
 @in_loop

@@ -599,7 +599,7 @@ class BlockingLock:
         return self._lock.fence
 
     def lost(self) -> None:
-        """Wait until the lock is lost: its lease could not be renewed in time, or the client's node has stopped."""
+        """Wait until the lock is lost, because its lease could not be renewed in time."""
         run_blocking(self._lock.lost())
 
     def acquire(self) -> Self:
@@ -613,14 +613,17 @@ class BlockingLock:
         return self
 
     def release(self) -> None:
-        """Release the lock. If the store cannot be reached, this is tried again in the background."""
+        """Release the lock. If the store cannot be reached, this is tried again in the background.
+
+        If the lock was lost before, this logs an error, or raises ``LockLost`` with ``raise_if_lost``.
+        """
         run_blocking(self._lock.release())
 
     def __enter__(self) -> Self:
         return self.acquire()
 
-    def __exit__(self, *_: object) -> None:
-        self.release()
+    def __exit__(self, *error: object) -> None:
+        run_blocking(self._lock.__aexit__(*error))
 
 
 @exported_from("zmesh")
@@ -630,7 +633,9 @@ class BlockingLocks:
     def __init__(self, sender: BlockingSender) -> None:
         self._locks = attached_locks(sender)
 
-    def lock(self, name: str, *, ttl_s: float = TTL_S, timeout_s: float | None = None) -> BlockingLock:
+    def lock(
+        self, name: str, *, ttl_s: float = TTL_S, timeout_s: float | None = None, raise_if_lost: bool = False
+    ) -> BlockingLock:
         """Return a lock for the whole mesh: ``with mesh.coordinator.lock("door"):``.
 
         Args:
@@ -638,5 +643,6 @@ class BlockingLocks:
             ttl_s: If the holder's node dies, the next holder gets the lock after this time at most. With less than
                 3 s, a holder may also lose the lock when the leader of the Raft store dies.
             timeout_s: How long to wait for the lock: None for no limit, or 0 to take the lock only if it is free.
+            raise_if_lost: Raise ``LockLost`` at the end of the block if the lock was lost. By default, that is logged.
         """
-        return BlockingLock(self._locks.lock(name, ttl_s=ttl_s, timeout_s=timeout_s))
+        return BlockingLock(self._locks.lock(name, ttl_s=ttl_s, timeout_s=timeout_s, raise_if_lost=raise_if_lost))

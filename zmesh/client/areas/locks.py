@@ -13,8 +13,8 @@ from msgspec import Struct
 
 from zmesh.base.process.portability import clock_with_sleep
 from zmesh.client.sender import BlockingSender, ReplyStream, RequestSender, run_blocking
-from zmesh.errors import LockLost, NetworkError, RequestTimeout, UsageError
-from zmesh.node.clients.messages import Op, decode
+from zmesh.errors import LockLost, NetworkError, PeerLost, RequestTimeout, UsageError
+from zmesh.node.clients.messages import Op, Options, decode
 from zmesh.node.clients.state_messages import state_request
 from zmesh.state.api.locks import IN_USE, Locks, LockSettings
 from zmesh.state.api.strong_keys import Fence
@@ -26,7 +26,10 @@ logger = logging.getLogger("zmesh.clients")
 LATE_S: Final = 5.0
 # If a release does not reach the node, the lock's request is cancelled within this time.
 CHECK_S: Final = 0.25
-# The locks that this process has lost with their node. Their leases may not have expired yet.
+# A client starts its own node after half of a request's timeout. With this multiple of the remaining lease as the
+# timeout, a restarting node gets three quarters of that time, and the client's own node can save the lock in the rest.
+RESUME_TIMEOUT: Final = 1.5
+# The locks that this process has lost. Their leases may not have expired yet.
 lost_fences: Final[set[Fence]] = set()
 
 
@@ -48,7 +51,8 @@ class AttachedLock:
     """A client's ``LockBackend``.
 
     The node renews the lease, and reports each new end of it by the machine's clock. A thread or a task reads those
-    reports. So the holder stops relying on the lock in time even if the node is frozen.
+    reports. So the holder stops relying on the lock in time even if the node is frozen. If the node stops, that reader
+    asks the next node to renew the same lease.
     """
 
     def __init__(self, sender: RequestSender, settings: LockSettings) -> None:
@@ -79,7 +83,7 @@ class AttachedLock:
         if not self._in_use.acquire(blocking=False):
             raise UsageError(IN_USE)
         settings = self._settings
-        request = state_request(Op.LOCK_ACQUIRE, self._name, settings.timeout_s, ttl_s=settings.ttl_s)
+        request = state_request(Op.LOCK_ACQUIRE, self._name, settings.timeout_s, ttl_s=settings.ttl_s, pid=os.getpid())
         stream = None
         try:
             stream = self._sender.open(request)
@@ -111,38 +115,64 @@ class AttachedLock:
         """Read the renewals until the lock is released or lost."""
         try:
             with suppress(NetworkError):
-                while not lease.is_lost:
-                    # A renewal that has already arrived counts, even if this process was too busy to read it.
-                    has_expired = self.clock() >= lease.ends_at
-                    try:
-                        item = await stream.receive(CHECK_S)
-                    except TimeoutError:
-                        if has_expired:
-                            break
-                        continue
-                    if item is None:
-                        break
-                    _, lease.ends_at = decode(item)
+                while await self._read_renewals(stream, lease) and self._lease is lease:
+                    await stream.aclose()
+                    stream = self._resume(lease)
             if self._lease is lease:
                 lost_fences.add(lease.fence)
-                logger.warning("the lock %r is lost: this client's node has stopped or could not renew it", self._name)
+                logger.warning("the lock %r is lost: no node could renew its lease in time", self._name)
         finally:
             lease.is_lost = True
             await stream.aclose()
 
-    async def release(self) -> None:
+    async def _read_renewals(self, stream: ReplyStream, lease: _Lease) -> bool:
+        """Returns True if the node has stopped renewing a lease that is still valid."""
+        while not lease.is_lost:
+            # A renewal that has already arrived counts, even if this process was too busy to read it.
+            has_expired = self.clock() >= lease.ends_at
+            try:
+                item = await stream.receive(CHECK_S)
+            except TimeoutError:
+                if has_expired:
+                    break
+                continue
+            except PeerLost:
+                item = None
+            if item is None:
+                return self.clock() < lease.ends_at
+            fence, ends_at = decode(item, type=tuple[Fence, float])
+            if fence != lease.fence:
+                break
+            lease.ends_at = ends_at
+        return False
+
+    def _resume(self, lease: _Lease) -> ReplyStream:
+        """A node before version 0.7 takes this for an attempt without waiting: it fails, or yields another fence."""
+        request = state_request(Op.LOCK_ACQUIRE, self._name, 0, ttl_s=self._settings.ttl_s, fence=lease.fence)
+        request.options = Options(timeout_s=max(CHECK_S, RESUME_TIMEOUT * (lease.ends_at - self.clock())))
+        return self._sender.open(request)
+
+    async def release(self) -> bool:
         lease = self._lease
         if lease is None:
-            return
+            return True
         self._lease = None
+        is_lost = lease.is_lost
+        is_intact = not is_lost and self.clock() < lease.ends_at
         try:
             # A forked child must not release its parent's lock.
-            if lease.pid == os.getpid():
-                with suppress(NetworkError):
-                    await self._sender.perform(state_request(Op.LOCK_RELEASE, self._name, LATE_S, fence=lease.fence))
+            if lease.pid != os.getpid():
+                return True
+            with suppress(NetworkError):
+                arguments = {"fence": lease.fence, "pid": lease.pid, "is_lost": is_lost}
+                answer = await self._sender.perform(state_request(Op.LOCK_RELEASE, self._name, LATE_S, **arguments))
+                # This process may only have been too busy to read the renewals. Version 0.6 answers with nothing.
+                if answer and not is_lost:
+                    is_intact = is_intact or decode(answer, type=bool)
         finally:
             lease.is_lost = True
             self._in_use.release()
+        return is_intact
 
 
 class _Lease(Struct):

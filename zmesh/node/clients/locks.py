@@ -7,31 +7,34 @@ from collections.abc import AsyncGenerator
 from contextlib import suppress
 from typing import Final
 
-from zmesh.errors import UsageError
+from zmesh.base.incidents import IncidentKind
+from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
+from zmesh.errors import LockLost, UsageError
 from zmesh.functions.service import FunctionService
 from zmesh.node.clients.messages import Request, decode, encode
 from zmesh.node.clients.state_messages import StateArguments
 from zmesh.node.network import AgentNetwork
+from zmesh.state.api.locks import LOCK, Lock, Locks, describe_lock
 from zmesh.state.api.strong_keys import Fence
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Delete, Txn
-from zmesh.state.strong.store import StrongStore, lease_in
+from zmesh.state.strong.store import StrongStore, lease_in, resume_lock
 
 # The interval of the checks for a renewal or a loss. It is well below the shortest lease, which is 0.5 s.
 CHECK_S: Final = 0.1
-# The events that end the requests of held locks. A served function has another ``LockOperations`` for each request.
-_endings: Final[dict[tuple[StrongStore, Fence], asyncio.Event]] = {}
+# The held locks, with the events that end their requests. A served function has another ``LockOperations`` for each
+# request.
+_endings: Final[dict[tuple[StrongStore, Fence], tuple[Lock, asyncio.Event]]] = {}
 
 
 class LockOperations:
     """A client that disconnects has stopped working, so its lock is released at once.
 
-    If this node shuts down instead, the holder may still be working. The holder is told that the lock is lost, but the
-    lease stays until it expires or the client releases it through the next node. A crash has the same effect.
+    If this node shuts down instead, the holder may still be working. The request ends, but the lease stays, and the
+    client asks the next node to renew it. A crash has the same effect.
     """
 
-    def __init__(self, network: AgentNetwork, functions: FunctionService) -> None:
-        self._network = network
+    def __init__(self, _network: AgentNetwork, functions: FunctionService) -> None:
         self._functions = functions
         self._is_closing = False
 
@@ -39,12 +42,21 @@ class LockOperations:
         self._is_closing = True
 
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
-        """Acquire a lock. Yield its fence and the end of its lease, again after each renewal, until it is lost."""
+        """Acquire or resume a lock. Yield its fence and its lease's end, also after each renewal, until it is lost."""
         given = decode(request.payload, type=StateArguments)
         store = self._functions.node().state_host.backend.strong
-        lock = self._network.coordinator.lock(request.function, ttl_s=given.ttl_s, timeout_s=given.timeout_s)
-        await lock.acquire()
-        ending = _endings[store, lock.fence] = asyncio.Event()
+        locks = Locks(store, self._functions.node().plane.runtime.node_id, given.pid)
+        lock = locks.lock(request.function, ttl_s=given.ttl_s, timeout_s=given.timeout_s)
+        if given.fence is None:
+            await lock.acquire()
+        elif (store, given.fence) in _endings:
+            raise LockLost(f"the lock {request.function!r} is being released, because its connection has ended")
+        else:
+            # The store may be restarting with this node. The client cancels the request when the lease is over.
+            fence = _checked_fence(request.function, given.fence)
+            await retry_until_available(resume_lock, lock, fence, backoff=STEADY_BACKOFF)
+        ending = asyncio.Event()
+        _endings[store, lock.fence] = lock, ending
         announced = 0.0
         try:
             while not (lock.is_lost or ending.is_set() or self._is_closing):
@@ -63,15 +75,28 @@ class LockOperations:
             store.held_leases.stop_renewing(lease_in(lock.fence))
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
-        """Release a lock, which the client may have acquired through another node."""
-        fence = decode(request.payload, type=StateArguments).fence
-        if fence is None or not fence.key.startswith(f"~lock/{request.function}/"):
-            raise UsageError(f"the lock {request.function!r} can be released only with its fence")
-        store = self._functions.node().state_host.backend.strong
-        if ending := _endings.get((store, fence)):
+        """Release a lock, which the client may have acquired through another node. Returns whether it was held."""
+        given = decode(request.payload, type=StateArguments)
+        fence = _checked_fence(request.function, given.fence)
+        node = self._functions.node()
+        store = node.state_host.backend.strong
+        if given.is_lost:
+            name = describe_lock(f"{LOCK}/{request.function}/")
+            reason = f"the client with the process id {given.pid} has lost {name} before it had finished: raise ttl_s"
+            node.plane.runtime.incidents.report(IncidentKind.LEASE_LOST, source=name, reason=reason)
+        is_intact = True
+        if (store, fence) in _endings:
+            lock, ending = _endings[store, fence]
+            is_intact = lock.is_held
             ending.set()
             await store.release(lease_in(fence))
         else:
             # The lease's number may have been reused since, in a store that was restored. The fence is exact.
             await store.commit(Txn((), (Delete(fence.key),)), TIMEOUT_S, fence)
-        return b""
+        return encode(is_intact)
+
+
+def _checked_fence(name: str, fence: Fence | None) -> Fence:
+    if fence is None or not fence.key.startswith(f"{LOCK}/{name}/"):
+        raise UsageError(f"the lock {name!r} can be released or resumed only with its fence")
+    return fence

@@ -62,6 +62,7 @@ STALLED_HEARTBEATS: Final = 3  # without room in the socket, after which a clien
 REPLY_OVERHEAD_BYTES: Final = 128  # the memory of a waiting reply, beyond its bytes
 CANCELLED_S: Final = 1.0  # for cancelled requests to end, before the node leaves without them
 STARTUP_POLL_S: Final = 0.1  # between two checks whether a starting node is ready
+DRAIN_POLL_S: Final = 0.02  # between two checks whether a stopping node still has calls
 # For so long, a starting node holds published events for its own subscribers. Startup code may itself be the publisher.
 SUBSCRIBERS_STARTUP_S: Final = 5.0
 _HELLOS: Final = msgspec.msgpack.Decoder(ClientHello)
@@ -209,19 +210,26 @@ class ClientServer:
         self.is_closing = True
         self._grace_ends = self.runtime.clock() + self.network.config.grace_period_s
         self._listener.close()
-        self.operations.shut_down()
         for connection in list(self._connections):
             connection.shut_down()
 
     async def drain(self) -> None:
-        """Wait until the open calls have ended, at most for the rest of the grace period."""
+        """Wait until the open calls have ended, at most for the rest of the grace period.
+
+        Locks are renewed until then, because the next node cannot start before this one has stopped.
+        """
         self.shut_down()
-        if self._connections:
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._all_closed.wait(), self._grace_ends - self.runtime.clock())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(self._grace_ends - self.runtime.clock()):
+                while any(connection.has_calls for connection in self._connections):  # noqa: ASYNC110 - only at the end
+                    await asyncio.sleep(DRAIN_POLL_S)
+                self.operations.shut_down()
+                if self._connections:
+                    await self._all_closed.wait()
 
     def close(self) -> None:
         self.shut_down()
+        self.operations.shut_down()
         for connection in list(self._connections):
             connection.abort()
         self._functions.close()
@@ -266,6 +274,11 @@ class ClientConnection(asyncio.Protocol):
         self._writable = asyncio.Event()
         self._writable.set()
         self._heartbeat: asyncio.TimerHandle | None = None
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether a request is open that is not a lock."""
+        return any(op is not Op.LOCK_ACQUIRE for op, _ in self._open.values())
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)

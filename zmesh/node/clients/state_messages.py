@@ -34,6 +34,10 @@ class StateArguments(Struct, omit_defaults=True):
     ttl_s: Any = None
     timeout_s: float | None = None
     """None selects the operation's default."""
+    pid: int = 0
+    """The process that asks for a lock."""
+    is_lost: bool = False
+    """The lock that is released was lost before."""
 
 
 def state_request(op: Op, key: str, timeout_s: float | None = None, **arguments: Any) -> Request:

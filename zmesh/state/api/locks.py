@@ -2,21 +2,44 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol, Self
 
 from zmesh.base.model import check_timeout
 from zmesh.base.public import exported_from
-from zmesh.errors import UsageError
+from zmesh.errors import LockLost, UsageError
 from zmesh.state.api.strong_keys import Fence
 
 if TYPE_CHECKING:
     from zmesh.state.protocol.kv_store import KeyValue
 
+logger = logging.getLogger("zmesh.strong")
+
 TTL_S: Final = 10.0
 IN_USE: Final = "this lock object is already held or being acquired: create a separate object for each holder"
 NAME_CHARS: Final = 100  # so that the whole key has 512 at most
+LOCK: Final = "~lock"
+LEADER: Final = "~leader"
+# What a lock stands for, by the parts of its prefix before and after the name.
+HELD: Final = {
+    (LOCK, ""): "the lock",
+    (LEADER, ""): "the leadership of",
+    ("~work", "queue"): "the singleton",
+    ("~work", "node"): "the keys of the actor",
+}
+
+
+def describe_lock(prefix: str) -> str:
+    """What the lock with this prefix is called in messages, or "" if users do not know of it."""
+    kind, name, part, *_ = *prefix.split("/"), "", ""
+    return f"{HELD[kind, part]} {name!r}" if (kind, part) in HELD else ""
+
+
+def process_label(node_id: str, pid: int) -> str:
+    """The end of a candidate's key, which names its process for those who wait. An election's value is the user's."""
+    return f" {pid}@{node_id.partition('/')[0]}" if pid else ""
 
 
 def checked_lock_name(name: object) -> str:
@@ -42,6 +65,7 @@ class LockSettings(NamedTuple):
     value: bytes
     queued: Callable[[KeyValue | None], object]
     validity_s: float
+    label: str
 
 
 class LockBackend(Protocol):
@@ -57,7 +81,8 @@ class LockBackend(Protocol):
     def is_lost(self) -> bool: ...
     async def lost(self) -> None: ...
     async def acquire(self) -> None: ...
-    async def release(self) -> None: ...
+    async def release(self) -> bool:
+        """Returns False if the lock was lost before this call."""
 
 
 class LockProvider(Protocol):
@@ -84,13 +109,19 @@ class Lock:
         value: bytes,
         queued: Callable[[KeyValue | None], object] = lambda _predecessor: None,
         trust_s: float = inf,
+        *,
+        label: str = "",
+        raise_if_lost: bool = False,
     ) -> None:
         """Internal. ``queued`` gets this object's predecessor in the queue, or None, whenever that may be new.
 
         The holder relies on the lock for ``trust_s`` after each renewal, but never longer than its lease lasts.
+        ``label`` is a ``process_label``.
         """
         check_timeout(timeout_s)
-        self._backend = client.lock_backend(LockSettings(prefix, ttl_s, timeout_s, value, queued, trust_s))
+        self._backend = client.lock_backend(LockSettings(prefix, ttl_s, timeout_s, value, queued, trust_s, label))
+        self._prefix = prefix
+        self._raise_if_lost = raise_if_lost
 
     @property
     def is_held(self) -> bool:
@@ -120,7 +151,7 @@ class Lock:
         return self._backend.fence
 
     async def lost(self) -> None:
-        """Wait until the lock is lost: its lease could not be renewed in time, or the client's node has stopped."""
+        """Wait until the lock is lost, because its lease could not be renewed in time."""
         await self._backend.lost()
 
     async def acquire(self) -> Self:
@@ -134,25 +165,42 @@ class Lock:
         return self
 
     async def release(self) -> None:
-        """Release the lock. If the store cannot be reached, this is tried again in the background."""
-        await self._backend.release()
+        """Release the lock. If the store cannot be reached, this is tried again in the background.
+
+        If the lock was lost before, this logs an error, or raises ``LockLost`` with ``raise_if_lost``.
+        """
+        await self._release(may_raise=True)
+
+    async def _release(self, *, may_raise: bool) -> None:
+        if await self._backend.release() or not self._prefix.startswith((LOCK, LEADER)):
+            return
+        reason = (
+            f"{describe_lock(self._prefix)} was lost before its holder had finished, so another holder may have worked "
+            "at the same time: raise ttl_s, or protect the work with the fencing token"
+        )
+        if may_raise and self._raise_if_lost:
+            raise LockLost(reason)
+        logger.error("%s", reason)
 
     async def __aenter__(self) -> Self:
         return await self.acquire()
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.release()
+    async def __aexit__(self, *error: object) -> None:
+        await self._release(may_raise=not any(error))  # The block's own exception is not replaced.
 
 
 @exported_from("zmesh")
 class Locks:
     """``mesh.coordinator`` on a client: locks for the whole mesh."""
 
-    def __init__(self, provider: LockProvider, node_id: str = "") -> None:
+    def __init__(self, provider: LockProvider, node_id: str = "", pid: int = 0) -> None:
         self._provider = provider
         self._holder = node_id.encode()
+        self._label = process_label(node_id, pid)
 
-    def lock(self, name: str, *, ttl_s: float = TTL_S, timeout_s: float | None = None) -> Lock:
+    def lock(
+        self, name: str, *, ttl_s: float = TTL_S, timeout_s: float | None = None, raise_if_lost: bool = False
+    ) -> Lock:
         """Return a lock for the whole mesh: ``async with mesh.coordinator.lock("door"):``.
 
         Args:
@@ -160,6 +208,10 @@ class Locks:
             ttl_s: If the holder's node dies, the next holder gets the lock after this time at most. With less than
                 3 s, a holder may also lose the lock when the leader of the Raft store dies.
             timeout_s: How long to wait for the lock: None for no limit, or 0 to take the lock only if it is free.
+            raise_if_lost: Raise ``LockLost`` at the end of the block if the lock was lost. By default, that is logged.
         """
-        prefix = f"~lock/{checked_lock_name(name)}/"
-        return Lock(self._provider, prefix, checked_lock_ttl(ttl_s), timeout_s, self._holder)
+        prefix = f"{LOCK}/{checked_lock_name(name)}/"
+        ttl_s = checked_lock_ttl(ttl_s)
+        return Lock(
+            self._provider, prefix, ttl_s, timeout_s, self._holder, label=self._label, raise_if_lost=raise_if_lost
+        )

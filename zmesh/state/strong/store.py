@@ -37,7 +37,7 @@ from zmesh.errors import (
     UsageError,
 )
 from zmesh.security.crypto.sealing import MAGIC
-from zmesh.state.api.locks import IN_USE, TTL_S, Lock, LockSettings, checked_lock_ttl
+from zmesh.state.api.locks import IN_USE, LOCK, TTL_S, Lock, LockSettings, checked_lock_ttl, describe_lock
 from zmesh.state.api.strong_keys import FENCE_FAILED, Fence, KeyChange
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
 from zmesh.state.budget import StoreBudget
@@ -53,7 +53,6 @@ from zmesh.state.protocol.kv_store import (
     Put,
     Range,
     Read,
-    ReadResult,
     Relation,
     Result,
     Txn,
@@ -532,6 +531,10 @@ class HeldLeases:
         if not self._is_closed and (self._ending is None or self._ending.done()):
             self._ending = self._tasks.supervise("lease revocation", self._revoke_pending)
 
+    def is_ending(self, lease: int) -> bool:
+        """Whether this node is still trying to revoke a lease."""
+        return lease in self._to_revoke
+
     async def _revoke_pending(self) -> None:
         while self._to_revoke:
             lease = next(iter(self._to_revoke))
@@ -674,13 +677,7 @@ def _checked_ttl(ttl_s: object) -> float:
 
 ANSWER_S: Final = TIMEOUT_S  # timeout of a single request
 RELEASE_S: Final = 1.0  # to release a lock; after that it is tried again in the background
-# What a lock stands for, by the parts of its prefix before and after the name.
-HELD: Final = {
-    ("~lock", ""): "the lock",
-    ("~leader", ""): "the leadership of",
-    ("~work", "queue"): "the singleton",
-    ("~work", "node"): "the keys of the actor",
-}
+LONG_WAIT_S: Final = 30.0  # A wait for a lock is logged after this time. For a candidate in an election, it is normal.
 
 
 class LocalLock:
@@ -692,7 +689,9 @@ class LocalLock:
         self.fence: Fence | None = None
         self._lease: HeldLease | None = None
         self._client = client
-        self._prefix, self._ttl_s, self._timeout_s, self._value, self._queued, self._validity_s = settings
+        self._prefix, self._ttl_s, self._timeout_s, self._value, self._queued, self._validity_s, self._label = settings
+        self._name = describe_lock(self._prefix)
+        self._long_wait_at: float | None = None  # by the event loop's clock
         self._lost = asyncio.Event()
 
     @property
@@ -709,6 +708,8 @@ class LocalLock:
     async def acquire(self) -> None:
         if self._lease is not None:
             raise UsageError(IN_USE)
+        if self._prefix.startswith(LOCK):
+            self._long_wait_at = asyncio.get_running_loop().time() + LONG_WAIT_S
         try:
             async with asyncio.timeout(self._timeout_s or None):  # with 0, still wait for the store's answer
                 with marking_user_timeout(self._timeout_s):
@@ -718,7 +719,7 @@ class LocalLock:
         except TimeoutError:
             reason = "the Raft store did not respond" if self.is_lost else "the lock did not become free"
             await self.release()
-            raise RequestTimeout(f"{reason} within {self._timeout_s:g} s") from None
+            raise RequestTimeout(f"{reason} within {self._timeout_s:g} s: {await self._describe_holder()}") from None
         except BaseException:
             await self.release()
             raise
@@ -727,9 +728,9 @@ class LocalLock:
         """Queue for the lock, and wait until it is free. Returns False if the lease expired meanwhile."""
         self._lost = asyncio.Event()
         self._lease = await self._client.grant(self._ttl_s, ANSWER_S, self._lose)
-        txn = enter(self._prefix, self._lease.lease_id, self._value)
+        txn = enter(self._prefix, self._lease.lease_id, self._value, self._label)
         try:
-            self.fencing_token = token_of(await self._client.transact(txn, ANSWER_S))
+            self.fencing_token = (await self._client.transact(txn, ANSWER_S)).revision
         except LeaseGone:
             return False
         own_and_predecessor = AgeRange(self._prefix, count=2, created_by=self.fencing_token)
@@ -740,17 +741,48 @@ class LocalLock:
             if self._lost.is_set() or all(item.create_revision != self.fencing_token for item in waiting):
                 return False
             if before is None:
-                self._client.held_leases.rely_on(self._lease, self._validity_s)
-                kind, _, remainder = self._prefix.partition("/")
-                name, _, remainder = remainder.partition("/")
-                if held := HELD.get((kind, remainder.partition("/")[0])):
-                    self._client.held_leases.name(self._lease.lease_id, f"{held} {name!r}")
-                self.fence = Fence(key_of(self._prefix, self._lease.lease_id), self.fencing_token)
+                self._begin_to_hold(self._lease, key_of(self._prefix, self._lease.lease_id, self._label))
                 return True
             if self._timeout_s == 0:
                 raise TimeoutError
-            with suppress(ChangesGone):  # this member has just got a snapshot, and has no history: read again
-                await self._wait_for_end(before.key, revision + 1)
+            try:
+                with suppress(ChangesGone):  # this member has just got a snapshot, and has no history: read again
+                    async with asyncio.timeout_at(self._long_wait_at):
+                        await self._wait_for_end(before.key, revision + 1)
+            except TimeoutError:
+                self._long_wait_at = None
+                logger.warning("still waiting for a lock after %g s: %s", LONG_WAIT_S, await self._describe_holder())
+
+    def _begin_to_hold(self, lease: HeldLease, key: str) -> None:
+        self._client.held_leases.rely_on(lease, self._validity_s)
+        if self._name:
+            self._client.held_leases.name(lease.lease_id, self._name)
+        self.fence = Fence(key, self.fencing_token)
+
+    async def resume(self, fence: Fence) -> None:
+        """Take over a lock that another process of a node has renewed until now. Raises ``LockLost``."""
+        is_ending = self._client.held_leases.is_ending(lease_in(fence))
+        entry = None if is_ending else await self._client.value(fence.key, ANSWER_S)
+        asked_at = self.clock()
+        is_same = entry is not None and entry.create_revision == fence.revision
+        if not (is_same and await self._client.renew([lease_in(fence)], ANSWER_S)):
+            raise LockLost(f"{self._name} was lost, because its lease has ended")
+        self._lease = HeldLease(lease_in(fence), self._ttl_s, asked_at)
+        self._client.held_leases.hold(self._lease, self._lose)
+        self.fencing_token = fence.revision
+        self._begin_to_hold(self._lease, fence.key)
+
+    async def _describe_holder(self) -> str:
+        first = None
+        if self.fencing_token and not self._lost.is_set():  # Otherwise the store is not responding.
+            with suppress(NetworkError):
+                first = await self._client.holder(self._prefix, RELEASE_S)
+        if first is not None and (label := first.key.removeprefix(self._prefix).partition(" ")[2]):
+            pid, _, machine = label.partition("@")
+            return f"{self._name} is held by the process {pid} on the machine {machine}"
+        if first is not None and first.value and self._prefix.startswith(LOCK):  # Version 0.6 stores only the node.
+            return f"{self._name} is held by the node {first.value.decode(errors='replace')}, or by one of its clients"
+        return f"the holder of {self._name} is not known"
 
     def _lose(self) -> None:
         self._lost.set()
@@ -763,11 +795,20 @@ class LocalLock:
                 if any(not change.version for change in changes):
                     return
 
-    async def release(self) -> None:
+    async def release(self) -> bool:
         lease = self._lease
+        is_intact = lease is None or self.clock() < self.held_until
         self._lease = None
         if lease is not None:
             await self._client.release(lease.lease_id, self._lost.set)
+        return is_intact
+
+
+async def resume_lock(lock: Lock, fence: Fence) -> None:
+    """Instead of ``acquire``, take over the lease of a lock that is held. See ``LocalLock.resume``."""
+    backend = lock._backend
+    if isinstance(backend, LocalLock):
+        await backend.resume(fence)
 
 
 def lease_of(lock: Lock) -> HeldLease:
@@ -792,25 +833,30 @@ class ElectedLeader(NamedTuple):
 class Election:
     """Elects one leader. The first candidate leads until it stops or is cut off, then the next one does."""
 
-    def __init__(self, client: StrongStore, prefix: str) -> None:
+    def __init__(self, client: StrongStore, prefix: str, label: str = "") -> None:
         """Internal. Only zmesh creates these objects."""
         self._client = client
         self._prefix = prefix
+        self._label = label
 
-    def lead(self, value: bytes = b"", *, ttl_s: float = TTL_S, timeout_s: float | None = None) -> Lock:
+    def lead(
+        self, value: bytes = b"", *, ttl_s: float = TTL_S, timeout_s: float | None = None, raise_if_lost: bool = False
+    ) -> Lock:
         """Become a candidate: ``async with election.lead(b"my address") as term:`` waits until this candidate leads.
 
         Args:
             value: What other nodes see as ``ElectedLeader.value``.
             ttl_s: How long the leadership outlasts a leader that has crashed or is unreachable.
             timeout_s: How long to wait for the leadership, or None for no limit.
+            raise_if_lost: Raise ``LockLost`` at the end of the block if the term was lost. By default, that is logged.
         """
         if not isinstance(value, bytes):
             raise UsageError(
                 f"the value that a leader publishes in an election must be bytes, not {type(value).__name__}: encode "
                 "it first"
             )
-        return Lock(self._client, self._prefix, checked_lock_ttl(ttl_s), timeout_s, value)
+        ttl_s = checked_lock_ttl(ttl_s)
+        return Lock(self._client, self._prefix, ttl_s, timeout_s, value, label=self._label, raise_if_lost=raise_if_lost)
 
     async def leader(self) -> ElectedLeader | None:
         """The present leader, or None. Raises ``MinorityPartition``."""
@@ -852,29 +898,19 @@ class Election:
             await asyncio.sleep(RESUME_RETRY_S)
 
 
-def key_of(prefix: str, lease: int) -> str:
+def key_of(prefix: str, lease: int, label: str = "") -> str:
     """The key of a lease in the queue for a lock."""
-    return f"{prefix}{lease:016x}"
+    return f"{prefix}{lease:016x}{label}"
 
 
 def lease_in(fence: Fence) -> int:
     """The lease in the fence of a lock. This is the inverse of ``key_of``."""
-    return int(fence.key.rpartition("/")[2], 16)
+    return int(fence.key.rpartition("/")[2].partition(" ")[0], 16)
 
 
-def enter(prefix: str, lease: int, value: bytes = b"") -> Txn:
-    """A transaction that enters the queue for a lock, or stays in it. ``token_of`` reads the token from its result."""
-    key = key_of(prefix, lease)
-    is_absent = Compare(key, CompareTarget.VERSION, Relation.EQUAL, 0)
-    return Txn((is_absent,), (Put(key, value, lease),), (Get(key),))
-
-
-def token_of(done: TxnDone) -> int:
-    """The fencing token, from the result of ``enter``."""
-    if done.succeeded:
-        return done.revision
-    (found,) = done.answers
-    return found.items[0].create_revision if isinstance(found, ReadResult) else 0
+def enter(prefix: str, lease: int, value: bytes = b"", label: str = "") -> Txn:
+    """A transaction that enters the queue for a lock with a new lease. Its revision is the fencing token."""
+    return Txn((), (Put(key_of(prefix, lease, label), value, lease),))
 
 
 def holder(waiting: Iterable[KeyValue]) -> KeyValue | None:

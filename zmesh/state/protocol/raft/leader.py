@@ -28,6 +28,8 @@ LONE_INTERVALS: Final = 50  # between the timeouts of a leader that has nobody t
 NO_PIECE: Final = 1 << 62  # no snapshot has this piece, so a follower answers with the number that it needs
 NEVER: Final = float("-inf")  # a time for events that have not happened
 
+PROBE_BYTES: Final = 4096  # of entries in a probe. A new member drops its first one while it opens its file.
+
 
 class ChangeResult(enum.Enum):
     """A leader's answer to a request to change the members."""
@@ -177,8 +179,8 @@ class Leader:
             message, end = self._append_from(peer.next)
             size = sum([sum(map(len, batch.payloads)) for batch in message.batches])
             peer.sent(end, size)
-            if peer.state is PeerState.PROBE and size > state.settings.append_bytes:
-                self._send_position(peer)  # A probe may be rejected, so it carries no large entry.
+            if peer.state is PeerState.PROBE and size > min(PROBE_BYTES, state.settings.append_bytes):
+                self._send_position(peer)  # A probe may be rejected, so it carries little data.
             else:
                 peer.commit = message.commit
                 state.effects.append(Send(peer.name, message, is_ordered=True))
