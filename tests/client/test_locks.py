@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -12,6 +13,8 @@ import pytest
 import zmesh
 from tests.client.test_programs import output_of
 from tests.support.real_meshes import PATIENCE_S, node_of
+from zmesh.base.process.portability import socket_path
+from zmesh.node.clients.messages import SOCKET_NAME, nodes_directory
 from zmesh.state.strong.store import lease_in
 from zmesh.testing import inspect_node
 
@@ -88,8 +91,22 @@ def test_lock_that_has_ended_during_a_restart_is_not_resumed(api, node, caplog):
     with pytest.raises(zmesh.LockLost, match="'door' was lost before its holder had finished"), strict:
         lose(strict)
     with pytest.raises(ZeroDivisionError), strict:
-        lose(strict)
-        raise ZeroDivisionError
+        lose(strict) or 1 / 0
+
+
+@pytest.mark.parametrize("api_kind", ["blocking", "async"])
+def test_lock_is_lost_at_the_end_of_its_lease_while_the_next_node_is_silent(api, node):
+    with api.coordinator.lock("door", ttl_s=2) as lock, socket.socket(socket.AF_UNIX) as silent:
+        path = nodes_directory(node.network.config) / "silent" / SOCKET_NAME
+        path.parent.mkdir()
+        with socket_path(path) as name:
+            silent.bind(name)
+        silent.listen()
+        node.stop_accepting()
+        lock.lost()
+        assert lock.is_lost
+        silent.close()
+        node.accept()
 
 
 @pytest.mark.parametrize("api_kind", ["blocking"])

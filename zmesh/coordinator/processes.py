@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from itertools import islice
+from typing import Final
 
 from zmesh.coordinator.partitions import CHECK_INTERVAL_S, Partitions
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.registry.registry import Registry
+
+MAX_REVOKERS: Final = 16  # So many processes revoke a dead one's lease. Some of them may be blocked by user code.
 
 
 class ProcessDirectory:
@@ -68,6 +72,10 @@ class ProcessDirectory:
     def is_up(self, process: str) -> bool:
         """Whether a process is known to be alive. One that this node has never heard of is neither up nor gone."""
         return not self.is_gone(process) and self._knows_node_of(process)
+
+    def are_enough_up(self, processes: Iterable[str]) -> bool:
+        """Whether so many of these are up that this process can leave revoking leases to them."""
+        return len(list(islice(filter(self.is_up, processes), MAX_REVOKERS))) == MAX_REVOKERS
 
     def is_unknown(self, process: str) -> bool:
         """Whether this node has never heard of the process's node, although it is not cut off."""

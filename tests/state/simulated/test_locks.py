@@ -9,8 +9,9 @@ from msgspec.structs import replace
 import zmesh
 from tests.support.directed import directed
 from zmesh.base.records import MemberEvent, MemberEventKind, StrongPart, VoterPreference
+from zmesh.coordinator.processes import MAX_REVOKERS
 from zmesh.node.network import node_of
-from zmesh.state.strong.store import LONG_WAIT_S, lease_in
+from zmesh.state.strong.store import LONG_WAIT_S, HeldLeases, lease_in
 
 
 async def settled_pair(mesh):
@@ -95,6 +96,7 @@ def list_members(node, names, kind=MemberEventKind.JOINED):
             incarnation=plain.incarnation + 10**6,
         )
         table.apply(MemberEvent(kind, record), "", "")
+    node_of(node.network).plane.runtime.timers.wake()
 
 
 async def steps_during(work):
@@ -161,6 +163,17 @@ async def test_joins_and_departures_cost_a_candidate_neither_scans_nor_requests(
 
 
 @directed
+async def test_a_candidate_removes_several_dead_ones_before_it(mesh):
+    await settled_pair(mesh)
+    for name in ("first", "second", "last"):
+        node = await mesh.node(name, voter=False)
+        singleton = await node.call(node.coordinator.singleton, "planner", asyncio.Event().wait, ttl_s=600)
+    mesh.power_off("first")
+    mesh.power_off("second")
+    await mesh.until(lambda: singleton.is_running, 20.0, "the last candidate has taken over")
+
+
+@directed
 async def test_a_wait_names_the_lock_and_its_holder(mesh, caplog):
     voter, robot = await settled_pair(mesh)
     await voter.call(voter.coordinator.lock("door").acquire)
@@ -195,3 +208,24 @@ async def test_the_end_of_a_block_reports_that_its_lock_was_lost(mesh, caplog):
     with pytest.raises(zmesh.LockLost, match="the leadership of 'fleet' was lost"):
         await robot.call(stall, robot.coordinator.leader("fleet").lead(ttl_s=1, raise_if_lost=True))
     assert [record.levelname for record in caplog.records if "was lost" in record.message] == ["ERROR"]
+
+
+@pytest.mark.slow
+@directed
+async def test_only_some_workers_revoke_the_lease_of_a_dead_one(mesh, monkeypatch):
+    revokers = set()
+    end_soon = HeldLeases.end_soon
+    monkeypatch.setattr(HeldLeases, "end_soon", lambda leases, lease: (revokers.add(leases), end_soon(leases, lease)))
+
+    @zmesh.function(durable=True)
+    async def work() -> None: ...
+
+    first = await mesh.node("first")
+    for number in range(MAX_REVOKERS + 3):
+        worker = await mesh.node(f"worker{number}", voter=False)
+        await worker.call(worker.network.serve, work)
+    await asyncio.sleep(2)
+    mesh.power_off("worker0")
+    await asyncio.sleep(5)
+    assert len(revokers) == MAX_REVOKERS
+    assert [each.workers for each in await first.call(lambda: first.network.jobs.counts())] == [MAX_REVOKERS + 2]

@@ -69,6 +69,8 @@ class AttachedLock:
     @property
     def held_until(self) -> float:
         lease = self._lease
+        if lease is not None and lease.is_resuming and self.clock() >= lease.ends_at:
+            lease.is_lost = True  # The follower cannot notice this while it waits for a node.
         return 0.0 if lease is None or lease.is_lost or lease.pid != os.getpid() else lease.ends_at
 
     @property
@@ -76,7 +78,7 @@ class AttachedLock:
         return not self.held_until
 
     async def lost(self) -> None:
-        if self._wait_for_follower is not None:
+        while self._wait_for_follower is not None and not self.is_lost:
             await self._wait_for_follower()
 
     async def acquire(self) -> None:
@@ -116,6 +118,7 @@ class AttachedLock:
         try:
             with suppress(NetworkError):
                 while await self._read_renewals(stream, lease) and self._lease is lease:
+                    lease.is_resuming = True
                     await stream.aclose()
                     stream = self._resume(lease)
             if self._lease is lease:
@@ -144,6 +147,7 @@ class AttachedLock:
             if fence != lease.fence:
                 break
             lease.ends_at = ends_at
+            lease.is_resuming = False
         return False
 
     def _resume(self, lease: _Lease) -> ReplyStream:
@@ -156,8 +160,8 @@ class AttachedLock:
         lease = self._lease
         if lease is None:
             return True
+        is_lost = self.is_lost
         self._lease = None
-        is_lost = lease.is_lost
         is_intact = not is_lost and self.clock() < lease.ends_at
         try:
             # A forked child must not release its parent's lock.
@@ -182,10 +186,11 @@ class _Lease(Struct):
     ends_at: float
     pid: int
     is_lost: bool = False
+    is_resuming: bool = False
 
 
 def _start_thread(work: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[object]]:
-    """Run ``work`` in the background. Returns a function that waits for its end."""
+    """Run ``work`` in the background. Returns a function that waits for its end, at most for ``CHECK_S``."""
     has_ended = threading.Event()
 
     def run() -> None:
@@ -195,7 +200,7 @@ def _start_thread(work: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[obj
             has_ended.set()
 
     async def wait() -> None:
-        has_ended.wait()
+        has_ended.wait(CHECK_S)
 
     threading.Thread(target=run, name="zmesh-lock", daemon=True).start()
     return wait
@@ -205,4 +210,4 @@ def _start_task(work: Coroutine[Any, Any, None]) -> Callable[[], Awaitable[objec
     import asyncio  # A blocking client must not import it.
 
     task = asyncio.create_task(work)
-    return lambda: asyncio.wait([task])
+    return lambda: asyncio.wait([task], timeout=CHECK_S)

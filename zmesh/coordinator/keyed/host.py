@@ -283,7 +283,7 @@ class KeyedHost:
         self._is_first = term is not None and first is not None and first.entry.process == self._entry.process
         if term is not None and self._is_first:
             for host in hosts:
-                if host not in living and host.lease not in self._revoking:
+                if self._table.is_gone(host.entry.process) and host.lease not in self._revoking:
                     self._revoking.add(host.lease)
                     self._lease_tasks.spawn(self._revoke(host, term), f"dead hosts of {self._name}")
 

@@ -266,14 +266,14 @@ class Worker:
         if self._prune_timer is not None:
             self._prune_timer.cancel()
         is_undecided = False
-        for name, worker in self._workers.items():
-            if name == self._name or self._is_leaving:
+        is_spared = self._processes.are_enough_up(key.rpartition(" ")[0] for key in self._workers if key < self._name)
+        for name, worker in () if is_spared or self._is_leaving else self._workers.items():
+            if name == self._name:
                 continue
-            node_id = name.partition(" ")[0]
             process = name.rpartition(" ")[0]
             is_overdue = now - self._seen_at[name] >= grace_s
             if self._processes.is_up(process):
-                if not self._runtime.access.may_offer(node_id, self._store.function):
+                if not self._runtime.access.may_offer(name.partition(" ")[0], self._store.function):
                     # The policy has excluded that worker, so it cannot even revoke its own lease.
                     self._strong.held_leases.end_soon(worker.lease)
             elif self._processes.has_ended(process) or (is_overdue and self._processes.is_unknown(process)):

@@ -27,7 +27,6 @@ from zmesh.state.protocol.raft.messages import (
 LONE_INTERVALS: Final = 50  # between the timeouts of a leader that has nobody to send heartbeats to
 NO_PIECE: Final = 1 << 62  # no snapshot has this piece, so a follower answers with the number that it needs
 NEVER: Final = float("-inf")  # a time for events that have not happened
-
 PROBE_BYTES: Final = 4096  # of entries in a probe. A new member drops its first one while it opens its file.
 
 
