@@ -139,6 +139,22 @@ async def test_periodic_checks_of_the_leader_and_its_clients_do_not_grow_with_th
 
 
 @directed
+async def test_the_leader_of_a_large_mesh_does_not_rank_all_nodes_at_each_join(mesh):
+    voter, _ = await settled_pair(mesh)
+    await voter.call(list_members, voter, [f"far{number}" for number in range(1000)])
+    await asyncio.sleep(4)
+
+    async def join(count):
+        for number in range(8):
+            await voter.call(list_members, voter, [f"new{count}-{number}"] if number < count else [])
+            await asyncio.sleep(0.25)
+
+    one = await steps_during(join(1))
+    await asyncio.sleep(4)
+    assert await steps_during(join(8)) < 2.5 * one
+
+
+@directed
 async def test_joins_and_departures_cost_a_candidate_neither_scans_nor_requests(mesh):
     voter, _ = await settled_pair(mesh)
     await mesh.node("learner", voter=False)

@@ -84,6 +84,7 @@ RECONCILE_S: Final = 0.25  # between two calls of ``_reconcile``, and so the lon
 REST_AFTER_S: Final = 3.0  # after a write, until all that follows it is done, such as saving the histories
 RESTING_INTERVALS: Final = 5  # idle intervals between two calls of ``_reconcile`` from then on
 IDLE_RECONCILE_S: Final = 0.01  # the same for each node of the mesh, on a node without a part in the store
+SHORTLIST_S: Final = 2.0  # A large mesh changes all the time, so changes of nodes without a replica wait this long.
 BOOTSTRAP_TICKET: Final = 0  # the ticket of a request to create the store
 SEEK_S: Final = 0.5  # between two requests to create the store
 GIVE_UP_VOTE_S: Final = 3.0  # how long a leaving voter tries to give up its vote, if the others need that
@@ -158,6 +159,8 @@ class StrongService:
         self._placement = PlacementCache(registry, access)
         self._available_nodes: list[AvailableNode] = []
         self._available_inputs: object = None  # from which those were computed
+        self._available_version = -1
+        self._shortlisted_at = -inf
         self._announced_replicas: tuple[tuple[str, ...], StrongPart, bytes] = (), self.part, b""
         self._access = access
         self._access_check = StrongAccessCheck(self._own, access, self._keys_of)
@@ -296,9 +299,12 @@ class StrongService:
         replica = self.replica
         members = replica.status().configuration.members if replica is not None else ()
         voters = self._quorum_monitor.voters
-        inputs = self._placement.version, voters, members, self._voter_plan
-        if inputs != self._available_inputs:
+        inputs = list(placement.involved.values()), voters, members, self._voter_plan
+        is_due = len(placement.nodes) <= SHORTLIST or self._clock() >= self._shortlisted_at + SHORTLIST_S
+        if inputs != self._available_inputs or (is_due and self._placement.version != self._available_version):
             self._available_inputs = inputs
+            self._available_version = self._placement.version
+            self._shortlisted_at = self._clock()
             records = placement.candidates(voters, members, self._voter_plan, self._access.may_replicate_state)
             pinned = {*voters, *members, *placement.hosts}
             self._available_nodes = shortlist(self._available_of(records), pinned, self._voter_plan, self._may_hold)
