@@ -21,6 +21,7 @@ from zmesh.testing import Draw, Fault, Place, Settings, Subject, names_of, progr
 
 RESIDENTS: Final = 3  # The other nodes come and go. The mesh is wide while more than two of those are present.
 FAMILIES: Final = ("red", "green")  # A node has one subscription in each at a time.
+EVERYONE: Final = "everyone"  # stands for broadcasts, which only the residents send and check
 AFTERMATH_S: Final = 15.0  # of a fault, in which messages may be missed
 EARLY_S: Final = 2.5  # A subscription may get messages of this age, which were still on their way.
 
@@ -42,7 +43,7 @@ class Subscription(Struct):
     ends_at: float = inf
     received: dict[int, None] = field(default_factory=dict)
     latest: dict[tuple[int, str], int] = field(default_factory=dict)
-    missed: Counter[tuple[str, str | None]] = field(default_factory=Counter)
+    missed: Counter[tuple[str, str]] = field(default_factory=Counter)
 
 
 class SubscriptionsSubject(Subject):
@@ -75,7 +76,8 @@ class SubscriptionsSubject(Subject):
 
     def complaints(self) -> list[str]:
         self._is_calm = True
-        return [f"{each.node} lacks {self._lacking(each)[:3]} of {each.pattern}" for each in self.open]
+        waiting = [each for each in self.open if each.pattern != EVERYONE or self._lacking(each)]
+        return [f"{each.node} lacks {self._lacking(each)[:3]} of {each.pattern}" for each in waiting]
 
     async def _main(self, place: Place) -> None:
         rng = place.random()
@@ -98,6 +100,20 @@ class SubscriptionsSubject(Subject):
             tasks.create_task(self._publish(place, network, until))
             for family in FAMILIES:
                 tasks.create_task(self._subscribe(place, network, family, until))
+            if place.name in self._residents:
+                tasks.create_task(self._broadcast(place, network))
+
+    async def _broadcast(self, place: Place, network: AgentNetwork) -> None:
+        rng = place.random("broadcasting")
+        await network.registry.wait_for_nodes(RESIDENTS, None)
+        one = Subscription(place.name, EVERYONE, False, 0.0, self.world.now)
+        listener = await network.register_agent(handler=lambda message: self._receive(one, message))
+        listener.on_missed(lambda missed: self._miss(one, missed))
+        self.open.append(one)
+        agent = await network.register_agent()
+        while not self._is_calm:
+            await asyncio.sleep(rng.choice((0.05, 0.5, 3.0)))
+            await agent.broadcast(self._new_event(place.name, EVERYONE))
 
     async def _publish(self, place: Place, network: AgentNetwork, until: float) -> None:
         rng = place.random(f"publishing {self.world.now}")
@@ -107,10 +123,9 @@ class SubscriptionsSubject(Subject):
         await asyncio.sleep(rng.uniform(0.0, 4.0))
         while self.world.now < until and not self._is_calm:
             group = f"{family}.{rng.choice((0, 1, 2, 2, next(fresh)))}"
-            event = Event(place.name, group, self.world.now)
-            self.events.append(event)
-            await agent.publish(group, b"%d" % (len(self.events) - 1))
-            event.sent_at = self.world.now
+            payload = self._new_event(place.name, group)
+            await agent.publish(group, payload)
+            self.events[int(payload)].sent_at = self.world.now
             await asyncio.sleep(rng.choice((0.0, 0.05, 0.5)))
 
     async def _subscribe(self, place: Place, network: AgentNetwork, family: str, until: float) -> None:
@@ -131,9 +146,15 @@ class SubscriptionsSubject(Subject):
             self.open.remove(one)
             await agent.close()
 
+    def _new_event(self, node: str, group: str) -> bytes:
+        self.events.append(Event(node, group, self.world.now))
+        return b"%d" % (len(self.events) - 1)
+
     def _receive(self, one: Subscription, message: AgentMessage) -> None:
         number = int(message.payload)
         event = self.events[number]
+        if not matches(one.pattern, event.group):
+            return  # a broadcast, which every agent gets
         stream = message.from_agent, event.group
         if number <= one.latest.get(stream, -1):
             self.world.fail(None, f"{one.node} got {event} twice or out of order")
@@ -143,9 +164,10 @@ class SubscriptionsSubject(Subject):
         one.received[number] = None
 
     def _miss(self, one: Subscription, missed: MissedMessages) -> None:
-        if self.world.now >= self._trouble_until:
+        # A broadcast that is in flight when the mesh becomes wide may be counted as lost, even without a fault.
+        if self.world.now >= self._trouble_until and missed.group is not None:
             self.world.fail(None, f"{one.node} has {missed} without a fault")
-        one.missed[missed.node_id, missed.group] += missed.count
+        one.missed[missed.node_id, missed.group or EVERYONE] += missed.count
 
     def _lacking(self, one: Subscription) -> list[Event]:
         """Return the events that a subscription has neither received, nor been told of, nor seen replaced."""

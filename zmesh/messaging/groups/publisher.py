@@ -513,7 +513,7 @@ class Groups:
             topic = self._published[name] = self.publisher.topic(name)
             self._retain(topic)
             if name is not None:
-                self.publisher.invitations.invite_subscribers(name)
+                self.publisher.invitations.invite_subscribers(topic, name)
         return topic
 
     async def _make_room(self, limit: int) -> None:

@@ -140,6 +140,7 @@ class Link(FrameOutbox):
         "connection",
         "controls",
         "inbound",
+        "is_resting",
         "is_waking",
         "node_id",
         "remote_incarnation",
@@ -190,6 +191,8 @@ class Link(FrameOutbox):
         # When blocked senders are woken, these two flags make new senders wait until the woken senders have run. That
         # keeps messages in order: see ``wake_senders``.
         self.is_waking = False
+        # While this is true, the table runs the link's timers only at their last known deadline, or after ``wake``.
+        self.is_resting = False
         self._is_budget_open = True
         self._normal_frame_bytes = FRAME_BYTES
         # This counts the bytes of resent publish/subscribe frames that congestion control has not been told about yet.
@@ -264,7 +267,9 @@ class Link(FrameOutbox):
             self._send_bare(0)
 
     def commit_frame(self, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> None:
-        if not self._timers.is_awake:
+        if self.is_resting:
+            self._table.wake(self.node_id)
+        elif not self._timers.is_awake:
             self._timers.wake()
         is_sent = False
         try:
@@ -659,6 +664,8 @@ class Link(FrameOutbox):
     def release(self) -> None:
         """Close the connection as soon as it is idle. Any further record, in either direction, cancels this."""
         self._released_at = (self.next_record, self.received_below)
+        if self.is_resting:
+            self._table.wake(self.node_id)
         self._timers.wake()
 
     def renew_release(self) -> None:

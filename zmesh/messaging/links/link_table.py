@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from heapq import heappop, heappush
 from math import inf
 from typing import Final
 
@@ -65,6 +66,11 @@ class LinkTable:
         self._addresses: dict[str, PeerAddress] = {}
         self._incarnations: dict[str, int] = {}
         self._awake: dict[Link, None] = {}
+        # ``tick`` visits only these of the awake links. The others are connected and idle, and *rest* until a deadline.
+        self._busy: dict[Link, None] = {}
+        # This heap has (deadline, node id). ``_rests_until`` has the earliest entry of each node.
+        self._rest_ends: list[tuple[float, str]] = []
+        self._rests_until: dict[str, float] = {}
         self._links_owing_ack: dict[Link, None] = {}
         self._ack_timer: asyncio.TimerHandle | None = None
         self._ack_timer_at = inf
@@ -288,8 +294,10 @@ class LinkTable:
 
     def wake(self, node_id: str) -> None:
         """Activate the timers of a peer's link. Call this when the link needs a connection or credit."""
-        if node_id in self.by_node:
-            self._awake[self.by_node[node_id]] = None
+        link = self.by_node.get(node_id)
+        if link is not None:
+            link.is_resting = False
+            self._awake[link] = self._busy[link] = None
         self._timers.wake()
         if node_id not in self._addresses:
             self._finder.want(node_id)
@@ -299,16 +307,36 @@ class LinkTable:
         return list(self._awake)
 
     def tick(self, now: float) -> float:
-        """Run the timers of the links that are connected or have pending work. Returns the next deadline."""
+        """Run the timers of the links that have pending work, or whose deadline has come. Returns the next deadline."""
+        self._end_rests(now)
         first = inf
-        for link in self.awake():
+        for link in list(self._busy):
             due = link.handle_timeout(now) if link.closed is None else inf
             if due == inf:
                 self._awake.pop(link, None)
+                self._busy.pop(link, None)
             elif link.node_id not in self._addresses:
                 due = min(due, self._finder.want(link.node_id))
+            elif link.is_reachable and link.is_idle() and link.sending.next_deadline() is None:
+                self._rest(link, due)
             first = min(first, due)
-        return first
+        return min(first, self._rest_ends[0][0]) if self._rest_ends else first
+
+    def _rest(self, link: Link, until: float) -> None:
+        link.is_resting = True
+        del self._busy[link]
+        if until < self._rests_until.get(link.node_id, inf):
+            self._rests_until[link.node_id] = until
+            heappush(self._rest_ends, (until, link.node_id))
+
+    def _end_rests(self, now: float) -> None:
+        while self._rest_ends and self._rest_ends[0][0] <= now:
+            _, node_id = heappop(self._rest_ends)
+            self._rests_until.pop(node_id, None)
+            link = self.by_node.get(node_id)
+            if link is not None and link.is_resting:
+                link.is_resting = False
+                self._busy[link] = None
 
     # -- closing -------------------------------------------------------------------------------------------------------
 
@@ -318,6 +346,7 @@ class LinkTable:
         if link is not None:
             self._timers.wake()
             self._awake.pop(link, None)
+            self._busy.pop(link, None)
             self._closed_sessions.pop(node_id, None)
             # Keep the inbound session, so that nothing is delivered twice if the peer returns.
             self._closed_sessions[node_id] = link.inbound
@@ -389,6 +418,7 @@ class LinkTable:
             link.leave(PeerLost("this node has left the mesh"))
         self.by_node.clear()
         self._awake.clear()
+        self._busy.clear()
         # Forget the addresses, so that a link that is created later cannot connect.
         self._addresses.clear()
 

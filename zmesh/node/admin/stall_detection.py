@@ -198,10 +198,10 @@ class FeedWatch:
         before = self._lacking
         self._lacking = {feed: feed.subscriber.expected for feed in self._subscriptions.unreported if self._lacks(feed)}
         stalled = {feed.node_id: None for feed, first in self._lacking.items() if before.get(feed) == first}
-        for node_id, peer in self._subscriptions.peers.items():
+        for peer in self._subscriptions.pending_peers:
             must_answer = BROADCAST_TOPIC in peer.feeds or (peer.feeds and self._runtime.access.policy is None)
             if must_answer and not peer.is_away and not any(feed.is_confirmed for feed in peer.feeds.values()):
-                stalled[node_id] = None
+                stalled[peer.node_id] = None
         return stalled
 
     def _lacks(self, feed: TopicFeed) -> bool:

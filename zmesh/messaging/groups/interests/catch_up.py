@@ -52,11 +52,14 @@ class CatchUp:
         self._disconnected_at: dict[tuple[str, int], float] = {}
         unicast.register(CatchUpReply, self._receive_reply)
 
-    def start(self, peer: PeerSubscription) -> None:
-        """Catch up on all late subscriptions at a peer. Until then, the peer's confirmations are postponed."""
+    def start(self, peer: PeerSubscription, *, is_new: bool = False) -> None:
+        """Catch up on all late subscriptions at a peer. Until then, the peer's confirmations are postponed.
+
+        ``is_new`` means that this node has just connected. Only then are its observers late too.
+        """
         self._due[peer] = None
         if peer.catching_up is None:
-            peer.catching_up = self._runtime.tasks.spawn(self._run(peer), "catching up with a publisher")
+            peer.catching_up = self._runtime.tasks.spawn(self._run(peer, is_new), "catching up with a publisher")
 
     def disconnected(self, peer: PeerSubscription, *, may_return: bool) -> None:
         self._due.pop(peer, None)
@@ -65,13 +68,13 @@ class CatchUp:
             if len(self._disconnected_at) > MAX_DISCONNECTED:
                 del self._disconnected_at[next(iter(self._disconnected_at))]
 
-    async def _run(self, peer: PeerSubscription) -> None:
+    async def _run(self, peer: PeerSubscription, is_new: bool) -> None:
         timeout_s = EXCHANGE_TIMEOUT.first_s
         while peer in self._due:
             del self._due[peer]
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self._exchange(peer)
+                    await self._exchange(peer, has_observers=is_new and self._observers.members.is_in_groups)
             except TimeoutError:
                 self._due[peer] = None
                 timeout_s = EXCHANGE_TIMEOUT.longer(timeout_s)
@@ -86,14 +89,15 @@ class CatchUp:
             else:
                 self._subscriptions.caught_up(peer)
 
-    async def _exchange(self, peer: PeerSubscription) -> None:
-        ahead_s = await self._read_clock(peer) if self._late(peer) or self._observers.by_id else None
+    async def _exchange(self, peer: PeerSubscription, *, has_observers: bool) -> None:
         entries: list[tuple[bytes, int]] = []
-        if ahead_s is not None:
+        if has_observers or self._late(peer):
+            ahead_s = await self._read_clock(peer)
             earliest = self._disconnected_at.get((peer.node_id, peer.incarnation), -inf)
             # The oldest subscription goes first, because the first start that arrives for a group counts.
             entries = [(topic, int((max(at, earliest) + ahead_s) * 1e6)) for topic, at in self._late(peer)]
-            self._observers.catch_up(peer.node_id, earliest, ahead_s)
+            if has_observers:
+                self._observers.catch_up(peer.node_id, earliest, ahead_s)
         parts = [entries[at : at + MAX_CATCH_UP_ENTRIES] for at in range(0, len(entries), MAX_CATCH_UP_ENTRIES)]
         last = parts.pop() if parts else []
         await asyncio.gather(*(self._ask(peer, part) for part in parts), self._ask(peer, last, is_last=True))

@@ -187,7 +187,7 @@ class PublisherConnections:
         if node_id in self.peers:
             self._update_all([node_id])
         peer = self._subscriptions.peers.get(node_id)
-        if peer is not None and peer.incarnation == invitation.incarnation and peer.catching_up is None:
+        if peer is not None and peer.incarnation == invitation.incarnation:
             self._catch_up.start(peer)
         if not self._listing.overlaps(invitation.group):
             self._tidy_later()
@@ -239,7 +239,7 @@ class PublisherConnections:
         )
         is_late = self._catch_up.joined_at or self._observers.members.is_in_groups or self._is_invited_by(record)
         if is_new and is_late and record.is_revision_7:
-            self._catch_up.start(self._subscriptions.peers[record.node_id])
+            self._catch_up.start(self._subscriptions.peers[record.node_id], is_new=True)
 
     def _disconnect(self, node_id: str, *, may_return: bool) -> None:
         peer = self._subscriptions.peers.get(node_id)

@@ -15,7 +15,7 @@ from zmesh.messaging.runtime import NodeRuntime
 
 # The history has two segments. The older one is dropped when the newer one reaches this size or this age.
 SEGMENT_BYTES: Final = 2 * 1024 * 1024
-SEGMENT_S: Final = 60.0
+SEGMENT_S: Final = 30.0
 # Each frame counts as this many extra bytes, which limits a segment to 4,000 frames.
 FRAME_OVERHEAD_BYTES: Final = 512
 # While a new entry of ``publications`` spreads, a segment may grow to this size. Publishing then waits.

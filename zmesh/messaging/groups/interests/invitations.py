@@ -18,6 +18,7 @@ from zmesh.messaging.protocol.topic_codec import (
     Invitation,
     TopicStart,
 )
+from zmesh.messaging.protocol.topics import CONNECT_LIMIT_S
 
 
 class PublishedTopics(Protocol):
@@ -34,9 +35,10 @@ class PublishedTopics(Protocol):
 class Invitations:
     """Invites each node whose record matches a group that this node has published to.
 
-    Publishing does not wait for the answer. Instead, the topic counts an invited node as a subscriber, so flow control,
-    receipts and shutdown wait for it as for any other. A node is *connected* once it has caught up. It then subscribes
-    directly, so its record no longer matters.
+    Publishing does not wait for the answer. Instead, a new topic counts an invited node as a subscriber, so flow
+    control and receipts wait for it as for any other. A topic that is in use leaves the node to the history, so that
+    an unreachable node cannot stall it. A node is *connected* once it has caught up. It then subscribes directly, so
+    its record no longer matters.
     """
 
     def __init__(self, parts: TopicParts, topics: PublishedTopics) -> None:
@@ -83,11 +85,15 @@ class Invitations:
         if patterns:
             self._subscriptions[node_id] = patterns
 
-    def invite_subscribers(self, group: str) -> None:
-        """Invite the nodes whose records match a group. Call this before the first publication to the group."""
+    def invite_subscribers(self, topic: PublishedTopic, group: str) -> None:
+        """Invite the nodes whose records match a group. Call this before the first publication to its topic."""
+        now = self._runtime.clock()
         for node_id in self._index.match(group) if self._is_wide else ():
-            if node_id not in self._connected:
-                self._invite(node_id, group)
+            if node_id not in self._connected and self._invite(node_id, group):
+                invited_at, topics = self._invited[node_id]
+                if now < invited_at + CONNECT_LIMIT_S:
+                    topic.machine.invite(now, node_id)
+                    topics[topic] = None
 
     def set_wide(self, is_wide: bool) -> None:
         self._is_wide = is_wide
@@ -109,26 +115,23 @@ class Invitations:
             self.reset(node_id)
 
     def _invite_if_matching(self, node_id: str) -> None:
-        if self._is_wide and node_id not in self._connected:
+        if self._is_wide and node_id not in self._connected and node_id not in self._invited:
             for pattern in self._subscriptions.get(node_id, ()):
-                for group in self._groups(pattern):
-                    self._invite(node_id, group)
+                if any(self._invite(node_id, group) for group in self._groups(pattern)):
+                    return
 
     def _groups(self, pattern: str) -> list[str]:
         """Return the matching groups that this node has published to, even if their topics have been evicted."""
         return list(dict.fromkeys(matching(pattern, self._topics.published) + self._parts.history.groups(pattern)))
 
-    def _invite(self, node_id: str, group: str) -> None:
+    def _invite(self, node_id: str, group: str) -> bool:
+        """Invite a node, unless it has an invitation already. Returns False if it cannot get the group's messages."""
         if self._is_closed or node_id in self._parts.away or not may_observe(self._runtime, node_id, group):
-            return
-        now = self._runtime.clock()
+            return False
         if node_id not in self._invited:
-            self._invited[node_id] = now, {}
+            self._invited[node_id] = self._runtime.clock(), {}
             self._parts.unicast.send_control(node_id, Invitation(self._runtime.incarnation, group))
-        topic = self._topics.published.get(group)
-        if topic is not None:
-            topic.machine.invite(now, node_id)
-            self._invited[node_id][1][topic] = None
+        return True
 
     def _end_invitation(self, node_id: str) -> None:
         """Stop waiting for an invited node on the topics to which it has not subscribed."""
