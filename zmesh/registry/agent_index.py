@@ -127,6 +127,10 @@ class AgentIndex:
             self._queues_of[group] = found
         return found
 
+    def all_members(self, queue: tuple[str, str]) -> list[int]:
+        """The members of a queue, including those that take no work."""
+        return [agent_id for agent_id, *_ in self._queued.get(queue, ())]
+
     def members(self, queue: tuple[str, str], idle: Callable[[str], str]) -> list[tuple[int, str, int]]:
         """The members of a queue that are healthy and take work. If there are none, all members."""
         members = self._queued.get(queue, ())

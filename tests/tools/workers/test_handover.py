@@ -12,7 +12,7 @@ import pytest
 
 import zmesh
 from tests.tools.programs import PATIENCE_S, config_of, run_via_node, soon, start_node
-from tests.tools.workers.applications import events, notes, supervisor, write_app
+from tests.tools.workers.applications import call, events, notes, supervisor, write_app
 
 SUBSCRIBERS = """
 def handle(kind, number):
@@ -42,6 +42,14 @@ SHOP = """
 async def order(context: zmesh.Context, number: int) -> str:
     await context.network.topic("orders", int).publish(number, durable=True)
     return context.network.node_id
+"""
+
+BILLING = f"""{SHOP}
+@zmesh.subscriber("orders", queue="billing", durable=True)
+async def bill(number: int) -> None:
+    note(number)
+    assert number > 0
+    await until("never")
 """
 
 
@@ -118,3 +126,29 @@ def test_node_delivers_what_a_former_worker_has_published(tmp_path: Path, argume
                     received.append(orders.receive(PATIENCE_S).value)
             assert [number for number in received if number in of_former] == of_former
             soon(lambda: not is_delivering(), "the delivery process stays")
+
+
+@pytest.mark.slow
+def test_received_events_and_dead_letters_of_a_former_worker_reach_the_queue_group(tmp_path: Path) -> None:
+    write_app(tmp_path, BILLING)
+    with start_node(tmp_path, "--name", "desk") as node:
+        node.event("banner")
+        # This process stands for a worker that a crash has ended, and whose events' publisher has gone too.
+        with start_node(tmp_path, "--name", "desk/worker-2", "--agent", "app", "--durable-attempts", "1") as former:
+            former.event("banner")
+            with start_node(tmp_path, "--name", "desk/shop", "--agent", "app:order") as shop:
+                shop.event("banner")
+                for number in (-1, 1, 2):
+                    call(tmp_path, "order", f"number={number}")
+                soon(lambda: notes(tmp_path) == ["-1", "1"], "the worker has not begun its events")
+            former.signal(signal.SIGKILL)
+    with start_node(tmp_path, "--name", "desk") as node, zmesh.connect(config_of(tmp_path)) as mesh:
+        node.event("banner")
+        soon(lambda: b"former worker desk/worker-2" in run_via_node("doctor", home=tmp_path).stdout, "not reported")
+        with mesh.topic("orders", int).subscribe(queue="billing", durable=True) as orders:
+            assert sorted(orders.receive(PATIENCE_S).value for _ in range(2)) == [1, 2]
+        soon(lambda: len(mesh.registry.nodes(zmesh.NodeStatus.ACTIVE)) == 1, "the delivery process stays")
+        with mesh.topic("orders", int).subscribe(queue="billing", durable=True) as orders:
+            ended = run_via_node("dead-letters", "replay", "--all", "--node", "desk/worker-2", home=tmp_path)
+            assert ended.returncode == 0, ended.stderr
+            assert orders.receive(PATIENCE_S).value == -1

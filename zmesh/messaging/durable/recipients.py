@@ -23,7 +23,7 @@ from zmesh.errors import JournalError, NetworkError, Refused, UnknownAgent, Usag
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.held import HeldEvents
 from zmesh.messaging.durable.groups.table import SEEN_MS
-from zmesh.messaging.durable.locator import HELD, GroupQueue, Target, address_of, encode_target
+from zmesh.messaging.durable.locator import HELD, GroupQueue, Target, address_of, decode_target, encode_target
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
 from zmesh.messaging.durable.tables import StoredGroupMember, StoredSpan
 from zmesh.messaging.groups.publisher import GROUP_TIMEOUT_S, Groups, check_sealable
@@ -320,9 +320,20 @@ class Recipients:
             addresses = (address_of(copy.target) for copy in copies if copy.target)
             chosen = {copy.to_agent for copy in copies}
             is_moving = any(self._durable.work_of(each) for each in addresses if each not in chosen)
-            if not is_moving or self._runtime.clock() >= deadline:
+            if not (is_moving or any(map(self._has_leaving_member, copies))) or self._runtime.clock() >= deadline:
                 return copies
             await asyncio.sleep(MOVING_POLL_S)
+
+    def _has_leaving_member(self, copy: MemberCopy) -> bool:
+        """Whether earlier messages of the copy's queue still wait here for a member that takes no new work."""
+        outbox = self._durable.outbox
+        if not copy.target or outbox is None or not isinstance(queue := decode_target(copy.target), GroupQueue):
+            return False
+        key = queue.pattern, queue.name
+        members = self._registry.table.index.all_members(key)
+        leaving = set(members).difference(self._listed(key)) if len(members) > 1 else ()
+        present = (one for one in members if one in leaving and self.reachability(one) is Reachability.PRESENT)
+        return any(outbox.has_unsent(one, copy.target) for one in present)
 
     def may_hear(self, agent_id: int, group: str) -> bool:
         """Whether the policy lets an agent receive this group. An absent agent may, as it was checked on joining."""

@@ -503,6 +503,9 @@ class DurableOutbox:
         """How many unfinished work items an agent has from this node."""
         return self._backlog.work_of(agent_id)
 
+    def has_unsent(self, agent_id: int, target: str) -> bool:
+        return self._work.has_unsent(agent_id, target)
+
     def all_stored(self) -> Iterable[StoredSpan]:
         return self._spans.stored.values()
 

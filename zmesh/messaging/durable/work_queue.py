@@ -214,6 +214,9 @@ class WorkQueue:
                 # Move even the last few spans, because a blocked node does not answer ``reclaim``.
                 surplus = max(surplus, MAX_QUEUE_SPAN)
             left = min(surplus, MAX_REBALANCED)
+            if agent_id not in self._workers_for(self._spans.stored[next(iter(spans))]):
+                # The member takes no new work. Moving all of its work at once keeps the order for its successor.
+                left = work_of(agent_id) if work_of(agent_id) == self._backlog.unfinished[agent_id] else 0
             for span in reversed(spans):
                 if left < span.length or span in self._moving or not self._is_unsent(span):
                     break
@@ -294,6 +297,12 @@ class WorkQueue:
         if stored.origin and self._runtime.access.enforced is not None:
             return min(self._workers_for(stored), key=self._backlog.work_of, default=None)
         return self._locator.choose_agent(decode_target(stored.target), stored.senders[0])
+
+    def has_unsent(self, agent_id: int, target: str) -> bool:
+        """Whether ``plan_rebalance`` has work of this agent to move, or will have after a commit."""
+        spans = self._backlog.spans.get((agent_id, target))
+        is_committing = self._backlog.work_of(agent_id) > self._backlog.unfinished[agent_id]
+        return is_committing or (spans is not None and self._is_unsent(next(reversed(spans))))
 
     def _is_unsent(self, span: SentSpan) -> bool:
         """Whether no other node can have stored the span."""
