@@ -44,7 +44,7 @@ class Join(_Message, frozen=True):
     is_drained: bool
     is_replacement: bool  # another worker stops when this one is ready, so all callers must know this one by then
     successors: tuple[str, ...] = ()  # these subscribers wait for ``HandOver``
-    only_delivers: bool = False  # deliver what the journal has, send ``Drained``, and exit
+    only_delivers: bool = False  # deliver what the journal has, and exit
 
 
 class HandOver(_Message, frozen=True):

@@ -41,7 +41,7 @@ class FormerWorkers:
         self._keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
         self._incidents = node_of(network).plane.runtime.incidents
         self._deliveries: dict[str, asyncio.Task[None]] = {}
-        self._checked: dict[str, int] = {}  # the version of each journal that has needed no delivery
+        self._empty: dict[str, tuple[int, ...]] = {}  # the version in which each journal was last found empty
         self.workers_changed = asyncio.Event()
 
     async def run(self) -> None:
@@ -65,18 +65,18 @@ class FormerWorkers:
             if not delivery.cancelling():
                 delivery.cancel()
             await asyncio.wait([delivery])
-        self._checked.pop(name, None)
 
     async def _check(self, name: str, path: Path) -> None:
         if name in self._deliveries and not self._deliveries[name].done():
             return
         version = _version_of(path)
-        if self._checked.get(name) == version:
+        if self._empty.get(name) == version:
             return
         if any(node.node_id == name for node in await asyncio.to_thread(self._keystore.running)):
             return
-        self._checked[name] = version
-        if await asyncio.to_thread(holds_messages, path, with_received=True) and not self._is_used(name):
+        if not await asyncio.to_thread(holds_messages, path, with_received=True):
+            self._empty[name] = version
+        elif not self._is_used(name):
             self._deliveries[name] = asyncio.ensure_future(self._deliver(name, path))
 
     async def _deliver(self, name: str, path: Path) -> None:
@@ -89,11 +89,8 @@ class FormerWorkers:
         )
         try:
             process = await self._run_process(name, path.with_name(DELIVERY_PID_FILE))
-            if process.is_drained:
-                self._checked[name] = _version_of(path)
-            else:
-                await asyncio.sleep(RETRY_S if process.has_failed else CHECK_S)
-                self._checked.pop(name, None)
+            # The pause also lets a command that has stopped the process open the journal.
+            await asyncio.sleep(RETRY_S if process.has_failed else CHECK_S)
         finally:
             overdue.cancel()
             self._incidents.end(IncidentKind.MESSAGES_ELSEWHERE, source=name)
@@ -120,9 +117,9 @@ class FormerWorkers:
         return process
 
 
-def _version_of(path: Path) -> int:
-    """A number that changes whenever a process has written to a journal and closed it."""
+def _version_of(path: Path) -> tuple[int, ...]:
+    """A value that changes when a process writes to a journal. A killed one leaves only a new write-ahead log."""
     try:
-        return path.stat().st_mtime_ns
+        return path.stat().st_mtime_ns, path.parent.stat().st_mtime_ns
     except OSError:
-        return 0
+        return ()

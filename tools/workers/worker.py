@@ -210,14 +210,13 @@ class WorkerNode:
             await self._stop.unless_set(network.join_network(network.config.bootstrap))
         if join.only_delivers:
             async with _logging_incidents(network, self._log):
-                await self._stop.unless_set(self._deliver_journal(writer))
+                await self._stop.unless_set(self._deliver_journal())
         elif not self._stop.is_set:
             await self._serve(join, threads, writer)
 
-    async def _deliver_journal(self, writer: asyncio.StreamWriter) -> None:
+    async def _deliver_journal(self) -> None:
         while not node_of(self._network).durable.is_empty:  # noqa: ASYNC110 - no event marks that
             await asyncio.sleep(DELIVERY_POLL_S)
-        writer.write(channel.encode(Drained()))
 
     async def _serve(self, join: Join, threads: AbandonedThreads, writer: asyncio.StreamWriter) -> None:
         network = self._network

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import sys
 import urllib.request
 
@@ -10,7 +11,7 @@ import pytest
 
 import zmesh
 from perf.harness.servers import free_port
-from tests.tools.programs import PATIENCE_S, ROOT, Program, config_of, start_node
+from tests.tools.programs import PATIENCE_S, ROOT, Program, config_of, run_via_node, soon, start_node
 
 MODULE = """
 import asyncio, zmesh
@@ -61,3 +62,27 @@ def test_example_page_streams_readings(tmp_path):
         mesh.topic("sensors.roof.temp").publish(reading, retain=True)
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/events", timeout=PATIENCE_S) as stream:
             assert json.loads(stream.readline().removeprefix(b"data: "))["value"] == reading
+
+
+HANGING = """
+import threading, zmesh
+
+@zmesh.subscriber("alarms")
+def page_operator(text: str) -> None:
+    threading.Event().wait()
+"""
+
+
+@pytest.mark.slow
+def test_doctor_names_a_hung_function_and_the_process_of_a_loop_that_has_stopped_reading(tmp_path):
+    def is_reported():
+        mesh.topic("alarms").publish("fire")
+        said = run_via_node("doctor", home=tmp_path).stdout.decode()
+        return "page_operator() of 'alarms'" in said and f"[{os.getpid()}] has not finished an event" in said
+
+    (tmp_path / "hanging.py").write_text(HANGING)
+    options = "--agent", "hanging", "--workers", "1", "--hang-timeout-s", "3", "--grace-period-s", "0"
+    with start_node(tmp_path, *options) as node:
+        node.event("banner")
+        with zmesh.connect(config_of(tmp_path)) as mesh, mesh.topic("alarms").subscribe():
+            soon(is_reported, "the subscribers are not reported")

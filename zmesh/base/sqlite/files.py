@@ -330,7 +330,8 @@ def holds_messages(path: Path, *, with_received: bool = False) -> bool:
     """Whether a journal contains messages to be sent. This takes no lock, so its own process may open it at any time.
 
     The answer is exact if the last process closed the file. A killed process leaves a write-ahead log, which is not
-    read: then True means that there may be some. ``with_received`` also counts the messages that wait for a handler.
+    read: then True means that there may be some. ``with_received`` also counts the messages that wait for a handler,
+    and takes a file that cannot be read for one that has some.
     """
     try:
         log = path.with_name(f"{path.name}-wal")
@@ -340,7 +341,7 @@ def holds_messages(path: Path, *, with_received: bool = False) -> bool:
             query = "SELECT 1 FROM outbox UNION ALL SELECT 1 FROM inbox WHERE ? LIMIT 1"
             return connection.execute(query, (with_received,)).fetchone() is not None
     except (OSError, sqlite3.Error, UnicodeDecodeError, JournalError):
-        return False  # the process that opens the file reports the error
+        return with_received  # the process that opens the file reports the error
 
 
 # -- damage ------------------------------------------------------------------------------------------------------------
