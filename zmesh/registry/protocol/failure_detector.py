@@ -21,7 +21,7 @@ from typing import Final
 
 from zmesh.base.config import HeartbeatTimings, MembershipSettings
 from zmesh.base.records import AccusationReason, Alive, Contact, Left, MemberEventKind
-from zmesh.registry.protocol.join_batching import NEWCOMER_S, PER_FELLOW_S
+from zmesh.registry.protocol.join_batching import NEWCOMER_S
 from zmesh.registry.protocol.messages import (
     Heartbeat,
     NotifyMember,
@@ -50,6 +50,9 @@ FIRST_BEATS: Final = 3
 # A neighbour that was pausing has this share of a leader's ``ask_wait_s`` to answer a poll. The rest is left for the
 # query and the accusation to travel.
 ANSWER_SHARE: Final = 0.5
+# In a wide view, a new neighbour has this long to connect for each member that has just joined, up to ``NEWCOMER_S``.
+# After a burst of joins, nodes wait before they connect (``DialOrder``), and have many signatures to verify.
+GRACE_PER_JOIN_S: Final = 0.1
 FOREVER: Final = float("inf")
 DEFAULT_TIMINGS: Final = MembershipSettings().near
 HEARTBEATS: Final = (Watch.FAST, Watch.SLOW)
@@ -319,8 +322,7 @@ class FailureDetector:
             if neighbour is None or neighbour.alive.incarnation != alive.incarnation:
                 neighbour = Neighbour(alive, state.now, self.timings)
                 if not state.view.is_small_mesh:
-                    # After a burst of joins, new neighbours wait before they connect to each other (``DialOrder``).
-                    neighbour.paused_until = state.now + min(PER_FELLOW_S * state.recent_growth(), NEWCOMER_S)
+                    neighbour.paused_until = state.now + min(GRACE_PER_JOIN_S * state.recent_growth(), NEWCOMER_S)
             elif neighbour.alive.life != alive.life:
                 self._refuted(neighbour)
             neighbour.alive = alive

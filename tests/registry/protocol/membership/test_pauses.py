@@ -7,12 +7,13 @@ from collections import Counter
 import pytest
 
 from tests.registry.protocol.membership.test_monitoring import Machines, nodes
-from tests.subjects.membership import ResizingMembershipSubject
+from tests.subjects.membership import MembershipMesh, ResizingMembershipSubject
 from zmesh.base.config import MembershipSettings
 from zmesh.base.records import AccusationReason, MemberEventKind
-from zmesh.registry.protocol.messages import Heartbeat, SuspectQuery
+from zmesh.registry.protocol.messages import Heartbeat, Refutation, SendToNode, SuspectQuery
 from zmesh.testing.conditions import EVERYONE, Rule, between
 from zmesh.testing.scenario import draw_scenario, run_trial
+from zmesh.testing.world import World
 
 WIDE = MembershipSettings(near_size=4)
 SIZE = 24
@@ -117,6 +118,18 @@ def test_queried_observers_wait_for_an_answer_and_refute() -> None:
     assert mesh.reported(MemberEventKind.SUSPECTED) == set()
 
 
+def test_new_neighbour_does_not_vouch_for_a_node_that_it_has_never_heard() -> None:
+    mesh = MembershipMesh(World(1), WIDE)
+    mesh.start_joined(["accused", "leader", "observer"])
+    accused = mesh.node("accused").machine.own
+    observer = mesh.node("observer")
+    query = SuspectQuery(accused.node_id, accused.incarnation, accused.life, AccusationReason.SILENT)
+    mesh.world.network.apply(Rule(("accused",), EVERYONE, cut=True))
+    mesh.world.run_for(0.1)
+    effects = observer.machine.receive(observer.host.now, "leader", query)
+    assert not any(isinstance(each, SendToNode) and isinstance(each.message, Refutation) for each in effects)
+
+
 def test_node_that_is_cut_off_for_3_s_suspects_nobody() -> None:
     """It polls the neighbours that are pausing, finds most of them silent, and so doubts its own network."""
     mesh = wide_mesh()
@@ -139,9 +152,9 @@ def test_node_that_joins_a_wide_mesh_and_changes_its_record_talks_to_twelve_node
 
 
 def test_neighbours_that_joined_in_a_burst_have_time_to_connect() -> None:
-    """Each waits 20 ms for every other newcomer. Until then it is neither suspected, nor is its path tested."""
+    """Each has 0.1 s for every other newcomer. Until then it is neither suspected, nor is its path tested."""
     mesh = Machines(nodes(1, 1), settings=WIDE)
-    layout = nodes(101, 1)
+    layout = nodes(41, 1)
     mesh.place(layout)
     for name in list(layout)[1:]:
         mesh.start(name, [mesh.world.hosts[mesh.names[0]].address])
@@ -149,9 +162,11 @@ def test_neighbours_that_joined_in_a_burst_have_time_to_connect() -> None:
     while len(seed.machine.view) < len(layout):
         mesh.world.run_for(0.0005)
     mesh.world.network.apply(Rule(EVERYONE, (seed.node_id,), cut=True))
-    mesh.world.run_for(2.5)
+    mesh.world.run_for(5.0)
     assert seed.machine.suspects() == []
     assert seed.machine.silent_for(1.5) == []
+    mesh.world.run_for(1.0)
+    assert seed.machine.suspects() != []
 
 
 def test_path_to_a_neighbour_that_falls_silent_is_tested_only_if_it_stays_a_member() -> None:
