@@ -130,12 +130,17 @@ def test_new_neighbour_does_not_vouch_for_a_node_that_it_has_never_heard() -> No
     assert not any(isinstance(each, SendToNode) and isinstance(each.message, Refutation) for each in effects)
 
 
-def test_node_that_is_cut_off_for_3_s_suspects_nobody() -> None:
+def test_node_that_is_cut_off_for_a_moment_accuses_nobody() -> None:
     """It polls the neighbours that are pausing, finds most of them silent, and so doubts its own network."""
     mesh = wide_mesh()
     rules = between(tuple(mesh.names[:1]), tuple(mesh.names[1:]))
     mesh.world.network.apply(*rules)
-    mesh.world.run_for(3.0)
+    node = mesh.node(mesh.names[0])
+    while not node.machine.suspects():
+        mesh.world.run_for(0.05)
+    mesh.world.run_for(0.5)
+    assert set(node.machine.suspects()) == set(observers_of(mesh, node.node_id))
+    mesh.world.run_for(1.0)
     assert mesh.reported(MemberEventKind.SUSPECTED) <= {mesh.names[0]}
 
 
