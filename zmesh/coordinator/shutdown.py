@@ -33,6 +33,7 @@ POLL_INTERVAL_S: Final = 0.02
 ROUND_TRIP_S: Final = 2.0
 # If other work uses up the grace period, keyed agents get this long to stop before the application's shutdown code.
 LATE_KEYS_S: Final = 1.0
+HURRIED_KEYS_S: Final = 0.25  # The same if the grace period is cut short, as by ``--reload``.
 
 
 class GracePeriod:
@@ -76,15 +77,11 @@ class GracePeriod:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(ends_at):
                     await self._wait_for_callers()
-                    await _until(lambda: self._running(coordination) == owned_slots(coordination))
+            await _wait_until(lambda: self._running(coordination) == owned_slots(coordination), ends_at - loop.time())
         finally:
             keep_last_keys(coordination, is_on=False)
-        with suppress(TimeoutError):
-            async with asyncio.timeout_at(ends_at):
-                await _until(lambda: not self._running(coordination))
-        with suppress(TimeoutError):
-            async with asyncio.timeout(min(grace_s, LATE_KEYS_S)):
-                await _until(lambda: not owned_slots(coordination))
+        await _wait_until(lambda: not self._running(coordination), ends_at - loop.time())
+        await _wait_until(lambda: not owned_slots(coordination), min(grace_s, LATE_KEYS_S))
         if running := self._running(coordination):
             logger.warning(
                 "the grace period of %g s has ended: cancelling the calls and jobs that still run (%d). To allow them "
@@ -98,9 +95,10 @@ class GracePeriod:
 
         Call this before the application's shutdown code, which may close resources that the jobs are using.
         """
-        from zmesh.coordinator.coordination import end_shutdown
+        from zmesh.coordinator.coordination import end_shutdown, owned_slots
 
         await end_shutdown(coordination, timeout_s)
+        await _wait_until(lambda: not owned_slots(coordination), HURRIED_KEYS_S)
 
     def _stop_taking_work(self, coordination: Coordination, grace_s: float) -> None:
         from zmesh.coordinator.coordination import begin_shutdown, keep_last_keys
@@ -132,6 +130,8 @@ class GracePeriod:
         return handlers + coordination.unfinished
 
 
-async def _until(condition: Callable[[], bool]) -> None:
-    while not condition():  # noqa: ASYNC110 -- see POLL_INTERVAL_S
-        await asyncio.sleep(POLL_INTERVAL_S)
+async def _wait_until(condition: Callable[[], bool], timeout_s: float) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            while not condition():  # noqa: ASYNC110 -- see POLL_INTERVAL_S
+                await asyncio.sleep(POLL_INTERVAL_S)

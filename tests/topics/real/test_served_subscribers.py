@@ -81,7 +81,7 @@ def test_doctor_names_a_hung_function_and_the_process_of_a_loop_that_has_stopped
         return "page_operator() of 'alarms'" in said and f"[{os.getpid()}] has not finished an event" in said
 
     (tmp_path / "hanging.py").write_text(HANGING)
-    options = "--agent", "hanging", "--workers", "1", "--hang-timeout-s", "3", "--grace-period-s", "0"
+    options = "--agent", "hanging", "--workers", "1", "--hang-timeout-s", "3", "--grace-period-s", "0.1"
     with start_node(tmp_path, *options) as node:
         node.event("banner")
         with zmesh.connect(config_of(tmp_path)) as mesh, mesh.topic("alarms").subscribe():
