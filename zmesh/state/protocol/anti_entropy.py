@@ -356,7 +356,7 @@ class ShardCopy(Struct):
             return None
         return self.interests | {interest_in_removals(self.shard.replica_id)}
 
-    def skips_comparison(self, offset: int) -> bool:
+    def skips_comparison(self, round_number: int) -> bool:
         """Whether a copy that gets only some changes stays out of this round of comparisons.
 
         Its comparison fetches the changes of all writers. Rounds are skipped in proportion to their number, so that an
@@ -364,12 +364,17 @@ class ShardCopy(Struct):
         """
         if self.announced is None or self.is_behind or self.home not in self.synchronised:
             return False
-        return (self.peer_index + offset) % (1 + len(self.shard.context.vector) // WRITERS_PER_ROUND) != 0
+        return round_number % (1 + len(self.shard.context.vector) // WRITERS_PER_ROUND) != 0
 
     def is_known_by(self, node: str) -> bool:
         """Whether that node has reported that it has all data committed here."""
         peer = self.peers.get(node)
         return peer is not None and not peer.may_differ and peer.context.includes(self.shard.committed_context)
+
+    def was_equal(self, node: str, epoch: int) -> bool:
+        """Whether that node's last digest matches this copy. If its copy has changed since, it sends the next one."""
+        peer = self.peers.get(node)
+        return peer is not None and peer == PeerCopy(self.shard.committed_context, epoch, may_differ=False)
 
     def next_peers(self, now: float, connected: Mapping[str, None]) -> list[str]:
         """The nodes to compare this copy with now: for a replica the next of the others, for an observer its home.
@@ -473,6 +478,7 @@ class AntiEntropySettings(Struct, frozen=True):
 DEFAULTS: Final = AntiEntropySettings()
 NOBODY: Final[Mapping[int, tuple[str, ...]]] = MappingProxyType({})
 COMPARE_S: Final = 2.0
+QUIET_ROUNDS: Final = 5  # replicas that were equal compare in one of so many rounds, until either has a change
 WRITERS_PER_ROUND: Final = 4  # see ``ShardCopy.skips_comparison``
 BATCH_S_PER_READER: Final = 0.005  # a replica with many observers sends them 200 pushes per second and shard
 MAX_BATCH_S: Final = 0.5  # but no change waits longer
@@ -524,6 +530,7 @@ class AntiEntropy:
         self._fallback_replicas = NOBODY  # for shards without a reachable replica
         self._connected: dict[str, None] = {}
         self._compare_at = 0.0
+        self._round = self._offset  # counts the comparisons
         self._downloads = 0
         self.ack_requests: dict[int, AckRequest] = {}  # by ticket
         self._announced: dict[int, dict[str, None]] = {}  # by sent ticket: the nodes that had no copy then
@@ -707,14 +714,16 @@ class AntiEntropy:
         """Compare each copy with its next peer, continue downloads, and send batches of changes."""
         if now >= self._compare_at:
             self._compare_at = now + COMPARE_S
+            self._round += 1
             due: dict[str, list[ShardCopy]] = {}
             for copy in self.copies.values():
                 copy.peer_index += 1
                 self._find_home(copy, is_reminder=True)
-                if self._stays(now, copy) and copy.skips_comparison(self._offset):
+                if self._stays(now, copy) and copy.skips_comparison(self._round):
                     continue
                 for node in copy.next_peers(now, self._connected):
-                    due.setdefault(node, []).append(copy)
+                    if self._round % QUIET_ROUNDS == 0 or not copy.is_replica or not copy.was_equal(node, self.epoch):
+                        due.setdefault(node, []).append(copy)
             for node, copies in due.items():
                 self._send_digest(node, copies)
             self._drop_unneeded(now)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.anti_entropy import AntiEntropy, ObserveSome, PageRequest, Push
+from zmesh.state.protocol.anti_entropy import AntiEntropy, Digest, ObserveSome, PageRequest, Push
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.interests import Interests, interest_in, interest_in_removals
 
@@ -108,6 +108,20 @@ def test_a_writer_that_becomes_a_replica_gets_what_was_left_out() -> None:
     mesh.place(only(NUMBER, "home", name))
     mesh.run_for(0.01)
     assert total(mesh, name) == 1
+
+
+def test_idle_replicas_compare_rarely_but_repair_a_lost_write_at_once() -> None:
+    mesh = Mesh("ab", only(NUMBER, "a", "b"))
+    mesh.run_for(1.0)
+    mesh.sent.clear()
+    mesh.run_for(20.0)
+    assert count_sent(mesh, Digest) == 8
+    for count in (1, 2):
+        mesh.shard("a", NUMBER).count(KEY, 1)
+        mesh.machines["a"].begin_commits()
+        mesh.machines["a"].committed(mesh.now, NUMBER)  # Its push is not sent.
+        mesh.run_for(2.2)
+        assert total(mesh, "b") == count
 
 
 def test_a_released_home_is_asked_for_all_changes() -> None:
