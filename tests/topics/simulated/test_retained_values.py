@@ -339,3 +339,16 @@ async def test_full_shard_is_reported_and_still_takes_changes(mesh):
     await b.topic("maps").publish(b"changed", key="0", retain=True)
     await b.leave_network()
     assert [len(value) for value in await retained(a, "maps")] == [1_000_000] * 33 + [7]
+
+
+@pytest.mark.slow
+@simulated
+async def test_clear_holds_although_the_publisher_was_cut_off(mesh):
+    a, b = await mesh.pair()
+    await b.topic("level").publish(1, retain=True)
+    await asyncio.sleep(1)
+    with mesh.simulation.partition("b"):
+        await asyncio.sleep(40)
+        await a.topic("level").clear_retained()
+    await asyncio.sleep(20)
+    assert await retained(b, "level") == []

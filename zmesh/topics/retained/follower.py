@@ -98,6 +98,7 @@ class RetainedFollower:
         if self._cursors.pop(pattern, None) is not None:
             self._tasks.pop(pattern).cancel()
             self._followed_topic = ""
+            self._stored = {each: stored for each, stored in self._stored.items() if self._is_followed(each[0])}
         if not self._cursors:
             self.mailbox.filter_batch = None
 
@@ -107,7 +108,9 @@ class RetainedFollower:
         was_read.set()
         await joined.wait()
         # A mailbox starts its handlers at once, which it cannot do from within a task.
-        self._runtime.loop.call_soon(self._deliver, [each for each in self._stored if matches(pattern, each[0])])
+        self._runtime.loop.call_soon(
+            self._deliver, [each for each in self._stored if self._is_behind(each) and matches(pattern, each[0])]
+        )
         while True:
             await asyncio.sleep(POLL_S)
             if self.mailbox.closed or not self._is_member(pattern):
@@ -182,11 +185,11 @@ class RetainedFollower:
         admitted = []
         for message in messages:
             origin = message._origin
-            if origin is not None and origin.group is not None and self._is_followed(origin.group):
-                register = origin.group, message._key
+            register = (origin and origin.group) or "", message._key
+            stored = self._stored.get(register)
+            if origin is not None and origin.group is not None and (stored or self._is_followed(origin.group)):
                 # An event cannot be from the future, whatever its publisher's clock says.
                 version = EventVersion(origin.id_prefix, message._number, min(message.timestamp, now_ms))
-                stored = self._stored.get(register)
                 if stored is not None and stored[0].is_same(version):
                     version = stored[0]
                 last = self._received.get(register)
