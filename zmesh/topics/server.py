@@ -25,9 +25,10 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import Handler, is_coroutine_function
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.registry.health import HealthCheck
+from zmesh.topics.class_names import EventDecoder
 from zmesh.topics.decorator import SubscriberOptions, subscriber_options_of
 from zmesh.topics.local import QUEUE_LIMIT, join, queue_member_id, report_stalls
-from zmesh.topics.topic import Event, decode_event
+from zmesh.topics.topic import Event
 
 if typing.TYPE_CHECKING:
     from zmesh.topics.handover import Handover
@@ -64,6 +65,7 @@ class SubscriberServer:
         kind = signature.hints[self._parameter]
         self._takes_event = (typing.get_origin(kind) or kind) is Event
         self._reader = reader_of((*typing.get_args(kind), Any)[0] if self._takes_event else kind)
+        self._decoder = EventDecoder(self._reader)
         self._function = function
         self._is_plain = not is_coroutine_function(function)
         self._context = context if signature.takes_context else None
@@ -146,7 +148,7 @@ class SubscriberServer:
 
     def _argument(self, message: ReceivedMessage, topic: str) -> object:
         try:
-            value = decode_event(message.payload, message.encoding, self._reader)
+            value = self._decoder.decode(message.payload, message.encoding)
         except Mismatch as error:
             # The mailbox logs this class without a traceback.
             kind = name_of(self._reader.type.annotation)

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from itertools import chain, repeat
 from math import inf
 from typing import Any, Final, Generic, Self, TypeVar
 
 from msgspec import Struct
 
-from zmesh.base.model import Encoding
 from zmesh.base.public import exported_from
 from zmesh.base.wildcards import is_pattern
 from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
@@ -22,13 +20,10 @@ from zmesh.functions.encoding import (
     UNWRITABLE,
     Mismatch,
     Reader,
-    decode_payload,
     name_of,
     reader_of,
-    warn_of_guesses,
 )
-from zmesh.functions.values import classes, graph, sending, wire
-from zmesh.functions.values.resolver import CACHED_TYPES
+from zmesh.functions.values import graph
 from zmesh.messaging.validation import check_seconds, checked_group, checked_group_name, checked_key
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
@@ -43,13 +38,13 @@ from zmesh.topics.backend import (
     SubscribeOptions,
     TopicBackend,
 )
+from zmesh.topics.class_names import ClassNamer, EventDecoder, namer_of
 
 T = TypeVar("T")
 # How long the end of a ``with`` block waits for the node. Without an acknowledgement, the event is delivered again.
 ACKNOWLEDGE_TIMEOUT_S: Final = 5.0
 # A longer ttl is shortened to a century, so that the store's times cannot overflow.
 MAX_TTL_S: Final = 100 * 365 * 86_400
-_PACKED: Final = int(Encoding.PACKED)
 
 
 @exported_from("zmesh")
@@ -107,8 +102,8 @@ class Topic(Generic[T]):
         """The topic's name, or a pattern with wildcards."""
         self._backend = backend
         self._is_pattern = is_pattern(name)
-        # This is decided at the first publication, when the program has defined its classes.
-        self._needs_names: bool | None = None
+        # This is chosen at the first publication, when the program has defined its classes.
+        self._namer: ClassNamer | None = None
         try:
             self._reader = reader_of(kind)
         except Mismatch as error:
@@ -154,8 +149,9 @@ class Topic(Generic[T]):
         elif retain:
             options = RETAIN
         payload = self._pack(value)
-        if self._needs_names is not False:
-            payload = self._with_class_names(value, payload)
+        namer = self._namer = self._namer or namer_of(self._reader)
+        if namer.is_needed:
+            payload = namer.add_names(value, payload)
         await self._backend.publish(self.name, payload, key, options)
 
     async def clear_retained(self, *, key: str = "") -> None:
@@ -170,16 +166,6 @@ class Topic(Generic[T]):
         """
         await self._backend.publish(checked_group_name(self.name), b"", "" if key == "" else checked_key(key), CLEAR)
 
-    def _with_class_names(self, value: T, payload: bytes) -> bytes:
-        """Name the classes that a subscriber with a wider type could mistake, as ``zmesh.pack(value)`` does."""
-        if self._needs_names is None:
-            self._needs_names = _may_be_mistaken(self._reader, len(sys.modules))
-        is_plain = self._reader.type.annotation is Any and type(value).__module__ == "builtins"
-        if is_plain or not self._needs_names or wire.may_contain(payload, wire.CLASS_MARK):
-            return payload
-        named = sending.with_likely_names(value)
-        return payload if named is value else wire.write(named)
-
     def prepare(
         self, value: T, key: str, *, retain: bool, durable: bool, sealed: bool
     ) -> tuple[bytes, Callable[[], Awaitable[object]]]:
@@ -187,7 +173,7 @@ class Topic(Generic[T]):
         checked_group_name(self.name)
         if key != "":
             checked_key(key)
-        payload = self._with_class_names(value, self._pack(value))
+        payload = namer_of(self._reader).add_names(value, self._pack(value))
         options = _checked_options(PublishOptions(bool(retain), bool(durable), bool(sealed)))
         return payload, partial(self._backend.publish, self.name, payload, key, options)
 
@@ -254,19 +240,6 @@ def _checked_options(options: PublishOptions) -> PublishOptions:
     return PublishOptions(retain=True, ttl_s=float(min(options.ttl_s, MAX_TTL_S)))
 
 
-@lru_cache(CACHED_TYPES)
-def _may_be_mistaken(reader: Reader, _module_count: int) -> bool:
-    """Whether the type has a subclass, or a class with the same fields as another. An import may add such a class."""
-    if reader.type.annotation is Any:
-        return True
-    records = [each for each in graph.all_types(reader.type) if isinstance(each, graph.Record)]
-    # A reader without zmesh that forbids unknown fields would refuse the name.
-    if any(each.forbids_unknown for each in records):
-        return False
-    records = [each for each in records if each.flavor is not graph.Flavor.TYPED_DICT]
-    return any(len(classes.lineage(each.cls)) > 1 or classes.has_twin(each) for each in records)
-
-
 def _check_class(kind: graph.Type, value: object, decoded: object) -> None:
     """Refuse an instance of an unrelated class whose fields happen to fit. As in a call, a dict is accepted."""
     if isinstance(value, (type(decoded), dict, list, tuple)):
@@ -296,6 +269,7 @@ class Subscription(Generic[T]):
         self._backend = backend
         self._options = options
         self._reader = reader
+        self._decoder = EventDecoder(reader)
         self._stream: BatchStream | None = None
         self._events: deque[tuple[EncodedEvent, tuple[int, str, int]]] = deque()
         self._agent_id = 0
@@ -368,7 +342,7 @@ class Subscription(Generic[T]):
         while self._events:
             (topic, payload, encoding, key, is_retained, durable_id), (_, publisher, at_ms) = self._events.popleft()
             try:
-                value = decode_event(payload, encoding, self._reader)
+                value = self._decoder.decode(payload, encoding)
             except Exception as error:  # noqa: BLE001 - the validators of the user's type may raise anything
                 self.undecodable += 1
                 kind = name_of(self._reader.type.annotation)
@@ -445,17 +419,3 @@ class Subscription(Generic[T]):
         import logging  # Clients start faster without it.
 
         logging.getLogger("zmesh.topics").warning("the subscription to %r %s", self._options.topic, text)
-
-
-def decode_event(payload: bytes, encoding: int, reader: Reader) -> Any:
-    """Warns if the payload fits several members of a union, and names none of them. Raises ``Mismatch``."""
-    if reader.twins and not wire.may_contain(payload, wire.CLASS_MARK):
-        value = decode_payload(payload, encoding, reader)
-        warn_of_guesses(reader, value, "give the publisher's topic the type {0} | {1}, or tag the classes")
-        return value
-    if encoding == _PACKED:
-        try:
-            return reader.quickly(payload)
-        except UNREADABLE:
-            pass
-    return decode_payload(payload, encoding, reader)

@@ -12,7 +12,7 @@ from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of, until
 from zmesh.gateway.services.topics import join_topic, observing
 from zmesh.testing import inspect_node
-from zmesh.topics.retained.messages import ReadValues, RetainedValue, WriteValues, shard_of_topic
+from zmesh.topics.retained.messages import ReadValues, RetainedValue, ServerReply, WriteValues, shard_of_topic
 
 HUB = b'[hubs]\nnodes = ["a"]\nmay.do = "everything"\n'
 TOPICS_ONLY = b'[everyone]\nmay.administer = true\nmay.publish = ["open"]\nmay.subscribe = ["open"]\n'
@@ -352,3 +352,24 @@ async def test_clear_holds_although_the_publisher_was_cut_off(mesh):
         await a.topic("level").clear_retained()
     await asyncio.sleep(20)
     assert await retained(b, "level") == []
+
+
+@pytest.mark.slow
+@simulated
+async def test_robot_exchanges_only_its_own_values_with_two_servers(mesh):
+    robots = [await mesh.node(f"robot{number}") for number in range(12)]
+    asked = set()
+    channel = node_of(robots[5]).retained.channel
+    receive_reply = channel.receivers[ServerReply]
+
+    def record(server, reply):
+        asked.add(server)
+        assert all(value.topic == "setpoints.robot5" for value in reply.values)
+        receive_reply(server, reply)
+
+    channel.receivers[ServerReply] = record
+    for robot in robots:
+        await robots[0].topic(f"setpoints.{robot.node_id}").publish(1, retain=True)
+        await robot.topic(f"status.{robot.node_id}").publish(1, retain=True)
+    assert await retained(robots[5], "setpoints.robot5") == [1]
+    assert 1 <= len(asked) <= 2

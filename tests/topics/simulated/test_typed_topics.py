@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from dataclasses import dataclass
 
 import pytest
 
@@ -206,3 +207,36 @@ async def test_durable_event_that_a_loop_cannot_decode_becomes_a_dead_letter(mes
         assert events.undecodable == 1
     (letter,) = await a.dead_letters() + await b.dead_letters()
     assert "cannot decode an event of 'payments' as int" in repr(letter)
+
+
+@dataclass
+class Pushed:
+    after: Pushed | Pulled | None = None
+
+
+@dataclass
+class Pulled:
+    after: Pushed | Pulled | None = None
+
+
+@dataclass
+class Rang:
+    bell: str
+
+
+@dataclass
+class Knocked:
+    bell: str
+
+
+@simulated
+async def test_classes_are_named_as_pack_names_them_at_any_depth(mesh):
+    a = await mesh.node("a")
+    agent = await a.register_agent()
+    await agent.join_group("door")
+    sent = [(Knocked, Knocked("x")), (list[Knocked], [Knocked("x")]), (Pulled, Pulled(Pushed(Pulled())))]
+    async with a.topic("door", Rang | Knocked | Pushed | Pulled | list[Rang | Knocked]).subscribe() as events:
+        for kind, value in sent:
+            await a.topic("door", kind).publish(value)
+            assert (await events.receive(5)).value == value
+            assert (await anext(agent)).payload == zmesh.pack(value)
