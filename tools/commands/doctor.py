@@ -21,10 +21,10 @@ from msgspec.structs import replace
 
 import zmesh
 from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
-from zmesh.base.incidents import LatenessCause, Shortage, lateness_cause
+from zmesh.base.incidents import LatenessCause
 from zmesh.base.model import NodeStatus, show_count
 from zmesh.base.process.portability import open_descriptors
-from zmesh.base.process.tasks import query_each
+from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.base.records import addresses_of, contact_of
 from zmesh.errors import ConfigurationError, JournalError, KeystoreError, NetworkError, RequestTimeout, UsageError
 from zmesh.tools.commands.durable_groups import describe_unserved
@@ -266,7 +266,9 @@ async def _probe(network: AgentNetwork, address: str) -> list[Finding]:
 
 
 async def _with_probe(network: AgentNetwork, finding: Finding, nodes: Mapping[str, NodeInfo]) -> Finding:
-    """Add to a finding about missing nodes what responds at the last address of one of them."""
+    """Add to a finding about missing nodes their shortage, or else what responds at the last address of one of them."""
+    if finding.missing and (cause := _lateness_cause(network, finding.missing[0])):
+        return replace(finding, advice=f"probably {cause[1]} [{cause[0]}]")
     for node in (nodes[name] for name in finding.missing):
         if node.address and not node.relay:
             found = await _probe(network, node_address(node))
@@ -299,7 +301,13 @@ def _machine_of(node_id: str) -> str:
 async def problems(network: AgentNetwork, *, is_store_absent: bool = False) -> list[Finding]:
     """Ask every node for its lasting faults. Nodes that are silent or gone are left to ``members``."""
     nodes = [node for node in network.registry.nodes() if node.status in UP]
-    answers = await query_each(partial(_ask, network), nodes)
+    if len(nodes) > MAX_LISTED:  # the nodes that are sure to answer come first
+        nodes.sort(key=lambda node: not (node.is_self or node.connection))
+
+    def skip(node: NodeInfo) -> NodeActivity | Finding | None:
+        return Finding(None, f"{node.node_id} was {NOT_ASKED}", subject=node.node_id, cause="not asked")
+
+    answers = await query_each(partial(_ask, network), nodes, ANSWER_TIMEOUT_S, skip)
     activities = [answer for answer in answers if isinstance(answer, zmesh.NodeActivity)]
     # ``strong_store`` says it for all nodes that lack the store together with this one.
     findings = [answer for answer in answers if isinstance(answer, Finding)]
@@ -357,13 +365,9 @@ async def _ask(network: AgentNetwork, node: NodeInfo) -> NodeActivity | Finding 
 
 def _lateness_cause(network: AgentNetwork, node_id: str) -> LatenessCause | None:
     """The shortage of descriptors or CPU time that explains why a node does not answer, if there is one."""
-    records = {record.node_id: record for record in network.registry.records_up()}
-    is_overloaded = any(
-        problem.kind == zmesh.IncidentKind.OVERLOADED and problem.source == network.node_id
-        for problem in network.problems()
-    )
-    own = records[network.node_id].shortage | (Shortage.CPU if is_overloaded else Shortage.NONE)
-    return lateness_cause(own, records.get(node_id))
+    from zmesh.node.network import node_of  # Deferred, so that ``zmesh --help`` does not load the library.
+
+    return node_of(network).plane.runtime.incidents.lateness_cause(node_id)
 
 
 def _deduplicated(problems: Sequence[Incident]) -> Iterator[Incident]:

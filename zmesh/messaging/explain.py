@@ -12,7 +12,7 @@ import msgspec
 
 from zmesh.base.limits import MESSAGE_ID_BYTES
 from zmesh.base.model import MessageState, NodeStatus
-from zmesh.base.process.tasks import query_each
+from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.durable.service import report_from_journal
@@ -106,7 +106,12 @@ async def explain(plane: DataPlane, registry: Registry, rpc: NodeRpc, message_id
         raise UsageError(f"a message id must be a string of 1 to {2 * MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
     accounts = [await _own(plane, message_id)]
     others = _others(plane.runtime.node_id, registry, message_id)
-    accounts += await query_each(partial(_asked, plane, rpc, message_id=message_id), others)
+    accounts += await query_each(
+        partial(_asked, plane, rpc, message_id=message_id),
+        others,
+        plane.runtime.with_min_wait(ANSWER_S),
+        lambda name: NodeAccount(node_id=name, state=UNKNOWN, detail=NOT_ASKED),
+    )
     return _conclude(message_id, accounts)
 
 

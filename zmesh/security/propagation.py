@@ -20,7 +20,7 @@ class Unreached(Struct, frozen=True):
     node_id: str
     """The node's name."""
     cause: Cause
-    """Why the node was not reached. "off" includes partitions, and "not_asked" means that no local node runs."""
+    """Why the node was not reached. "off" includes partitions. With "not_asked", ``detail`` has the reason."""
     detail: str
     """An explanation of the cause, and what to do."""
 

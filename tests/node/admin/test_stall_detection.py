@@ -330,7 +330,7 @@ async def test_a_node_of_an_earlier_version_is_not_called_well(mesh: SimulatedMe
 @directed
 async def test_a_loop_that_lacks_cpu_time_is_not_blocked_and_is_not_polled(mesh: DirectedMesh, evidence: str) -> None:
     starved = await mesh.node("a")
-    node = starved.network._node
+    node = node_of(starved.network)
     waited_s = 0.0
     node.control.cpu_wait_s = lambda: waited_s  # the simulator has no scheduler
     if evidence == "overload":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
 from contextlib import asynccontextmanager
+from itertools import starmap
 from typing import Any, Final, TypeVar
 
 from zmesh.base.backoff import Backoff
@@ -18,6 +19,8 @@ HEALTHY_S: Final = 60.0  # the backoff is reset for work that has run for so lon
 MAX_QUERIED: Final = 32
 QUERY_SLOTS: Final = 16
 QUERY_COOLDOWN_S: Final = 0.1  # long enough for the connection that a query has displaced to close
+SAMPLED_WHILE_SILENT: Final = 64  # one node in so many
+NOT_ASKED: Final = f"not asked, because {MAX_QUERIED} nodes in a row did not answer"
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -67,17 +70,31 @@ class QueryTurns:
             asyncio.get_running_loop().call_later(QUERY_COOLDOWN_S, self._slots.release)
 
 
-async def query_each(query: Callable[[T], Awaitable[R]], nodes: Collection[T]) -> list[R]:
-    """Query all these nodes with a bounded number of connections, and return the results in the same order."""
+async def query_each(
+    query: Callable[[T], Awaitable[R]], nodes: Collection[T], timeout_s: float, skip: Callable[[T], R]
+) -> list[R]:
+    """Query all these nodes with a bounded number of connections, and return the results in the same order.
+
+    ``timeout_s`` is the timeout that ``query`` applies. If many nodes in a row run into it, waiting for all the others
+    could take minutes. Until a node answers again, only a sample is then queried, and ``skip`` gives the other results.
+    """
     if len(nodes) <= MAX_QUERIED:
         return await asyncio.gather(*map(query, nodes))
+    clock = asyncio.get_running_loop().time
     turns = QueryTurns()
+    silent_in_a_row = 0
 
-    async def in_turn(node: T) -> R:
+    async def in_turn(number: int, node: T) -> R:
+        nonlocal silent_in_a_row
         async with turns.turn():
-            return await query(node)
+            if silent_in_a_row >= MAX_QUERIED and number % SAMPLED_WHILE_SILENT:
+                return skip(node)
+            began = clock()
+            result = await query(node)
+            silent_in_a_row = silent_in_a_row + 1 if clock() - began >= timeout_s - TIMER_RESOLUTION_S else 0
+            return result
 
-    return await asyncio.gather(*map(in_turn, nodes))
+    return await asyncio.gather(*starmap(in_turn, enumerate(nodes)))
 
 
 class Tasks:

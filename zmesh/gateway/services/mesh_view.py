@@ -34,6 +34,7 @@ from zmesh.base.process.tasks import MAX_QUERIED, Tasks
 from zmesh.base.statistics import FAULTY_LOSSES
 from zmesh.base.version import __version__
 from zmesh.gateway.services.functions import FUNCTION_KEY
+from zmesh.node.network import node_of
 
 INTERVAL_S: Final = 1.0
 NODE_TIMEOUT_S: Final = 0.8  # for the answer of one node
@@ -64,7 +65,9 @@ class LiveNode(Struct, frozen=True):
 
     info: NodeInfo
     rates: NodeRates | None
-    problems: list[Incident] | None = None  # None if it was not asked, did not answer, or runs an earlier version
+    problems: list[Incident] | None = (
+        None  # None if it was not asked, is silent for no known reason, or runs an earlier version
+    )
     is_unanswered: bool = False  # it was asked, and has not answered for some seconds
 
 
@@ -265,6 +268,10 @@ class MeshSampler:
         now = monotonic()
         is_unanswered = now - self._silent_since.get(info.node_id, now) > UNANSWERED_S
         problems = None if sample is None else sample.activity.problems
+        if is_unanswered and (cause := node_of(self._network).plane.runtime.incidents.lateness_cause(info.node_id)):
+            kind, clause = cause
+            reason = f"the node does not respond, probably because {clause}"
+            problems = [*(problems or ()), Incident(kind=kind, reason=reason, source=info.node_id, count=1)]
         return LiveNode(info, None if pair is None else _rates(*pair), problems, is_unanswered)
 
     def _agents(self, agents: list[AgentNode], pairs: Mapping[str, tuple[_Sample, _Sample]]) -> list[LiveAgent]:

@@ -109,14 +109,15 @@ function problemsOf({ node_id: gateway, nodes, jobs_without_worker: jobs }) {
     found.get(key).nodes.add(node);
   };
   for (const { name, info, agents, problems, is_unanswered: isUnanswered } of nodes) {
-    if (isUnanswered && info.status !== "inactive") add(name, "unanswered", null, UNANSWERED);
+    const isExplained = problems?.some(({ kind }) => ["overloaded", "no_more_files"].includes(kind));
+    if (isUnanswered && !isExplained && info.status !== "inactive") add(name, "unanswered", null, UNANSWERED);
     for (const { kind, source, reason, at_ms: since } of problems ?? []) {
       const agent = agents.find((each) => source === `agent ${each.info.agent_id}`);
       let text = source === name || reason.includes(source) ? reason : `${source}: ${reason}`;
       if (agent?.info.capabilities.length)
         text = text.replace(new RegExp(`${source}( \\(.*?\\)(?= ))?`), () => agentName(agent.info));
       const error = kind === "agent_failing" && agent?.errors[0];
-      add(name, `${kind} ${text}`, since, error ? `${text}\n${oneLine(error[1])}` : text);
+      add(name, `${kind} ${text}`, since || null, error ? `${text}\n${oneLine(error[1])}` : text);
     }
   }
   for (const { kind, reason } of jobs ?? [])

@@ -143,6 +143,7 @@ class Link(FrameOutbox):
         "is_resting",
         "is_waking",
         "node_id",
+        "query_records",
         "remote_incarnation",
         "repairs",
         "send_answer",
@@ -201,6 +202,7 @@ class Link(FrameOutbox):
         self.sent_below = 1
         # The next record numbers of both directions when ``release`` was called.
         self._released_at = (0, 0)
+        self.query_records = 0  # ``NodeRpc`` counts the requests that it sends here, and their replies.
         self.inbound = inbound if inbound is not None else InboundSession(0, table, node_id)
         self.controls: list[TopicControl] = []
         self.repairs: list[bytes] = []
@@ -672,6 +674,11 @@ class Link(FrameOutbox):
         """Keep a release in force in spite of the records that have arrived since, unless this node has sent one."""
         if self._released_at[0] == self.next_record:
             self.release()
+
+    @property
+    def has_only_queries(self) -> bool:
+        """Whether nothing but this node's queries has used the sessions, so that ending them loses no message."""
+        return self.next_record - 1 + self.received_below - 1 == self.query_records
 
     @property
     def is_released(self) -> bool:

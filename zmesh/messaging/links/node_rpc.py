@@ -140,6 +140,7 @@ class NodeRpc:
         try:
             self._trim_pool()
             link.append_control(make_request(ticket))
+            link.query_records += 1
             return await future
         finally:
             del self.pending[key]
@@ -162,12 +163,17 @@ class NodeRpc:
         """Close the connections to and from a node. An earlier version closes its own only after ``idle_link_s``."""
         link = self._links.get(node_id)
         node = self._registry.table.nodes.get(node_id)
-        if link is None or node is None or not link.transport.is_open:
+        if link is None or node is None:
             return
-        if node.record.is_revision_7:
-            with suppress(NetworkError):
-                link.append_control(ReleaseConnection())
-        link.release()
+        if link.has_only_queries and not link.is_idle():  # it would try to deliver the last query for ever
+            link.release()
+            self._links.close(node_id, f"node {node_id} did not answer a query")
+        elif link.transport.is_open:
+            if node.record.is_revision_7:
+                with suppress(NetworkError):
+                    link.append_control(ReleaseConnection())
+                    link.query_records += 1
+            link.release()
 
     def _handle_release(self, outbox: Outbox, _request: ReleaseConnection) -> None:
         if (link := self._links.get(outbox.origin.node_id)) is not None:
@@ -175,7 +181,8 @@ class NodeRpc:
 
     def _receive_reply(self, outbox: Outbox, reply: _TicketedReply) -> None:
         call = self.pending.get((outbox.origin.node_id, type(reply), reply.ticket))
-        if call is None and (link := self._links.get(outbox.origin.node_id)) is not None:
+        if (link := self._links.get(outbox.origin.node_id)) is not None:
+            link.query_records += 1
             link.renew_release()  # a reply that comes after its timeout is no new use of the connection
         if call is None or call.future.done():
             return

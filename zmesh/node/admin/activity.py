@@ -14,7 +14,7 @@ from msgspec.structs import astuple, replace
 
 from zmesh.base.incidents import Incident
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.base.process.tasks import query_each
+from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.base.records import NodeRecord
 from zmesh.base.statistics import Durations, NodeActivity, Statistics
 from zmesh.errors import NetworkError, PeerLost, ProtocolViolation, RequestTimeout, UsageError
@@ -143,7 +143,12 @@ class MeshActivity:
         records = [
             each for each in self._registry.table.present_records() if not each.client and each.node_id != self._own
         ]
-        reported = await query_each(partial(self._losses_of, timeout_s=timeout_s), records)
+        reported = await query_each(
+            partial(self._losses_of, timeout_s=timeout_s),
+            records,
+            timeout_s,
+            lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED),
+        )
         if on_unreached is not None:
             off = await self._propagation.absent([each.node_id for each in records])
             failed = [each for each in reported if isinstance(each, Unreached)]

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import NodeStatus
-from zmesh.base.process.tasks import query_each
+from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import KeystoreError, NetworkError
 from zmesh.messaging.links.data_plane import DataPlane
@@ -72,7 +72,12 @@ class AuditSearch:
         for node in self._registry.nodes(NodeStatus.DISCONNECTED):
             if not (node.is_client or node.has_left):
                 machines.setdefault(machine_of(node.node_id), node.node_id)
-        found = await query_each(lambda name: self._findings(name, query, timeout_s), machines.values())
+        found = await query_each(
+            lambda name: self._findings(name, query, timeout_s),
+            machines.values(),
+            timeout_s,
+            lambda name: AuditFindings(name, (), NOT_ASKED, Unreached(name, "not_asked", NOT_ASKED)),
+        )
         found = [each for each in found if each.unreached is None or self._propagation.is_awaited(each.node_id)]
         seen: set[AuditEntry] = set()  # nodes of one machine may have names that do not show it
         for at, each in enumerate(found):

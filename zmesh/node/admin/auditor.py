@@ -19,14 +19,14 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import Incident, IncidentKind
 from zmesh.base.model import NodeStatus
-from zmesh.base.process.tasks import query_each
+from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.base.process.threads import in_thread
 from zmesh.base.records import MemberEventKind, NodeRecord
 from zmesh.errors import KeystoreError, Refused, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.node.admin.refusals import RefusalCounter
-from zmesh.node.admin.witness import Witness
+from zmesh.node.admin.witness import ANSWER_S, Witness
 from zmesh.node.environment import NodeHome
 from zmesh.registry.control_events import ControlNotice, ExpelledNotice, PeerNotice, PolicyNotice
 from zmesh.registry.registry import Registry
@@ -456,7 +456,12 @@ class Auditor:
         else:
             signed = await self._order_reset(machine, reason, timeout_s)
         await self.witness.accept(signed)
-        answers = await query_each(lambda name: self.witness.send_reset(name, signed), others)
+        answers = await query_each(
+            lambda name: self.witness.send_reset(name, signed),
+            others,
+            ANSWER_S,
+            lambda name: Unreached(name, "not_asked", NOT_ASKED),
+        )
         away = [each for each in self._registry.nodes(NodeStatus.DISCONNECTED) if not (each.is_client or each.has_left)]
         later = [
             Unreached(

@@ -196,7 +196,7 @@ class MeshPolicy:
         own = self._runtime.node_id
         records = [record for record in self._registry.table.present_records() if not record.client]
         asked = [record.node_id for record in records if record.has_policies and record.node_id != own]
-        nodes = await query_each(self._ask, asked)
+        nodes = await query_each(self._ask, asked, self._runtime.with_min_wait(ANSWER_S), NodePolicy)
         if any(record.node_id == own for record in records):
             nodes.append(self._own_status())  # as it is after the wait
         nodes += [NodePolicy(record.node_id, enforces=False) for record in records if not record.has_policies]
@@ -273,7 +273,12 @@ class MeshPolicy:
         records = [each for each in self._registry.records_up() if each.has_policies and not each.client]
         nodes = {machine_of(each.node_id): each.node_id for each in records}  # one of each machine
         asked = [node_id for machine, node_id in nodes.items() if machine != machine_of(own)]
-        reports = await query_each(lambda name: self._report_of(name, partial(AskPolicy, wants_history=True)), asked)
+        reports = await query_each(
+            lambda name: self._report_of(name, partial(AskPolicy, wants_history=True)),
+            asked,
+            self._runtime.with_min_wait(ANSWER_S),
+            lambda _name: None,
+        )
         for node_id, report in zip(asked, reports, strict=True):
             for number in report.history[-MAX_VERSIONS:] if report is not None else ():
                 if number not in orders:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Final
 
 from zmesh.base.incidents import Incident, IncidentKind
-from zmesh.base.process.tasks import query_each
+from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.base.process.threads import in_thread
 from zmesh.base.records import NodeRecord
 from zmesh.errors import KeystoreError, NetworkError
@@ -89,12 +89,15 @@ class PropagationCheck:
             return Reach(
                 (), (Unreached(own, "silent", "it has not loaded the change yet, so no other node has been notified"),)
             )
+        records.sort(key=lambda record: record.node_id != own)
         least_s = max(FIRST_POLL_S, min(until - self._runtime.clock(), LATE_TURN_S))
 
         async def confirm(record: NodeRecord) -> Unreached | None:
             return await self._confirm(record, max(until - self._runtime.clock(), least_s), timeout_s, ignored)
 
-        verdicts = await query_each(confirm, records)
+        verdicts = await query_each(
+            confirm, records, least_s, lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED)
+        )
         reached = [
             machine_of(record.node_id) if record.client else record.node_id
             for record, verdict in zip(records, verdicts, strict=True)

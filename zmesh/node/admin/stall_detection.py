@@ -19,6 +19,7 @@ from zmesh.base.records import replica_warning
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
 from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
 from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.mailbox import Mailbox, Mailboxes
 from zmesh.messaging.runtime import NodeRuntime
@@ -86,6 +87,7 @@ BY_MTU: Final = (
 
 
 class _Stall(Struct):
+    link: Link
     incarnation: int
     session: int
     acked: int
@@ -114,11 +116,13 @@ class LinkWatch:
         for link in self._links.awake():
             if link.sending.held and link.node_id not in self._stalls:
                 incarnation = self._registry.incarnation_of(link.node_id)
-                self._stalls[link.node_id] = _Stall(incarnation, link.session, link.sending.acked)
+                self._stalls[link.node_id] = _Stall(link, incarnation, link.session, link.sending.acked)
         return now if self._stalls else inf
 
     def _is_still_stalled(self, node_id: str, stall: _Stall) -> bool:
         if not _is_up(self._registry, node_id) or self._registry.incarnation_of(node_id) != stall.incarnation:
+            return False
+        if stall.link.is_released and stall.link.closed is not None:  # only a query waited, and it was given up
             return False
         link = self._links.link_to_node(node_id)
         if link.session != stall.session:

@@ -8,7 +8,7 @@ from functools import partial
 from itertools import islice
 from typing import Final
 
-from zmesh.base.process.tasks import query_each
+from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.base.records import NodeRecord
 from zmesh.base.wildcards import matches, overlaps
 from zmesh.errors import NetworkError
@@ -58,7 +58,10 @@ class TopicList:
         records = sorted(self._registry.table.present_records(), key=lambda record: record.node_id)
         entries: dict[str, list[Entry]] = {record.node_id: [] for record in records}
         failures = await query_each(
-            lambda record: self._ask(record, pattern, timeout_s, entries[record.node_id]), records
+            lambda record: self._ask(record, pattern, timeout_s, entries[record.node_id]),
+            sorted(records, key=lambda record: record.node_id != self._runtime.node_id),
+            timeout_s,
+            lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED),
         )
         return entries, [each for each in failures if each and self._registry.table.is_present(each.node_id)]
 

@@ -145,7 +145,12 @@ class Witness:
         names = [name for name in (self.others() if among is None else among) if name != node_id]
         own = await self._own_reset()
         proof, ended = (own.proof, own.reset.ended) if own is not None else (b"", ())
-        reports = await query_each(lambda name: self._ask(name, lambda t: AskCheckpoints(t, node_id, proof)), names)
+        reports = await query_each(
+            lambda name: self._ask(name, lambda t: AskCheckpoints(t, node_id, proof)),
+            names,
+            self._runtime.with_min_wait(ANSWER_S),
+            lambda _name: None,
+        )
         found = [
             checkpoint
             for report in filter(None, reports)
