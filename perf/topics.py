@@ -8,6 +8,7 @@ The benchmark reads /proc, so it needs Linux. It measures:
 - the throughput of 64-byte events, which the nats-py scripts encode with msgspec;
 - the same throughput with ``retain=True``;
 - the time until a late subscriber has the retained values of 10,000 topics;
+- the throughput of durable events to a queue group, compared with JetStream (``harness/durable_events.py``);
 - the throughput and memory use of 720p video frames, sent as NumPy arrays.
 """
 
@@ -25,6 +26,7 @@ from pathlib import Path
 import msgspec
 from clients import HERE, System, Values, first_line, print_values, private_mb, serving
 from harness.compare_run import install, versions
+from harness.durable_events import measure_durable
 from harness.rivals import RIVALS, Rival, RivalMissing, running
 from harness.runner import SideFailed, at_least, file_to_write, run_script, script_parser
 from harness.servers import SERVERS, ServerMissing, fetched, from_pypi
@@ -250,6 +252,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--runs", type=at_least(1), default=3, help="default: 3")
     parser.add_argument("--scripts", type=at_least(1), default=50, help="scripts that start at once; default: 50")
     parser.add_argument("--events", type=at_least(2), default=300_000, help="events per run; default: 300000")
+    parser.add_argument("--durable", type=at_least(2), default=10_000, help="durable events per run; default: 10000")
     parser.add_argument("--frames", type=at_least(2), default=600, help="720p arrays; default: 600")
     parser.add_argument("--retained", type=at_least(1), default=10_000, help="retained topics; default: 10000")
     parser.add_argument("--rival", choices=("all", "nats", "mosquitto", "none"), default="all", help="default: all")
@@ -286,6 +289,8 @@ def main(argv: list[str]) -> int:
                 retaining = zmesh._replace(script=(ZMESH_RETAINING_PUBLISHER, ZMESH_SUBSCRIBER))
                 _, rate = _exchange(retaining, READING, 1, options.events)
                 values["64-byte events per second"]["zmesh, retained"].append(rate)
+        for _ in range(options.runs):
+            measure_durable(systems, READING, options.durable, values)
         _exchange(zmesh, FRAME, 1, 2)
         _measure_frames(zmesh, node_pid, options.frames, values)
         late = [zmesh._replace(script=("", ZMESH_LATE_SUBSCRIBER))]

@@ -127,7 +127,7 @@ def test_the_comparison_runs_and_writes_its_page(tmp_path, case, metric):
 
 @pytest.mark.slow
 def test_topics_reports_an_event_rate(tmp_path: Path) -> None:
-    small = ("--runs", 1, "--scripts", 2, "--events", 100, "--frames", 2, "--retained", 10)
+    small = ("--runs", 1, "--scripts", 2, "--events", 100, "--frames", 2, "--retained", 10, "--durable", 20)
     run("topics.py", "--rival", "none", *small, "--json", tmp_path / "values")
     assert json.loads((tmp_path / "values").read_text())["64-byte events per second"]["zmesh"][0] > 0
 
