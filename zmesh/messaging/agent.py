@@ -928,6 +928,7 @@ class AgentManager:
             home_of = self._registry.home_of
             self._newcomers = {sender: entry for sender, entry in self._newcomers.items() if home_of(sender) is None}
         self.router.mesh_changed()
+        self.recipients.forget_plans()
         self.durable.mesh_changed()
 
     def policy_changed(self) -> None:

@@ -205,3 +205,19 @@ def test_a_recording_may_come_from_windows_or_jq(data):
 def test_a_damaged_recording_is_refused_with_its_line(line):
     with pytest.raises(zmesh.UsageError, match="line 6 of 'f'"):
         read_recording(f"{LINES}\n{line}".encode(), "f")
+
+
+def test_durable_group_is_listed_with_its_backlog_named_by_the_doctor_and_deleted(home):
+    config = zmesh.NetworkConfig(home=home, mdns=False, listen="tcp://127.0.0.1:0")
+    with zmesh.connect(config) as mesh:
+        mesh.topic("orders.*", int).subscribe(queue="billing", durable=True).close()
+        deadline = time.monotonic() + 30
+        while json.loads(output_of(home, "topics", "orders.>", "--json"))["durable_groups"][0]["is_served"]:
+            assert time.monotonic() < deadline
+        mesh.topic("orders.new", int).publish(1, durable=True)
+        assert output_of(home, "topics", "orders.>").splitlines()[-1].split()[:4] == ["orders.*", "billing", "no", "1"]
+        assert "zmesh topics 'orders.*' --delete billing" in run_via_node("doctor", home=home).stdout.decode()
+        assert "deleted" in output_of(home, "topics", "orders.*", "--delete", "billing")
+        assert "billing" not in output_of(home, "topics")
+        with pytest.raises(zmesh.UnknownAgent):
+            mesh.topic("orders.new", int).publish(2, durable=True)

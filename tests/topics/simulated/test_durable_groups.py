@@ -13,6 +13,7 @@ from zmesh.gateway.services.authorization import ClientRights, Frontend
 from zmesh.gateway.services.durable_groups import delete_durable_group, list_durable_groups
 from zmesh.messaging.durable.groups import directory, held, table
 from zmesh.messaging.durable.locator import HELD
+from zmesh.messaging.protocol.frames import DurableGroup, GroupState
 
 TOPICS_ONLY = b'[everyone]\nmay.publish-to = ["orders.>"]\nmay.subscribe-to = ["orders.>"]\n'
 
@@ -52,6 +53,18 @@ async def nodes(mesh, names, **settings):
 
 def has_copy(node):
     return node_of(node.network).record.has_durable_groups
+
+
+def test_full_directory_forgets_only_groups_that_get_no_events():
+    full = table.GroupTable(absence_ms=0, is_served=lambda key: False)
+
+    def add(name, state=GroupState.ACTIVE):
+        return full.merge(DurableGroup(name, "q", 1, state, "", 1, "", "a", 1))
+
+    assert all(add(f"t{number}") for number in range(10_000))
+    assert (full.make_room(now_ms=1), add("new")) == ([], False)
+    assert add("t7", GroupState.DELETED)
+    assert (full.make_room(now_ms=1), add("new")) == ([("t7", "q")], True)
 
 
 # -- who knows a group -------------------------------------------------------------------------------------------------
@@ -267,6 +280,27 @@ async def test_new_service_does_not_replace_one_that_starts_late_or_runs_elsewhe
     await serve(a, bills)
     await asyncio.sleep(directory.PRESUMED_S + 2)
     assert (sorted(bills), audits) == ([1, 2], [2])
+
+
+@pytest.mark.parametrize(("pattern", "agent_id"), [("orders.*", 8), ("orders.>", 7)])
+@directed
+async def test_group_that_a_journal_knows_only_by_its_member_carries_over(mesh, pattern, agent_id):
+    """Earlier versions have stored a typed subscriber in the same way as this byte-level agent."""
+    a, b = await nodes(mesh, "ab")
+    await b.call((await b.agent(7, handler=lambda message: None)).join_group, "orders.*", queue="billing")
+    await asyncio.sleep(1)
+    await publish(a, 0)
+    await asyncio.sleep(1)
+    await b.leave()
+    await a.start()
+    await publish(a, 1)
+    await asyncio.sleep(2)
+    await b.start()
+    await serve(b, got := [], pattern, agent_id=agent_id)
+    await asyncio.sleep(4)
+    await publish(a, 2)
+    await asyncio.sleep(2)
+    assert got == [1, 2]
 
 
 @directed

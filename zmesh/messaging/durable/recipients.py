@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 from contextlib import suppress
 from functools import partial
 from itertools import starmap
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import Encoding, MessagePriority, MessageState
@@ -46,6 +46,7 @@ ANNOUNCING_S: Final = 30.0  # how long to wait for a reported member to appear i
 # A publisher waits this long for a group's backlog to move to a new member, so that later events do not overtake it.
 MOVING_S: Final = 5.0
 MOVING_POLL_S: Final = 0.01
+PLAN_MS: Final = 250  # A plan is renewed this often, because members expire and sessions end without any notice.
 MAX_MEMBERS: Final = 10_000  # the limit per group or queue, since each member gets a copy
 MAX_LEFT_GROUPS: Final = 100  # remembered per agent; this bounds the memory of one that keeps changing groups
 
@@ -56,6 +57,17 @@ class LocalMember(Protocol):
     agent_id: int
     queues: dict[str, str]  # maps each group to the queue that the agent has joined
     is_lasting: bool  # The program chose the agent's id, so the id survives a restart.
+
+
+class PublishPlan(NamedTuple):
+    """Who gets an agent's durable messages to a topic. Finding that out takes 250 calls, so it is cached."""
+
+    choices: list[list[MemberCopy]]  # For each copy, the least busy of these receivers is chosen.
+    forbidden: set[int]  # The policy does not let these agents receive the topic.
+    older: list[str]  # subscribing nodes that do not support durable publishing
+    nodes: list[str]
+    directory_version: int
+    made_ms: int
 
 
 class Recipients:
@@ -94,6 +106,7 @@ class Recipients:
         # Maps each member that the registry does not list yet to its node, and the deadline for it to appear.
         self._unlisted: dict[int, tuple[str, float]] = {}
         self._is_loaded = False
+        self._plans: dict[tuple[int, str], PublishPlan] = {}  # by publishing agent and topic
         # Maps each typed subscriber of this node to its only membership.
         self._typed: dict[int, ReportedMember] = {}
         # The closed members of durable groups. Publishers of earlier versions know a group only by its members.
@@ -154,19 +167,19 @@ class Recipients:
 
     def choose_agent(self, target: Target, from_agent: int) -> int | None:
         if isinstance(target, GroupQueue):
-            for key in self._directory.table.heirs(target):
-                if allowed := self._available(self._listed(key), target, from_agent) or self._available(
-                    self._members_to_serve(key), target, from_agent
-                ):
-                    return self._least_busy(allowed)
-            return None
+            return min(self._available(target, from_agent), key=self._durable.work_of, default=None)
         with suppress(UnknownAgent, Refused):
             return self._router.choose(target, from_agent).agent_id
         return None
 
-    def _available(self, members: Iterable[int], queue: GroupQueue, from_agent: int) -> list[int]:
-        present = (one for one in members if one != from_agent and self.reachability(one) is Reachability.PRESENT)
-        return [one for one in present if self.may_hear(one, queue.pattern)]
+    def _available(self, queue: GroupQueue, from_agent: int) -> list[int]:
+        """The members of a queue that can take work now, or else those of the group that replaces it."""
+        for key in self._directory.table.heirs(queue):
+            for members in (self._listed(key), self._members_to_serve(key)):
+                present = (one for one in members if self.reachability(one) is Reachability.PRESENT)
+                if allowed := [one for one in present if one != from_agent and self.may_hear(one, queue.pattern)]:
+                    return allowed
+        return []
 
     def ending_of(self, target: Target) -> GroupState | None:
         if not isinstance(target, GroupQueue) or self._members_to_serve((target.pattern, target.name)):
@@ -226,19 +239,17 @@ class Recipients:
         if not is_sealed:
             self._runtime.access.check_publish_unsealed(group)
         nodes = await self._groups.readers(from_agent, group)
-        await self._load()
-        queue_nodes = dict.fromkeys(self._nodes_of_queues(group))
-        await self._wait_for_members(dict.fromkeys((*nodes, *queue_nodes, *self._homes(group))))
-        # Under a policy, the keepers may lack the right to pass on that a group was replaced. Its members have it.
-        await self._directory.learn(queue_nodes if self._runtime.access.enforced is not None else ())
-        copies = dict.fromkeys(await self._copies_in_order(from_agent, group), data)
-        older = [node_id for node_id in nodes if not self._knows_members(node_id)]
+        plan = self._plans.get((from_agent, group))
+        if plan is None or not self._is_current(plan, nodes):
+            plan = await self._make_plan(from_agent, group, nodes)
+        copies = {each[0] if len(each) == 1 else min(each, key=self._work_of): data for each in plan.choices}
+        older = plan.older
         if is_sealed:
             listed = list(filter(self._registry.incarnation_of, older))
             check_sealable(group, has_queues=any(one.target for one in copies), older=listed)
             copies = dict(self._sealed(from_agent, group, copies, data))
             older = []
-        unsent = {copy: copies.pop(copy) for copy in list(copies) if not self.may_hear(copy.to_agent, group)}
+        unsent = {copy: copies.pop(copy) for copy in list(copies) if copy.to_agent in plan.forbidden}
         if not (copies or older):
             raise UnknownAgent(
                 f"cannot publish a durable message to group {group!r}: it has no other subscriber that the policy "
@@ -298,31 +309,60 @@ class Recipients:
     def _knows_members(self, node_id: str) -> bool:
         return node_id == self._runtime.node_id or self._registry.table.supports_policies(node_id)
 
-    def _copies(self, from_agent: int, group: str) -> Iterator[MemberCopy]:
+    def _work_of(self, copy: MemberCopy) -> int:
+        return self._durable.work_of(copy.to_agent)
+
+    def forget_plans(self) -> None:
+        """Call this when the mesh, its agents or its policy have changed."""
+        self._plans.clear()
+
+    def _is_current(self, plan: PublishPlan, nodes: list[str]) -> bool:
+        is_unchanged = plan.nodes == nodes and plan.directory_version == self._directory.table.version
+        return is_unchanged and 0 <= self._runtime.wall_ms() - plan.made_ms < PLAN_MS
+
+    async def _make_plan(self, from_agent: int, group: str, nodes: list[str]) -> PublishPlan:
+        """Find the receivers of a topic. Waits for other nodes' answers, and for backlogs that move to new members."""
+        await self._load()
+        queue_nodes = dict.fromkeys(self._nodes_of_queues(group))
+        await self._wait_for_members(dict.fromkeys((*nodes, *queue_nodes, *self._homes(group))))
+        # Under a policy, the keepers may lack the right to pass on that a group was replaced. Its members have it.
+        await self._directory.learn(queue_nodes if self._runtime.access.enforced is not None else ())
+        deadline = self._runtime.clock() + MOVING_S
+        while True:
+            choices = list(self._choices(from_agent, group))
+            if self._runtime.clock() >= deadline or not any(self._would_overtake(each[0]) for each in choices):
+                break
+            await asyncio.sleep(MOVING_POLL_S)
+        if len(self._plans) >= MAX_MEMBERS:
+            self._plans.clear()
+        plan = self._plans[from_agent, group] = PublishPlan(
+            choices,
+            forbidden={copy.to_agent for each in choices for copy in each if not self.may_hear(copy.to_agent, group)},
+            older=[node_id for node_id in nodes if not self._knows_members(node_id)],
+            nodes=nodes,
+            directory_version=self._directory.table.version,
+            made_ms=self._runtime.wall_ms(),
+        )
+        return plan
+
+    def _would_overtake(self, copy: MemberCopy) -> bool:
+        address = address_of(copy.target)
+        has_backlog = bool(copy.target) and copy.to_agent != address and self._durable.work_of(address) > 0
+        return has_backlog or self._has_leaving_member(copy)
+
+    def _choices(self, from_agent: int, group: str) -> Iterator[list[MemberCopy]]:
+        """Yield the possible receivers of each copy."""
         keys = self._keys_of(group)
         plain = (self._members_to_serve(key).values() for key in keys if not key[1])
         members = {one.agent_id: one for each in plain for one in each if one.agent_id != from_agent}
         for agent_id, member in members.items():
             wait_s = self._absence_s if member.has_fixed_id else min(TRANSIENT_S, self._absence_s)
-            yield MemberCopy(agent_id, int(wait_s * MS))
+            yield [MemberCopy(agent_id, int(wait_s * MS))]
         served = [key for key in keys if key[1] and self._members_to_serve(key)]
         for queue in self._directory.table.targets(group, served, self._runtime.wall_ms()):
             target = encode_target(queue)
-            chosen = self._choose_member(queue, from_agent, target)
-            if chosen is not None:
-                yield MemberCopy(chosen, target=target)
-
-    async def _copies_in_order(self, from_agent: int, group: str) -> list[MemberCopy]:
-        """The copies of a message, once the backlog of each group has moved to the members that are chosen."""
-        deadline = self._runtime.clock() + MOVING_S
-        while True:
-            copies = list(self._copies(from_agent, group))
-            addresses = (address_of(copy.target) for copy in copies if copy.target)
-            chosen = {copy.to_agent for copy in copies}
-            is_moving = any(self._durable.work_of(each) for each in addresses if each not in chosen)
-            if not (is_moving or any(map(self._has_leaving_member, copies))) or self._runtime.clock() >= deadline:
-                return copies
-            await asyncio.sleep(MOVING_POLL_S)
+            if receivers := self._available(queue, from_agent) or self._stand_ins(queue, from_agent, target):
+                yield [MemberCopy(agent_id, target=target) for agent_id in receivers]
 
     def _has_leaving_member(self, copy: MemberCopy) -> bool:
         """Whether earlier messages of the copy's queue still wait here for a member that takes no new work."""
@@ -340,17 +380,14 @@ class Recipients:
         node_id = self.home_of(agent_id)
         return node_id is None or self._runtime.access.may(node_id, Act.SUBSCRIBE, group, agent_id) is not False
 
-    def _choose_member(self, queue: GroupQueue, from_agent: int, target: str) -> int | None:
-        """The least busy member that is present. Otherwise the queue's address, or a member that may return."""
-        found = self.choose_agent(queue, from_agent)
-        if found is not None:
-            return found
+    def _stand_ins(self, queue: GroupQueue, from_agent: int, target: str) -> list[int]:
+        """The ids for a queue that has no available member: a durable group's address, or members that may return."""
         key = queue.pattern, queue.name
         if key not in self._directory.table.records:
-            return self._least_busy([one for one in self._members_to_serve(key) if one != from_agent])
+            return [one for one in self._members_to_serve(key) if one != from_agent]
         # The copy for a member that the policy now forbids becomes a dead letter.
-        forbidden = (one for one, _, _ in self._registry.members(key) if not self.may_hear(one, queue.pattern))
-        return next(forbidden, address_of(target))
+        forbidden = [one for one, _, _ in self._registry.members(key) if not self.may_hear(one, queue.pattern)]
+        return forbidden or [address_of(target)]
 
     def _listed(self, key: tuple[str, str]) -> list[int]:
         """The members of a queue that take work now: they are healthy, and their nodes are not in maintenance."""
@@ -360,9 +397,6 @@ class Recipients:
             for agent_id, node_id, _ in self._registry.members(key)
             if may(node_id, Act.SUBSCRIBE, key[0], agent_id)
         ]
-
-    def _least_busy(self, agents: Iterable[int]) -> int | None:
-        return min(agents, key=self._durable.work_of, default=None)
 
     # -- the members of groups, present or absent ----------------------------------------------------------------------
 
@@ -440,6 +474,7 @@ class Recipients:
         return self.home_of(agent_id) or (node_id if is_awaited else None)
 
     def _update_members(self, reported: Iterable[ReportedMember]) -> None:
+        self._plans.clear()
         now_ms = self._runtime.wall_ms()
         for one in reported:
             key = one.group, one.queue
@@ -569,10 +604,13 @@ class Recipients:
         agent_id = agent.agent_id
         key = group, queue or ""
         self._kept.pop(agent_id, None)
+        is_in_directory = False
         if agent.is_lasting:
             self._runtime.access.check(Act.SUBSCRIBE, group, agent_id)
-            await self._directory.begin(agent_id, key, function)
-        one = ReportedMember(group, agent_id, key[1], agent.is_lasting, True, True, agent.is_lasting)
+            is_in_directory = await self._directory.begin(agent_id, key, function)
+        one = ReportedMember(
+            group, agent_id, key[1], agent.is_lasting, is_exclusive=True, is_in_directory=is_in_directory
+        )
         self._typed[agent_id] = one
         if agent.is_lasting:
             self._kept[agent_id] = one

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -33,6 +34,8 @@ from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.policy.rules import ANYTHING, Act
+
+logger = logging.getLogger("zmesh.topics")
 
 KEEPER_MACHINES: Final = 3
 KEEPERS_PER_MACHINE: Final = 2  # With a second one, the machine has a copy while either process is being replaced.
@@ -300,7 +303,9 @@ class GroupDirectory:
         """Make a change, and wait until the keepers have stored it, and their followers have it."""
         self._apply(groups)
         if groups:
-            keepers = [node_id for node_id in self._keepers if node_id in self._followed]
+            keepers = [
+                node_id for node_id in self._keepers if node_id in self._followed and node_id not in self._unanswered
+            ]
             answers = (self._while_up(each, self._ask(each, follows=False), ANSWER_S) for each in keepers)
             await asyncio.gather(self._settled(), *answers)
 
@@ -317,8 +322,8 @@ class GroupDirectory:
 
     # -- members on this node ------------------------------------------------------------------------------------------
 
-    async def begin(self, agent_id: int, key: Key, function: str) -> None:
-        """Record that an agent here serves a group. Raises ``JournalError``."""
+    async def begin(self, agent_id: int, key: Key, function: str) -> bool:
+        """Record that an agent here serves a group. Returns False if the directory is full. Raises ``JournalError``."""
         await self.load()
         await self.learn()
         now_ms = self._runtime.wall_ms()
@@ -328,10 +333,12 @@ class GroupDirectory:
         self._members[agent_id] = key
         await self._commit(changes or self.table.confirm(key, now_ms))
         if key not in self.table.records:
-            raise JournalError(
-                f"the mesh has reached its limit of {MAX_GROUPS:,} durable queue groups: delete unused ones with "
-                "'zmesh topics PATTERN --delete QUEUE'"
+            text = (
+                "the mesh has reached its limit of %d durable queue groups, so only publishers that meet a member keep "
+                "events for the group %r of %r: delete unused groups with 'zmesh topics PATTERN --delete QUEUE'"
             )
+            logger.warning(text, MAX_GROUPS, key[1], key[0])
+        return key in self.table.records
 
     def end(self, agent_id: int) -> None:
         """Record that an agent here was closed. Its group stays."""

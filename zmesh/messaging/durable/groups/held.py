@@ -38,7 +38,8 @@ class HeldEvents:
 
     def copy_for_later(self, copies: Iterable[MemberCopy], size: int) -> MemberCopy | None:
         """The extra copy of an event that has these copies, and needs ``size`` bytes with it. None if it needs none."""
-        if not self._directory.is_cut_off:
+        is_settling = self._runtime.clock() < self._release_at < inf
+        if not (is_settling or self._directory.is_cut_off):
             return None
         if self._durable.work_of(HELD) >= MAX_HELD or not self._durable.has_spare_room(size, HELD_SHARE):
             reason = (
@@ -72,6 +73,7 @@ class HeldEvents:
         await self._directory.learn()
         if self._durable.outbox is not None and not self._directory.is_cut_off:
             await self._durable.outbox.distribute_held(self._missed_targets)
+        self._release_at = inf
         self._is_releasing = False
 
     def _missed_targets(self, held: StoredSpan) -> list[str]:

@@ -37,7 +37,9 @@ class GroupTable:
     def __init__(self, absence_ms: int, is_served: Callable[[Key], bool]) -> None:
         """``is_served`` says whether a group has a running member. Without one, it gets events for ``absence_ms``."""
         self.records: dict[Key, DurableGroup] = {}
+        self.version = 0  # It grows with each change.
         self._index: WildcardIndex[Key] = WildcardIndex()
+        self._succeeded: dict[Key, None] = {}  # the groups that have, or once had, a successor
         self._absence_ms = absence_ms
         self._is_served = is_served
 
@@ -48,9 +50,14 @@ class GroupTable:
             group = replace(max(known, group), seen_ms=max(known.seen_ms, group.seen_ms))
         elif len(self.records) >= MAX_GROUPS:
             return False
+        if group == known:
+            return False
         self.records[group.key] = group
         self._index.add(group.pattern, group.key)
-        return group != known
+        if group.successor:
+            self._succeeded[group.key] = None
+        self.version += 1
+        return True
 
     def make_room(self, now_ms: int) -> list[Key]:
         """If the table is full, remove the groups that get no events any more. Returns their keys."""
@@ -60,6 +67,7 @@ class GroupTable:
         for key in removed:
             del self.records[key]
             self._index.discard(key[0], key)
+            self._succeeded.pop(key, None)
         return removed
 
     # -- publishing ----------------------------------------------------------------------------------------------------
@@ -167,7 +175,8 @@ class GroupTable:
 
     def predecessors(self, keys: Collection[Key]) -> list[DurableGroup]:
         """The groups that these groups have replaced, or are about to replace."""
-        return [group for group in self.records.values() if (group.successor, group.queue) in keys]
+        groups = (self.records[key] for key in self._succeeded)
+        return [group for group in groups if (group.successor, group.queue) in keys]
 
 
 def changed(group: DurableGroup, now_ms: int, **changes: object) -> DurableGroup:
