@@ -289,8 +289,7 @@ def main(argv: list[str]) -> int:
                 retaining = zmesh._replace(script=(ZMESH_RETAINING_PUBLISHER, ZMESH_SUBSCRIBER))
                 _, rate = _exchange(retaining, READING, 1, options.events)
                 values["64-byte events per second"]["zmesh, retained"].append(rate)
-        for _ in range(options.runs):
-            measure_durable(systems, READING, options.durable, values)
+        measure_durable(systems, READING, options.durable, options.runs, values)
         _exchange(zmesh, FRAME, 1, 2)
         _measure_frames(zmesh, node_pid, options.frames, values)
         late = [zmesh._replace(script=("", ZMESH_LATE_SUBSCRIBER))]

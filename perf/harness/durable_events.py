@@ -114,10 +114,10 @@ AS_NODES = (ZMESH_PUBLISHER % 'zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="s
 AS_CLIENTS = (ZMESH_PUBLISHER % "zmesh.AsyncClient()", ZMESH_LOOP)
 
 
-def measure_durable(systems: list[System], value: str, count: int, values: Values) -> None:
-    """Add one run of each case to ``values``. ``systems`` has zmesh, and perhaps NATS. ``value`` defines the event."""
+def measure_durable(systems: list[System], value: str, count: int, runs: int, values: Values) -> None:
+    """Add the runs of each case to ``values``. ``systems`` has zmesh, and perhaps NATS. ``value`` defines the event."""
     zmesh, *rivals = systems
-    for in_flight in IN_FLIGHT:
+    for in_flight in IN_FLIGHT * runs:
         arguments = str(count), str(in_flight)
         theirs = {
             rival.name: _rate(rival, value, (NATS_PUBLISHER, NATS_SUBSCRIBER), *arguments, *rival.script[2:])
