@@ -120,6 +120,7 @@ class WorkQueue:
             return False
         self._check_at = now + CHECK_S
         self.report_moved_away()
+        self._backlog.paused.intersection_update(span.to_agent for span in self._moving)
         self._absences.keep([agent_id for agent_id, _ in self._backlog.spans])
         return True
 
@@ -217,6 +218,9 @@ class WorkQueue:
             if agent_id not in self._workers_for(self._spans.stored[next(iter(spans))]):
                 # The member takes no new work. Moving all of its work at once keeps the order for its successor.
                 left = work_of(agent_id) if work_of(agent_id) == self._backlog.unfinished[agent_id] else 0
+                if other != agent_id:
+                    self._backlog.paused.add(agent_id)
+                    self._shipper.limit_prefetch(agent_id)
             for span in reversed(spans):
                 if left < span.length or span in self._moving or not self._is_unsent(span):
                     break

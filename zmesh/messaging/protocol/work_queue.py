@@ -36,6 +36,8 @@ class WorkBacklog:
         self.queue_members: Counter[int] = Counter()  # the same for the messages that were sent to queues
         self.finished: Counter[int] = Counter()  # messages that have ended since ``update_prefetch``, by agent
         self.is_draining = False  # the node leaves, so prefetch is unlimited
+        # These agents are sent nothing while their next messages move, because both agents would handle them.
+        self.paused: set[int] = set()
         self._reserved: Counter[int] = Counter()  # messages that are not committed yet, by agent
         self._prefetch: dict[int, int] = {}  # by agent
 
@@ -74,6 +76,8 @@ class WorkBacklog:
         """How many more messages may be sent to an agent now; None for no limit."""
         if agent_id not in self.queue_members or self.is_draining:
             return None
+        if agent_id in self.paused:
+            return 0
         return max(0, self._prefetch.get(agent_id, MIN_PREFETCH) - self.assigned.unfinished[agent_id])
 
     def update_prefetch(self) -> Iterable[int]:
