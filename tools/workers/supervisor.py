@@ -290,11 +290,17 @@ class Supervisor:
             self._early_replacements = self._early_replacements + 1 if time.monotonic() - began < STABLE_S else 0
             await asyncio.sleep(backoff_s(self._early_replacements))
         async with self._replacing:
-            if await self._can_overlap(worker):
+            can_overlap = await self._can_overlap(worker)
+            # Work that may finish has no time limit, and the successor's subscribers must not wait for it.
+            predecessor = worker if worker is self._only_worker and not unhealthy.may_finish_work else None
+            if not can_overlap:
+                await self._start_stand_ins(predecessor)
+            else:
                 successor = self._spawn(self._free_number())
                 with contextlib.suppress(WorkerFailed):
-                    await unless(self._stop.restart, self._start(successor, is_replacement=True))
+                    await unless(self._stop.restart, self._start(successor, predecessor, is_replacement=True))
                 if successor in self._announced:
+                    await self._hand_over(predecessor, successor)
                     self._keep(successor, is_started=True)
                     worker = await self._dismiss(worker.number)
                 else:
@@ -477,10 +483,7 @@ class Supervisor:
             if not is_loaded:
                 await self._stop_workers(workers)
                 return False
-        if self._stand_ins is None and (old := self._only_worker) is not None and old.subscriptions:
-            self._stand_ins = StandIns(self._network, old.subscriptions)
-            await self._stand_ins.start()
-            await self._hand_over(old, self._stand_ins)
+        await self._start_stand_ins(self._only_worker)
         await self._retire(self._workers)
         for worker in workers:
             self._keep(worker)
@@ -490,8 +493,14 @@ class Supervisor:
     @property
     def _only_worker(self) -> WorkerProcess | None:
         """The worker that hands over its subscriptions. Several workers have no common order of events to keep."""
-        (worker, *others) = self._workers.values()
-        return worker if not others and worker.is_serving and worker.is_answering else None
+        workers = [each for each in self._workers.values() if each.is_serving and each.is_answering]
+        return workers[0] if workers and self._count == 1 else None
+
+    async def _start_stand_ins(self, old: WorkerProcess | None) -> None:
+        if self._stand_ins is None and old is not None and old.subscriptions:
+            self._stand_ins = StandIns(self._network, old.subscriptions)
+            await self._stand_ins.start()
+            await self._hand_over(old, self._stand_ins)
 
     async def _hand_over(self, old: Subscribers | None, new: Subscribers) -> None:
         if old is not None:

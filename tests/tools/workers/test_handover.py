@@ -37,6 +37,15 @@ def copied(number: int) -> None:
 """
 IS_DURABLE = {"plain": False, "queued": False, "stored": True, "copied": True}
 
+GROWING = """
+kept = []
+
+@zmesh.subscriber("plain")
+def plain(number: int) -> None:
+    kept.append(b"x" * (250 * 2**20 if number == 3 else 1))
+    note(f"plain {number} {os.getpid()}")
+"""
+
 SHOP = """
 @zmesh.function
 async def order(context: zmesh.Context, number: int) -> str:
@@ -94,6 +103,25 @@ def test_replacing_the_only_worker_handles_each_event_once_and_in_order(tmp_path
         numbers = handled(tmp_path, kind)
         assert [number for number, _ in itertools.groupby(numbers)] == published, kind
         assert len(numbers) <= len(published) + reloads, kind
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_journal", [False, True])
+def test_worker_that_exceeds_its_memory_limit_hands_its_events_over(tmp_path: Path, has_journal: bool) -> None:
+    write_app(tmp_path, GROWING + BILLING * has_journal)
+    with supervisor(tmp_path, 1, "--worker-memory-limit", "250MiB") as node:
+        node.event("banner")
+        with zmesh.connect(config_of(tmp_path)) as mesh:
+            numbers = itertools.count()
+
+            def has_new_worker() -> bool:
+                mesh.topic("plain", int).publish(next(numbers))
+                return len({line.split()[2] for line in notes(tmp_path)}) > 1
+
+            soon(has_new_worker, "the worker is not replaced")
+        published = list(range(next(numbers)))
+        soon(lambda: published[-1] in handled(tmp_path, "plain"), "events are missing")
+    assert handled(tmp_path, "plain") == published
 
 
 @pytest.mark.slow
