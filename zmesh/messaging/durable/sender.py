@@ -106,6 +106,7 @@ class DurableOutbox:
         self._open: dict[OutboxKey, SubmittedSpan] = {}  # each sequence's last span in ``_submitted``
         # Maps each agent to the span that ``append`` may extend, with the span's priority and type as enum members.
         self._extendable: dict[int, tuple[SubmittedSpan, MessagePriority, MessageType]] = {}
+        self._published_ms = 0  # the timestamp of the publications in ``_submitted``
         self._ack_arrived = asyncio.Event()
         self._restored = self.table.load_now()
 
@@ -181,6 +182,9 @@ class DurableOutbox:
         ):
             wall_ms = self._runtime.wall_ms()
             expires_ms = wall_ms + ttl_ms if ttl_ms else 0
+            if group:
+                # All copies of a publication get one timestamp, by which a subscriber's successor recognizes repeats.
+                wall_ms = self._published_ms = self._published_ms or wall_ms
             stored = StoredSpan(
                 to_agent,
                 priority,
@@ -297,6 +301,7 @@ class DurableOutbox:
         self._submitted = []
         self._open.clear()
         self._extendable.clear()
+        self._published_ms = 0
         for span in submitted:
             self._number(span)
         try:
