@@ -362,7 +362,7 @@ class Subscriptions:
         """
         topic = b"g" + start.group.encode() + b"\0"
         feed = peer.feeds.get(topic) or self._subscribe_by_pattern(peer, topic)
-        if feed is None or feed.subscriber.expected is not None:
+        if feed is None or feed.is_confirmed:
             return
         received_below, _ = self._links.ended_sessions.received(feed.origin.id_prefix)
         first = received_below if is_resumed and received_below else start.first

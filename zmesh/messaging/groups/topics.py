@@ -432,7 +432,7 @@ class PublishedTopic(SendQueue):
         runtime = self._runtime
         data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups))
         machine.published(batch.now, self._next - first, data)
-        parts.history.add(group, HeldFrame(first, self._next - first, data, batch.now))
+        parts.history.add(HeldFrame(first, self._next - first, data, batch.now, group))
         self.meter.add(batch.now, self._next - first, len(data), record_groups)
         if parts.observers.feeds:
             parts.observers.offer(group, first, self._next - first, data)
@@ -517,7 +517,7 @@ class PublishedTopic(SendQueue):
         now = runtime.clock()
         direct = machine.published(now, count, data)
         if group is not None:
-            parts.history.add(group, HeldFrame(first, count, data, now))
+            parts.history.add(HeldFrame(first, count, data, now, group))
             self.meter.add(now, count, size, record_groups)
             if parts.observers.feeds:
                 parts.observers.offer(group, first, count, data)

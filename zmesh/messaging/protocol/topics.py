@@ -91,6 +91,7 @@ class HeldFrame(Struct, gc=False):
     count: int
     data: bytes | LargeFrame
     at: float
+    group: str = ""  # set only in the history of a publisher, which has the frames of all groups
 
 
 class _Subscriber(Struct):

@@ -118,7 +118,8 @@ class CatchUp:
         self, peer: PeerSubscription, entries: Sequence[tuple[bytes, int]], *, is_last: bool = False
     ) -> CatchUpReply:
         ticket = next(self._tickets)
-        reply = self._replies[peer.node_id, ticket] = self._runtime.loop.create_future()
+        reply: asyncio.Future[CatchUpReply] = self._runtime.loop.create_future()
+        self._replies[peer.node_id, ticket] = reply
         try:
             self._unicast.send_control(peer.node_id, CatchUpRequest(ticket, list(entries), is_last))
             return await reply

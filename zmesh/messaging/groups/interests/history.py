@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Callable, Collection
 from math import inf
 from operator import attrgetter
@@ -20,11 +21,13 @@ SEGMENT_S: Final = 30.0
 FRAME_OVERHEAD_BYTES: Final = 512
 # While a new entry of ``publications`` spreads, a segment may grow to this size. Publishing then waits.
 MAX_SEGMENT_BYTES: Final = 16 * 1024 * 1024
-# The times and numbers of about this many dropped frames are remembered, for at most this many groups.
+# The marks of this many dropped frames are kept, and also the last mark of this many groups.
 MAX_MARKS: Final = 20_000
-MAX_MARKED_GROUPS: Final = 10_000
+MAX_MARKED_GROUPS: Final = 20_000
 
-_mark_of = attrgetter("at", "first")
+_group_of = attrgetter("group")
+_time_of = attrgetter("at")
+_mark_of = attrgetter("at", "first", "group")
 
 
 def matching(pattern: str, groups: Collection[str | None]) -> list[str]:
@@ -32,6 +35,23 @@ def matching(pattern: str, groups: Collection[str | None]) -> list[str]:
     if not is_pattern(pattern):
         return [pattern] if pattern in groups else []
     return [group for group in groups if group is not None and matches(pattern, group)]
+
+
+class _Segment:
+    """Frames in the order of publication. They are indexed by group only on demand, which keeps publishing fast."""
+
+    __slots__ = ("_by_group", "_indexed", "frames")
+
+    def __init__(self) -> None:
+        self.frames: list[HeldFrame] = []
+        self._by_group: dict[str, list[HeldFrame]] = {}
+        self._indexed = 0
+
+    def by_group(self) -> dict[str, list[HeldFrame]]:
+        for frame in self.frames[self._indexed :]:
+            self._by_group.setdefault(frame.group, []).append(frame)
+        self._indexed = len(self.frames)
+        return self._by_group
 
 
 class FrameHistory:
@@ -52,29 +72,27 @@ class FrameHistory:
         self.spread_s = 0.0
         # This is true while publishing must wait, because the history may neither grow nor drop frames.
         self.is_full = False
-        self._newer: dict[str, list[HeldFrame]] = {}
-        self._older: dict[str, list[HeldFrame]] = {}
-        self._marks: dict[str, list[tuple[float, int]]] = {}
+        self._newer = _Segment()
+        self._older = _Segment()
+        self._marks: deque[tuple[float, int, str]] = deque(maxlen=MAX_MARKS)
+        self._last_marks: dict[str, tuple[float, int, str]] = {}
         self._newer_bytes = 0
         self._newer_since = -inf
         # The older segment is kept until this time. It is None until the newer one is full.
         self._keep_until: float | None = None
 
-    def add(self, group: str, frame: HeldFrame) -> None:
-        frames = self._newer.get(group)
-        if frames is not None:
-            frames.append(frame)
-        else:
-            if not self._newer and not self._older:
-                self._newer_since = frame.at
-            self._newer[group] = [frame]
+    def add(self, frame: HeldFrame) -> None:
+        if not self._newer_bytes and not self._older.frames:
+            self._newer_since = frame.at
+        self._newer.frames.append(frame)
         self._newer_bytes += len(frame.data) + FRAME_OVERHEAD_BYTES
         if self._newer_bytes > SEGMENT_BYTES and not self.is_full:
             self._overflow(frame.at)
 
     def _overflow(self, now: float) -> None:
         if self._keep_until is None and now < self._newer_since + self.spread_s:
-            self._keep_until = max(map(self.publications.add, self._older | self._newer)) + self.spread_s
+            groups = dict.fromkeys(map(_group_of, self._older.frames + self._newer.frames))
+            self._keep_until = max(map(self.publications.add, groups)) + self.spread_s
         if self._keep_until is None or now >= self._keep_until:
             self._rotate(now)
         else:
@@ -91,51 +109,53 @@ class FrameHistory:
     def _rotate_at(self) -> float:
         if self._keep_until is not None:
             return self._keep_until
-        return self._newer_since + SEGMENT_S if self._newer or self._older else inf
+        return self._newer_since + SEGMENT_S if self._newer.frames or self._older.frames else inf
 
     def drop_frames(self) -> None:
         """Drop all frames. A late subscriber counts them as lost."""
-        for segment in (self._older, self._newer):
-            self._mark(segment)
-            segment.clear()
+        self._mark(self._older.frames + self._newer.frames)
+        self._older = _Segment()
+        self._newer = _Segment()
 
     def _rotate(self, now: float) -> None:
-        self._mark(self._older)
+        self._mark(self._older.frames)
         self._older = self._newer
-        self._newer = {}
+        self._newer = _Segment()
         self._newer_bytes = 0
         self._newer_since = now
         self._keep_until = None
 
-    def _mark(self, segment: dict[str, list[HeldFrame]]) -> None:
-        limit = max(4, MAX_MARKS // max(len(self._marks), len(segment), 1))
-        for group, frames in segment.items():
-            marks = self._marks[group] = self._marks.pop(group, [])
-            marks += map(_mark_of, frames)
-            while len(marks) > limit:
-                # The last mark shows whether a subscriber has missed anything, so it always stays.
-                del marks[1:-1:2]
-        for group in list(self._marks)[:-MAX_MARKED_GROUPS] if len(self._marks) > MAX_MARKED_GROUPS else ():
-            del self._marks[group]
+    def _mark(self, frames: list[HeldFrame]) -> None:
+        marks = list(map(_mark_of, frames))
+        self._marks.extend(marks)
+        self._last_marks.update(zip(map(_group_of, frames), marks, strict=True))
+        if len(self._last_marks) > MAX_MARKED_GROUPS:
+            newest = sorted(self._last_marks.values())[-MAX_MARKED_GROUPS // 2 :]
+            self._last_marks = {mark[2]: mark for mark in newest}
 
     @property
     def last_frame_at(self) -> float:
-        return max((frames[-1].at for frames in (self._newer or self._older).values()), default=-inf)
+        frames = self._newer.frames or self._older.frames
+        return frames[-1].at if frames else -inf
 
     def groups(self, pattern: str) -> list[str]:
         """Return the matching groups that have frames or marks."""
-        found = [group for groups in (self._marks, self._older, self._newer) for group in matching(pattern, groups)]
-        return list(dict.fromkeys(found))
+        tables = (self._last_marks, self._older.by_group(), self._newer.by_group())
+        return list(dict.fromkeys(group for groups in tables for group in matching(pattern, groups)))
 
     def frames_since(self, group: str, at: float) -> list[HeldFrame]:
-        frames = [*self._older.get(group, ()), *self._newer.get(group, ())]
-        return frames[bisect_left(frames, at, key=attrgetter("at")) :]
+        frames = self._older.by_group().get(group, []) + self._newer.by_group().get(group, [])
+        return frames[bisect_left(frames, at, key=_time_of) :]
 
     def since(self, group: str, at: float) -> tuple[int | None, list[HeldFrame]]:
         """Return the number of the first message since ``at``, or None, and the frames since then that are still here.
 
-        If marks were thinned out, the number may be too high, but it is still that of a dropped message.
+        If more than ``MAX_MARKS`` frames were dropped since then, the number is too high, but is still that of a
+        dropped message.
         """
         frames = self.frames_since(group, at)
-        dropped = (first for marked_at, first in self._marks.get(group, ()) if marked_at >= at)
-        return next(dropped, frames[0].first if frames else None), frames
+        dropped_at, last_dropped, _ = self._last_marks.get(group, (-inf, 0, group))
+        if dropped_at < at:
+            return frames[0].first if frames else None, frames
+        dropped = (first for marked_at, first, its_group in self._marks if marked_at >= at and its_group == group)
+        return next(dropped, last_dropped), frames
