@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -342,16 +343,37 @@ async def test_full_shard_is_reported_and_still_takes_changes(mesh):
 
 
 @pytest.mark.slow
-@simulated
-async def test_clear_holds_although_the_publisher_was_cut_off(mesh):
-    a, b = await mesh.pair()
-    await b.topic("level").publish(1, retain=True)
+@partial(directed, longest_s=900.0)
+async def test_cleared_value_does_not_return_when_its_tombstone_is_deleted_after_a_day(mesh):
+    a = await mesh.node("a")
+    b = await mesh.node("b")
+    await b.call(b.network.topic("level").publish, 1, retain=True)
     await asyncio.sleep(1)
-    with mesh.simulation.partition("b"):
+    with mesh.partition("b"):
         await asyncio.sleep(40)
-        await a.topic("level").clear_retained()
+        await a.call(a.network.topic("level").clear_retained)
+        await asyncio.sleep(40)
     await asyncio.sleep(20)
-    assert await retained(b, "level") == []
+    assert await b.call(retained, b.network, "level") == []
+    await asyncio.sleep(520)
+    for hours, keys in ((23, ("~retained/level",)), (1, ())):
+        for node in (a, b):
+            node.host.clock.step_wall(hours * 3600)
+        await asyncio.sleep(10)
+        assert inspect_node(a.network).state.keys == keys
+    assert await a.call(retained, a.network, "level") == []
+
+
+@simulated
+async def test_values_outlast_a_policy_that_moves_the_store_away_from_their_server(mesh):
+    a, b = await mesh.pair()
+    await b.topic("open").publish(1, retain=True)
+    await asyncio.sleep(1)
+    await a.apply_policy(HUB + TOPICS_ONLY)
+    await asyncio.sleep(40)
+    assert node_of(a).problems() == node_of(b).problems() == []
+    await b.leave_network()
+    assert await retained(a, "open") == [1]
 
 
 @pytest.mark.slow
