@@ -151,6 +151,15 @@ def test_conflict_arrives_with_its_values(api, node):
     assert api.state.get("plan").data == b"both"
 
 
+def test_watch_reports_an_expiry(api):
+    online = api.state.set("online", str)
+    with closing(online.watch(timeout_s=15)) as watch:
+        assert next(watch) == []
+        online.add("lamp", ttl_s=1)
+        assert next(watch) == ["lamp"]
+        assert next(watch) == []
+
+
 def test_watch_times_out_only_after_the_current_value(api):
     for shared in (api.state.strong("k"), api.state.key("k"), api.state.register("k")):
         watch = shared.watch(timeout_s=0.001)

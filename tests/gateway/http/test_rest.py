@@ -406,6 +406,11 @@ async def test_values_and_agents_are_watched(tmp_path: Path) -> None:
             name, data = await anext(changes)
             check(description, "watch", 200, "text/event-stream", data)
             assert (name, data) == ("value", {"key": "rooms/visits", "kind": "counter", "value": 2})
+            await network.state.set("rooms/occupied").add("hall", ttl_s=1)
+            assert (await anext(changes))[1]["value"] == ["hall"]
+            _, expired = await asyncio.wait_for(anext(changes), 15)
+            assert expired["key"] == "rooms/occupied"
+            assert not expired.get("value")
         async with client.get("/v1/events") as answer, aclosing(events(answer)) as changes:
             await network.register_agent(99)
             while True:

@@ -259,6 +259,15 @@ class Replicator:
         replicas = [node for group in self._shard_map.quorum_groups(number) for node in group if node != self._own]
         return copy.synchronised.keys().isdisjoint(replicas) and any(map(self._shard_map.is_up, replicas))
 
+    async def wait_until_caught_up(self, number: int, timeout_s: float) -> None:
+        """Wait until an open shard has the changes that its home had left out, as long as a replica is up."""
+        copy = self.copies[number]
+        deadline = self._clock() + timeout_s
+        while copy.is_behind and not self._shard_map.is_alone(number) and self._clock() < deadline:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(POLL_S):
+                    await self.wait_for_message()
+
     async def wait_for_message(self) -> None:
         """Wait for the next message of any node."""
         await self._message_arrived.wait()

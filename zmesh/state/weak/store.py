@@ -308,16 +308,11 @@ class WeakStore:
         need = use.add_need(need)
         self.shard(use)
         self.replicator.follow(use)
-        copy = self.copies[use.number]
-        if copy.is_behind and use.is_synchronised:
+        if self.copies[use.number].is_behind and use.is_synchronised:
             use.was_read = False  # During a move, the home may not have the shard yet.
-            deadline = self._clock() + timeout_s
             use.watchers += 1  # This keeps the need from being forgotten.
             try:
-                while copy.is_behind and not self.shard_map.is_alone(use.number) and self._clock() < deadline:
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(PLACEMENT_S):
-                            await self.replicator.wait_for_message()
+                await self.replicator.wait_until_caught_up(use.number, timeout_s)
             finally:
                 use.watchers -= 1
         use.needs.add(need)

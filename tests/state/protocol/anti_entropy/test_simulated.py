@@ -32,7 +32,7 @@ def test_all_copies_become_what_was_written(seed: int) -> None:
         (bugs.amends_what_is_being_committed, 2),
         (bugs.forgets_a_failed_commit, 10),
         (bugs.restarts_its_counter_where_it_had_a_copy, 1),
-        (bugs.drops_a_copy_at_once, 6),
+        (bugs.drops_a_copy_at_once, 1),
         (bugs.joins_the_context_with_the_first_page, 0),
         (bugs.joins_the_context_of_the_last_page, 16),
         (bugs.takes_a_page_for_the_whole, 3),
