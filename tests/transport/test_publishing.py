@@ -8,6 +8,7 @@ import os
 import pytest
 import zmq
 
+from tests.node.control.mesh import no_more_files
 from tests.support.real_meshes import in_loop
 from tests.transport.ends import MIB, cut_all, ends, on_asyncio, turns, until
 from zmesh.transport.connections import RETRY, UNIX_FALLBACK_S
@@ -243,3 +244,13 @@ async def test_shared_memory_goes_with_its_connection_and_waits_for_no_garbage_c
             assert mappings() == before
         finally:
             gc.enable()
+
+
+@in_loop
+async def test_a_subscription_that_fails_for_lack_of_descriptors_does_not_connect_later(tmp_path):
+    async with ends(tmp_path, "b", "a") as (b, a):
+        with no_more_files(), pytest.raises(OSError, match="ulimit"):
+            a.transports.new_subscription(b.publish_address, print)
+        descriptors = len(os.listdir("/proc/self/fd"))
+        await a.clock.advance(RETRY.first_s)
+        assert len(os.listdir("/proc/self/fd")) == descriptors

@@ -470,7 +470,11 @@ class ChosenSubscription:
         self._timer: asyncio.TimerHandle | None = None
         self._try_unix()
         if self._unix is None:
-            self._use_socket()
+            try:
+                self._use_socket()
+            except OSError:
+                self.close()  # Otherwise its retry would open a connection that nobody closes.
+                raise
 
     def subscribe(self, topic: bytes) -> None:
         self._topics[topic] = None

@@ -81,6 +81,12 @@ def test_a_node_without_descriptors_stays_idle_says_so_and_recovers(home, loop):
                     await robot.order(0)
                     knock(stack, robot, home)
                     await robot.until(lambda state: "neither accept nor open" in str(state["reasons"]))
+                    late = mesh.network("late", preset="lan")
+                    await late.join_network(depot.info().addresses)
+                    await late.registry.wait_for_nodes(2, PATIENCE_S)
+                    publisher = await late.register_agent()
+                    for _ in range(3):
+                        await publisher.publish("orders", b"")
                     async with asyncio.timeout(10):
                         while await robot.cpu_share() > 0.05:
                             pass
@@ -95,6 +101,7 @@ def test_a_node_without_descriptors_stays_idle_says_so_and_recovers(home, loop):
                     socket.create_connection(("127.0.0.1", port), PATIENCE_S).close()
                 agent = await depot.register_agent()
                 assert (await agent.request(9, b"", timeout_s=PATIENCE_S)).payload == b"here"
+                await robot.until(lambda state: state["events"] + state["missed"] == 3)
 
     run(main())
 
