@@ -328,6 +328,12 @@ class ConflatingPublisher:
             else:
                 buffer.is_wanted = True
             self._send_soon(buffer)
+        elif request.subjects:
+            # The node has left and joined again, and its new subscription has yet to be restored. Without an answer, it
+            # would never ask for another round.
+            sent = self._runtime.incarnation, self._runtime.wall_ms()
+            answer = ConflatedRound(request.topic, request.priority, *sent, [], len(request.subjects))
+            self._unicast.send_control(node_id, answer)
 
     def _allow_all(self, node_id: str) -> None:
         """Resume sending to a node after a session reset. The node's requests for more messages may have been lost."""

@@ -526,6 +526,8 @@ class Subscriptions:
         elif control.kind is TopicControlKind.SUBSCRIBED:
             self._apply(feed, feed.subscriber.receive_subscribed(now, control.position))
             if control.topic[0] == CONFLATED and (feed.was_forbidden or not feed.is_confirmed):
+                # After a quick leave and join, a request may have arrived while the publisher had no subscription.
+                self._conflating_subscribers.renew(node_id)
                 self._conflating_subscribers.ask_retained(node_id, control.topic)
             peer.confirmed(feed)
             # Clear ``was_forbidden`` if this node has missed no messages. Otherwise, ``_apply`` still needs the flag,

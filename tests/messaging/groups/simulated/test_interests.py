@@ -252,6 +252,25 @@ async def test_nothing_arrives_twice_after_both_nodes_have_given_each_other_up(m
     await soon(mesh, lambda: member.payloads == watcher.payloads == [b"1", b"2"])
 
 
+@simulated
+async def test_a_conflating_member_continues_after_asking_a_publisher_that_had_dropped_its_subscription(mesh):
+    speaker, depot, robot = await fleet(mesh, "depot", "robot")
+    member = await Member.join(robot, "camera", newest=True)
+    await speaker.publish("camera", b"1")
+    await soon(mesh, lambda: member.payloads)
+    publisher = node_of(depot).agent_manager.groups.publisher.conflating_publisher
+    with mesh.simulation.rules(Rule(("depot",), ("robot",), delay=Delay.uniform(0.3, 0.3))):
+        await asyncio.sleep(0.1)
+        await speaker.publish("camera", b"stale when it arrives")
+        await asyncio.sleep(0.1)
+        publisher.unsubscribe("robot", b"ncamera\0")  # as by a late message about an earlier subscription
+        await asyncio.sleep(1)
+    publisher.subscribe("robot", b"ncamera\0")
+    for payload in (b"2", b"3"):
+        await speaker.publish("camera", payload)
+        await soon(mesh, lambda payload=payload: payload in member.payloads)
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize("seed", [3, 4, 6])
 def test_subscriptions_get_every_message_while_the_mesh_grows_and_shrinks(monkeypatch, seed):
