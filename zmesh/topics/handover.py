@@ -35,6 +35,11 @@ POLL_S: Final = 0.02
 # A stand-in unsubscribes when its events need this much memory, because its successor may never start.
 MAX_KEPT_BYTES: Final = 64 * 1024 * 1024
 EVENT_OVERHEAD_BYTES: Final = 512
+# The copies of a durable event are stored one after the other, so their timestamps can differ by up to this much.
+COPY_SKEW_MS: Final = 50
+
+# What all subscribers' copies of an event have in common, and the timestamp of one copy.
+Fingerprint = tuple[str, int]
 
 
 class Step(enum.Enum):
@@ -87,7 +92,7 @@ class Remainder(Struct):
 
     events: list[WaitingEvent] = []
     # These are the fingerprints of events that the successor may receive too. It skips its own copies.
-    repeats: list[str] = []
+    repeats: list[Fingerprint] = []
 
 
 def follows_state(subscription: SubscribeOptions) -> bool:
@@ -95,11 +100,10 @@ def follows_state(subscription: SubscribeOptions) -> bool:
     return subscription.last_values or subscription.newest
 
 
-def _fingerprint(message: ReceivedMessage) -> str:
-    """What all subscribers' copies of an event have in common. Each copy of a durable event has its own id."""
-    if message.is_durable:
-        return f"{message.sender_node} {message.timestamp} {message.group} {crc32(message.payload)}"
-    return message.message_id
+def _fingerprint(message: ReceivedMessage) -> Fingerprint:
+    if message.is_durable:  # Each copy has its own id.
+        return f"{message.sender_node} {message.group} {crc32(message.payload)}", message.timestamp
+    return message.message_id, message.timestamp
 
 
 class Handover:
@@ -109,9 +113,9 @@ class Handover:
         self.subscription = subscription
         self.has_predecessor = False
         self._is_subscribed = False
-        self.repeats: set[str] = set()
+        self.repeats: dict[str, list[int]] = {}
         # From ``PAUSE`` on, this collects the fingerprints of the durable events that are still handled here.
-        self.handled: list[str] | None = None
+        self.handled: list[Fingerprint] | None = None
 
     async def start(self, node: NodeParts, agent: Agent, function: str = "") -> None:
         """Subscribe the agent, unless it has to wait for its predecessor. Raises ``Refused``."""
@@ -127,9 +131,14 @@ class Handover:
 
     def is_repeat(self, message: ReceivedMessage) -> bool:
         """Whether the predecessor has handled or returned another copy of this event."""
-        if isinstance(message._origin, _ReturnedOrigin) or _fingerprint(message) not in self.repeats:
+        content, timestamp = _fingerprint(message)
+        timestamps = self.repeats.get(content)
+        if not timestamps or isinstance(message._origin, _ReturnedOrigin):
             return False
-        self.repeats.remove(_fingerprint(message))
+        nearest = min(timestamps, key=lambda each: abs(each - timestamp))
+        if abs(nearest - timestamp) > COPY_SKEW_MS:
+            return False
+        timestamps.remove(nearest)
         return True
 
     def record_handled(self, message: ReceivedMessage) -> None:
@@ -149,7 +158,9 @@ class Handover:
         if step is Step.RESUME:
             self.handled = None
             self._set_leaving(is_on=False)
-            self.repeats = set(remainder.repeats)
+            self.repeats = {}
+            for content, timestamp in remainder.repeats:
+                self.repeats.setdefault(content, []).append(timestamp)
             self.resume([event for event in remainder.events if matches(self.subscription.topic, event.topic)])
         return Remainder()
 
