@@ -52,7 +52,7 @@ class GroupListing:
             return []
         await self._directory.learn()
         backlogs: dict[Key, list[GroupBacklog]] = {}
-        for answer in await query_each(partial(self._ask, timeout_s), nodes):
+        for answer in await query_each(partial(self._ask, timeout_s), nodes, timeout_s, lambda _node_id: []):
             for each in answer:
                 backlogs.setdefault((each.pattern, each.queue), []).append(each)
         table = self._directory.table
