@@ -123,3 +123,21 @@ async def test_predecessor_continues_if_its_successor_dies(mesh, queue, dies_aft
     assert numbers(handled) == sorted(set(numbers(handled)))
     assert len(missing) <= (2 if dies_after_s > SETTLING_S else 0)
     assert all(agent.healthy for agent in first.registry.agents())
+
+
+@simulated
+async def test_successor_with_a_wider_pattern_continues_a_durable_backlog_in_order(mesh):
+    sensor, first = await mesh.pair()
+    handled = []
+    options = {"queue": "q", "durable": True}
+    old = await Worker().start(first, handled, has_predecessor=False, **options)
+    publishing = asyncio.create_task(publish(sensor, 150, is_durable=True))
+    await asyncio.sleep(2)
+    new = await Worker().start(await mesh.node("new"), handled, topic="*", has_predecessor=True, **options)
+    began = mesh.now
+    await hand_over(old, new, SETTLING_S, GRACE_S)
+    assert mesh.now - began < GRACE_S / 2
+    await first.leave_network()
+    await publishing
+    await asyncio.sleep(35)
+    assert numbers(handled) == list(range(190))

@@ -174,12 +174,22 @@ class Recipients:
 
     def _available(self, queue: GroupQueue, from_agent: int) -> list[int]:
         """The members of a queue that can take work now, or else those of the group that replaces it."""
-        for key in self._directory.table.heirs(queue):
+        for key in self._heirs(queue):
             for members in (self._listed(key), self._members_to_serve(key)):
                 present = (one for one in members if self.reachability(one) is Reachability.PRESENT)
                 if allowed := [one for one in present if one != from_agent and self.may_hear(one, queue.pattern)]:
                     return allowed
         return []
+
+    def _heirs(self, queue: GroupQueue) -> list[tuple[str, str]]:
+        """The queues that may handle a copy, best first. A version whose workers are handing over comes last."""
+
+        def is_unready(key: tuple[str, str]) -> bool:
+            agents_of = self._registry.agents_of
+            return not any(agents_of(node_id)[agent_id].healthy for agent_id, node_id, _ in self._registry.members(key))
+
+        keys = list(self._directory.table.heirs(queue))
+        return sorted(keys, key=is_unready) if len(keys) > 1 else keys
 
     def ending_of(self, target: Target) -> GroupState | None:
         if not isinstance(target, GroupQueue) or self._members_to_serve((target.pattern, target.name)):
@@ -189,7 +199,7 @@ class Recipients:
     def workers(self, target: Target, from_agent: int) -> list[int]:
         found: list[int] = []
         if isinstance(target, GroupQueue):
-            for key in self._directory.table.heirs(target):
+            for key in self._heirs(target):
                 found = [one for one in self._listed(key) if one != from_agent]
                 if any(self.reachability(one) is Reachability.PRESENT for one in found):
                     break
@@ -369,9 +379,8 @@ class Recipients:
         outbox = self._durable.outbox
         if not copy.target or outbox is None or not isinstance(queue := decode_target(copy.target), GroupQueue):
             return False
-        key = queue.pattern, queue.name
-        members = self._registry.table.index.all_members(key)
-        leaving = set(members).difference(self._listed(key)) if len(members) > 1 else ()
+        members = self._registry.table.index.all_members((queue.pattern, queue.name))
+        leaving = set(members).difference(self.workers(queue, NOBODY), [copy.to_agent])
         present = (one for one in members if one in leaving and self.reachability(one) is Reachability.PRESENT)
         return any(outbox.has_unsent(one, copy.target) for one in present)
 
