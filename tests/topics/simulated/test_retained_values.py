@@ -135,6 +135,18 @@ async def test_value_of_a_script_that_has_exited_arrives_after_an_outage(mesh):
 
 
 @simulated
+async def test_new_subscriber_asks_the_next_server_if_the_first_does_not_answer(mesh):
+    nodes = [await mesh.node(name) for name in "abc"]
+    server = node_of(nodes[0]).retained.channel.server_of(shard_of_topic("level"))
+    publisher, subscriber = (node for node in nodes if node.node_id != server)
+    await publisher.topic("level").publish(1, retain=True)
+    await publisher.leave_network()
+    await asyncio.sleep(1)
+    with mesh.simulation.partition(server):
+        assert await retained(subscriber, "level", 2.0) == [1]
+
+
+@simulated
 async def test_byte_level_value_arrives_after_a_short_outage_and_starts_no_store(mesh):
     a, b = await mesh.pair()
     a.retain("level")
@@ -143,12 +155,13 @@ async def test_byte_level_value_arrives_after_a_short_outage_and_starts_no_store
     await (await b.register_agent(handler=lambda each: came.append(each.payload))).join_group("level", last_values=True)
     await publisher.publish("level", b"1")
     await until(lambda: came == [b"1"], "the first value arrives")
+    await a.topic("plain").publish(1)
+    await asyncio.sleep(1)
     with mesh.simulation.partition("b"):
         await asyncio.sleep(1)
         await publisher.publish("level", b"2")
-        await asyncio.sleep(7)
-    await a.topic("plain").publish(1)
-    await asyncio.sleep(12)
+        await asyncio.sleep(12)
+    await asyncio.sleep(25)
     assert came == [b"1", b"2"]
     assert [node_of(node).state_host.weak.replicator.machine for node in (a, b)] == [None, None]
 

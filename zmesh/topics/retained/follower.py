@@ -28,6 +28,8 @@ T = TypeVar("T")
 POLL_S: Final = 2.0
 # A subscription begins after this long, even if the store has not answered. The stored values then arrive later.
 FIRST_READ_S: Final = 2.0
+# If a server fails during the first read, the next one is asked at once instead of at the next poll.
+FIRST_READ_ATTEMPTS: Final = 3
 # Beyond this many keys without a stored value, the follower forgets which of their events the agent has received.
 MAX_UNSTORED_KEYS: Final = 100_000
 
@@ -104,7 +106,9 @@ class RetainedFollower:
 
     async def _run(self, pattern: str, was_read: asyncio.Event, joined: asyncio.Event) -> None:
         await self._node.initial_sync.wait_until_complete()
-        await self._read(pattern)
+        for _ in range(FIRST_READ_ATTEMPTS):
+            if await self._read(pattern):
+                break
         was_read.set()
         await joined.wait()
         # A mailbox starts its handlers at once, which it cannot do from within a task.
@@ -135,16 +139,17 @@ class RetainedFollower:
 
     # -- reading the store ---------------------------------------------------------------------------------------------
 
-    async def _read(self, pattern: str) -> None:
+    async def _read(self, pattern: str) -> bool:
+        """Return False if a server has failed."""
         if not self._may_subscribe(pattern):
-            return
+            return True
         by_server: dict[str, dict[int, int]] = {}
         for shard, (last_server, cursor) in self._cursors[pattern].items():
             if server := self._channel.server_of(shard):
                 by_server.setdefault(server, {})[shard] = cursor if server == last_server else 0
-        await asyncio.gather(*(self._read_from(pattern, *each) for each in by_server.items()))
+        return all(await asyncio.gather(*(self._read_from(pattern, *each) for each in by_server.items())))
 
-    async def _read_from(self, pattern: str, server: str, cursors: dict[int, int]) -> None:
+    async def _read_from(self, pattern: str, server: str, cursors: dict[int, int]) -> bool:
         while reply := await self._channel.request(server, partial(ReadValues, pattern=pattern, cursors=cursors)):
             self._offset_ms = self._channel.offset_ms(server)
             for value in reply.values:
@@ -152,7 +157,8 @@ class RetainedFollower:
             cursors = {shard: reply.cursors.get(shard, cursor) for shard, cursor in cursors.items()}
             self._cursors[pattern].update({shard: (server, cursor) for shard, cursor in cursors.items()})
             if not reply.has_more:
-                return
+                return True
+        return False
 
     def _take_stored(self, value: RetainedValue) -> None:
         register = value.topic, value.key
