@@ -123,7 +123,7 @@ def test_init_on_a_machine_that_joined_says_that_it_did(node: NodeHere, tmp_path
         ("nodes", b"use 'zmesh members' instead"),
         ("say hello", b"only available at the prompt of 'zmesh-node'"),
         ("--verison", b"unknown argument '--verison'; did you mean '--version'?"),
-        ("members lab", b"'zmesh members' takes only options"),
+        ("ready lab", b"'zmesh ready' takes only options"),
         ("members --name lab", b"unknown argument '--name'; it is an option of 'zmesh-node'"),
         ("send echo -x", b"unknown argument '-x': put -- before an argument that starts with -"),
         ("publish lab hi --key -k", b"expected one argument; write a value that begins with - as --key=-k"),

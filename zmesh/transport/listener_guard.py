@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import select
 import socket
 import stat
 import time
@@ -13,7 +12,7 @@ from typing import Final
 
 from zmesh.base.process.forks import listening_ports
 from zmesh.base.process.open_files import is_near_file_limit
-from zmesh.base.process.portability import drop_connection_requests, socket_at
+from zmesh.base.process.portability import drop_connection_requests, is_any_readable, socket_at
 
 # One to copy from, one to examine libzmq's descriptors with, and two to lend to libzmq.
 RESERVED_FILES: Final = 4
@@ -32,7 +31,7 @@ class ListenerGuard:
     """
 
     def __init__(self, listeners: Callable[[], Mapping[int, int]]) -> None:
-        """``listeners`` returns the port of each listening descriptor."""
+        """``listeners`` returns the port of each listening descriptor. A descriptor is -1 until it is known."""
         self._listeners = listeners
         self._reserve: list[int] = []
         self._lent: set[int] = set()  # the numbers of the descriptors that are missing from the reserve
@@ -46,7 +45,7 @@ class ListenerGuard:
         if not (is_short or self.is_paused):
             return
         self.is_paused = is_short
-        listeners = self._listeners()
+        listeners = {descriptor: port for descriptor, port in self._listeners().items() if descriptor >= 0}
         for descriptor, port in listeners.items():
             with self._socket_at(descriptor) as listener:
                 if listener is not None and listener.getsockname()[1] == port:
@@ -65,10 +64,7 @@ class ListenerGuard:
             self._lent.clear()
 
     def _shed_backlog(self, listeners: Mapping[int, int]) -> None:
-        waiting = select.poll()  # unlike epoll, it needs no descriptor
-        for descriptor in listeners:
-            waiting.register(descriptor, select.POLLIN)
-        if not waiting.poll(0):
+        if not is_any_readable(listeners):
             return
         while len(self._reserve) > KEPT_FILES:
             self._lent.add(self._reserve[-1])
@@ -82,7 +78,7 @@ class ListenerGuard:
                 with self._socket_at(descriptor) as connection:
                     if connection is not None and connection.getsockname()[1] in ports and connection.getpeername():
                         connection.shutdown(socket.SHUT_RDWR)
-            if not waiting.poll(0):
+            if not is_any_readable(listeners):
                 self._refill()
 
     @contextmanager

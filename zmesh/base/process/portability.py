@@ -21,7 +21,7 @@ import struct
 import sys
 import time
 from array import array
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
@@ -104,6 +104,14 @@ class _SelectorPoll:
 def new_poll() -> Poll:
     poll: Poll = select.epoll() if hasattr(select, "epoll") else _SelectorPoll()
     return poll
+
+
+def is_any_readable(descriptors: Iterable[int]) -> bool:
+    """Whether one of the sockets is readable now. This needs no free descriptor, unlike ``new_poll``."""
+    with getattr(selectors, "PollSelector", selectors.SelectSelector)() as selector:
+        for descriptor in descriptors:
+            selector.register(descriptor, selectors.EVENT_READ)
+        return bool(selector.select(0))
 
 
 def wait_for_input(descriptors: Sequence[int]) -> list[int]:
