@@ -62,7 +62,7 @@ from zmesh.messaging.protocol.frames import (
     TopicRecordGroup,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topic_codec import ObserveRequest, RetainedRequest, Withdrawal
+from zmesh.messaging.protocol.topic_codec import RetainedRequest, Withdrawal
 from zmesh.messaging.protocol.topics import TAIL_WAIT, PastTopic
 from zmesh.messaging.validation import (
     check_callback,
@@ -965,7 +965,6 @@ class Publisher:
         self.invitations = Invitations(self._parts, self)
         unicast.register(Withdrawal, self._receive_withdrawal)
         unicast.register(RetainedRequest, self._offer_retained)
-        unicast.register(ObserveRequest, self._update_observer)
 
     def start(self) -> None:
         self._publish_socket.start()
@@ -1058,23 +1057,6 @@ class Publisher:
             if topic.retained is not None and topic.matches(pattern):
                 records = topic.retained.last_records(control.last)
                 self.conflating_publisher.offer_retained(node_id, control.topic, topic.origin.group or "", records)
-
-    def _update_observer(self, node_id: str, request: ObserveRequest, _body: bytes | None) -> None:
-        feed = self.observers.update(node_id, request)
-        if feed is None:
-            return
-        earlier = {}
-        if request.since_us is not None:
-            groups = [group for pattern in request.groups for group in self.history.groups(pattern)]
-            earlier = {group: self.history.since(group, request.since_us / 1e6) for group in groups}
-        for group, topic in self.published.items() if request.last else ():
-            if group is not None and topic.retained is not None and feed.matches(group):
-                _, frames = earlier.get(group, (None, []))
-                end = frames[0].first if frames else inf
-                feed.offer_retained(group, [r for r in topic.retained.last_records(request.last) if r.number < end])
-        for group, (first, frames) in earlier.items():
-            if first is not None:
-                feed.offer_earlier(group, first, frames, self.topic(group).machine.next_record)
 
     def count_durable(self, from_agent: int, group: str, size: int) -> None:
         """Add a durable message of ``size`` bytes to the traffic statistics of the group's topic."""

@@ -113,7 +113,7 @@ class ObservedFrame(Struct, array_like=True, frozen=True, gc=False, tag=5):
     is_retained: bool = False
 
 
-class Invitation(Struct, array_like=True, frozen=True, gc=False, tag=6):
+class PublisherInvitation(Struct, array_like=True, frozen=True, gc=False, tag=6):
     """Asks a node to connect to the sender, which publishes to a group that the node's record covers."""
 
     incarnation: _Number
@@ -168,7 +168,7 @@ UnicastMessage = (
     | RetainedRequest
     | ObserveRequest
     | ObservedFrame
-    | Invitation
+    | PublisherInvitation
     | CatchUpRequest
     | CatchUpReply
     | Withdrawal

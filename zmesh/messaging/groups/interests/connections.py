@@ -9,12 +9,12 @@ from typing import Final
 from zmesh.base.records import NodeRecord
 from zmesh.base.wildcards import WildcardIndex, is_pattern, overlaps
 from zmesh.messaging.groups.interests.catch_up import CatchUp
-from zmesh.messaging.groups.interests.listing import GroupListing
+from zmesh.messaging.groups.interests.listing import ListedGroups
 from zmesh.messaging.groups.local_members import group_of
 from zmesh.messaging.groups.observers import Observers
 from zmesh.messaging.groups.subscriber import PeerSubscription, Subscriptions
 from zmesh.messaging.groups.unicast import UnicastChannel
-from zmesh.messaging.protocol.topic_codec import Invitation, Withdrawal
+from zmesh.messaging.protocol.topic_codec import PublisherInvitation, Withdrawal
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.transport.interfaces import PeerAddress
 
@@ -57,17 +57,17 @@ class PublisherConnections:
         self._subscriptions = subscriptions
         self._observers = observers
         self._away = away
-        self._listing = GroupListing(runtime, announce)
+        self._listing = ListedGroups(runtime, announce)
         self._catch_up = CatchUp(runtime, unicast, subscriptions, observers)
         self._publications: WildcardIndex[str] = WildcardIndex()
         self._older_publishers: dict[str, None] = {}
         # This has the latest invitation of each publisher, which may arrive before the publisher's record.
-        self._invitations: dict[str, Invitation] = {}
+        self._invitations: dict[str, PublisherInvitation] = {}
         self._is_wide = False
         self._is_in_groups = False
         self._is_closed = False
         self._tidy_timer: asyncio.TimerHandle | None = None
-        unicast.register(Invitation, self._receive_invitation)
+        unicast.register(PublisherInvitation, self._receive_invitation)
 
     def close(self) -> None:
         self._is_closed = True
@@ -180,7 +180,7 @@ class PublisherConnections:
             if record.node_id not in self._away:
                 self._connect(record, address)
 
-    def _receive_invitation(self, node_id: str, invitation: Invitation, _body: bytes | None) -> None:
+    def _receive_invitation(self, node_id: str, invitation: PublisherInvitation, _body: bytes | None) -> None:
         if self._is_closed:
             return
         self._invitations[node_id] = invitation

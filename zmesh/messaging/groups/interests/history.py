@@ -10,7 +10,7 @@ from operator import attrgetter
 from typing import Final
 
 from zmesh.base.wildcards import is_pattern, matches
-from zmesh.messaging.groups.interests.listing import GroupListing
+from zmesh.messaging.groups.interests.listing import ListedGroups
 from zmesh.messaging.protocol.topics import HeldFrame
 from zmesh.messaging.runtime import NodeRuntime
 
@@ -66,7 +66,7 @@ class FrameHistory:
 
     def __init__(self, runtime: NodeRuntime, announce: Callable[[tuple[str, ...]], None]) -> None:
         """``announce`` sets ``publications`` in this node's record."""
-        self.publications = GroupListing(runtime, announce)
+        self.publications = ListedGroups(runtime, announce)
         # A change of a record reaches all members within this time. It is 0 in a small mesh, where nodes connect to
         # every publisher.
         self.spread_s = 0.0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 from typing import Protocol
 
 from zmesh.base.records import NodeRecord
@@ -15,7 +16,8 @@ from zmesh.messaging.protocol.topic_codec import (
     MAX_CATCH_UP_ENTRIES,
     CatchUpReply,
     CatchUpRequest,
-    Invitation,
+    ObserveRequest,
+    PublisherInvitation,
     TopicStart,
 )
 from zmesh.messaging.protocol.topics import CONNECT_LIMIT_S
@@ -54,6 +56,7 @@ class Invitations:
         self._is_wide = False
         self._is_closed = False
         parts.unicast.register(CatchUpRequest, self._receive_request)
+        parts.unicast.register(ObserveRequest, self._update_observer)
         parts.links.on_renewed.append(self.reset)
         parts.links.dispatcher.on_session_lost.append(self._session_lost)
 
@@ -130,7 +133,7 @@ class Invitations:
             return False
         if node_id not in self._invited:
             self._invited[node_id] = self._runtime.clock(), {}
-            self._parts.unicast.send_control(node_id, Invitation(self._runtime.incarnation, group))
+            self._parts.unicast.send_control(node_id, PublisherInvitation(self._runtime.incarnation, group))
         return True
 
     def _end_invitation(self, node_id: str) -> None:
@@ -188,3 +191,21 @@ class Invitations:
             first, oldest = topic.rewind(node_id, since, first, frames)
             starts.append(TopicStart(group, first, oldest, topic.machine.next_record))
         return starts
+
+    def _update_observer(self, node_id: str, request: ObserveRequest, _body: bytes | None) -> None:
+        """Start or end an observer. A new one first gets the retained messages, and those since it began."""
+        feed = self._parts.observers.update(node_id, request)
+        if feed is None:
+            return
+        earlier = {}
+        if request.since_us is not None:
+            groups = [group for pattern in request.groups for group in self._parts.history.groups(pattern)]
+            earlier = {group: self._parts.history.since(group, request.since_us / 1e6) for group in groups}
+        for group, topic in self._topics.published.items() if request.last else ():
+            if group is not None and topic.retained is not None and feed.matches(group):
+                _, frames = earlier.get(group, (None, []))
+                end = frames[0].first if frames else inf
+                feed.offer_retained(group, [r for r in topic.retained.last_records(request.last) if r.number < end])
+        for group, (first, frames) in earlier.items():
+            if first is not None:
+                feed.offer_earlier(group, first, frames, self._topics.topic(group).machine.next_record)

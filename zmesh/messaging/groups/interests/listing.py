@@ -19,7 +19,7 @@ MERGE_SIMILAR_AFTER: Final = 3
 MERGE_ANY_AFTER: Final = 12
 
 
-class GroupListing:
+class ListedGroups:
     """Names and patterns that cover all groups that were added, and possibly more.
 
     An entry only decides which nodes connect to each other, and never which messages they get. A list that is too long,
