@@ -129,6 +129,8 @@ class Joiner:
     def _report_no_answer(self, seeds: Sequence[str]) -> None:
         if self._control.statistics().incidents.keys() & PROOFS_OF_ANSWER:
             return  # a node answered, but refused or cannot dial back, and another incident says so
+        if self._control.statistics().members > 1:
+            return  # this node was admitted, and its busy event loop has not listed the members yet
         if self._peer_finder.has_local_seed and self._control.statistics().introductions:
             return  # it has answered, and admits this node together with others that are still starting
         addresses = ", ".join(seeds)
