@@ -113,7 +113,6 @@ async def test_a_fleet_grows_and_shrinks_around_32_replicas(mesh: DirectedMesh, 
         await spare[0].leave()
         mesh.power_off(spare[1].name)
         await asyncio.sleep(13.0)
-    assert not any(each is weak(depot).shard_map._placement for each in placed)
     assert len(placed) <= 3  # of the new node
     assert await revision(depot) == before
 

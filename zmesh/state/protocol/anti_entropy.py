@@ -30,7 +30,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
-from zlib import crc32
 
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
@@ -52,7 +51,7 @@ from zmesh.state.protocol.crdt import (
     total_of,
     with_siblings,
 )
-from zmesh.state.protocol.interests import Interests, Observers, interest_in_removals
+from zmesh.state.protocol.interests import Interests, ShardObservers, interest_in_removals, short_hash
 
 # -- messages, in their wire format ------------------------------------------------------------------------------------
 
@@ -314,7 +313,7 @@ class ShardCopy(Struct):
     used_until: float = 0.0
     home: str = ""  # the replica that this copy observes
     peer_index: int = 0  # determines the next replica to compare with
-    observers: Observers = field(default_factory=Observers)  # nodes whose home is this node
+    observers: ShardObservers = field(default_factory=ShardObservers)  # nodes whose home is this node
     push_at: float = 0.0  # the earliest time for the next batch of changes to them
     interests: Interests = None  # of the users on this node
     announced: Interests = None  # the interests by which the home selects changes
@@ -516,7 +515,7 @@ class AntiEntropy:
         self._supports_interests = supports_interests
         # This spreads the observers over the replicas, and their comparisons over time. It depends only on the machine,
         # so that a client finds the replica id that the previous client has left at its home.
-        self._offset = crc32(node.partition("/")[0].encode())
+        self._offset = short_hash(node.partition("/")[0].encode())
         self.node = node
         self.copies: dict[int, ShardCopy] = {}
         self._settings = settings

@@ -7,8 +7,8 @@ other key. An observer therefore names what it needs, as 32-bit hashes. A collis
 from __future__ import annotations
 
 from collections.abc import Iterator
+from hashlib import blake2b
 from typing import Final, TypeAlias
-from zlib import crc32
 
 from zmesh.state.protocol.crdt import KeyDelta
 
@@ -18,10 +18,13 @@ Interests: TypeAlias = frozenset[int] | None
 _EVERYTHING: Final = (-1,)  # no hash is negative
 
 
+def short_hash(data: bytes) -> int:
+    return int.from_bytes(blake2b(data, digest_size=4).digest(), "big")
+
+
 def interest_in(key: str, name: bytes | None = None) -> int:
     """The interest in all changes of a key. With ``name``, only in writes to that element, field or register."""
-    whole = crc32(key.encode())
-    return whole if name is None else crc32(name, crc32(b"\0", whole))
+    return short_hash(key.encode() if name is None else key.encode() + b"\0" + name)
 
 
 def interest_in_removals(replica_id: str) -> int:
@@ -36,7 +39,7 @@ def _interests_met_by(change: KeyDelta) -> Iterator[int]:
     yield from (interest_in_removals(dot.replica_id) for dot in change.removed)
 
 
-class Observers:
+class ShardObservers:
     """The observers of a replica's copy, indexed by interest, so that a write costs nothing for the uninterested."""
 
     def __init__(self) -> None:

@@ -169,18 +169,18 @@ def written_by_two_at_once() -> Mesh:
     """Three times one each."""
     mesh = Mesh(HOLDERS, only(NUMBER, *HOLDERS))
     for _ in range(3):
-        for name in ("d", "e"):
+        for name in ("d/1", "d/2"):
             come(mesh, name)
-        for name in ("d", "e"):
+        for name in ("d/1", "d/2"):
             mesh.shard(name, NUMBER).count(KEY, 1)
-        for name in ("d", "e"):
+        for name in ("d/1", "d/2"):
             go(mesh, name)
     return mesh
 
 
 def test_clients_that_write_at_the_same_time_are_different_replicas() -> None:
     shard = written_by_two_at_once().shard("a", NUMBER)
-    assert sorted(shard.context.vector) == ["d~1", "e~1"]
+    assert sorted(shard.context.vector) == ["d/1~1", "d/2~1"]
     assert crdt.total(shard.items(KEY)) == 6
 
 

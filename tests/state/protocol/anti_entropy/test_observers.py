@@ -36,9 +36,9 @@ def count_sent(mesh: Mesh, kind: type) -> int:
 
 def test_interests_are_hashed_as_the_specification_says() -> None:
     assert (interest_in("color"), interest_in("color", b"red"), interest_in_removals("n1~0a1b2c3d")) == (
-        1716930793,
-        3114972660,
-        3975736123,
+        2423718350,
+        3043043861,
+        1548483475,
     )
 
 
