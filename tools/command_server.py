@@ -18,7 +18,6 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, user_path
-from zmesh.base.process.open_files import Acceptor
 from zmesh.base.process.private_sockets import bind_privately, is_of_this_user
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import NetworkError
@@ -30,6 +29,7 @@ from zmesh.tools.framework.console import ExitCode, NoSuchMessage, Report, error
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import ClientSettings, Command, NodeIsRunning, load_settings
 from zmesh.tools.main import READ_BYTES, VERSION, new_unpacker
+from zmesh.transport.acceptor import Acceptor
 
 if TYPE_CHECKING:
     from zmesh import Agent, AgentNetwork

@@ -30,7 +30,6 @@ from zmesh import AddressInUse, AgentNetwork, ConfigurationError, IncidentKind
 from zmesh.base.config import parse_peer_address
 from zmesh.base.process.memory import rare_collections
 from zmesh.base.process.network_interfaces import mdns_host_names
-from zmesh.base.process.open_files import Acceptor
 from zmesh.base.process.port_conflicts import create_listener
 from zmesh.base.process.portability import limit_unacknowledged
 from zmesh.base.process.tasks import Tasks, cancel_and_wait
@@ -40,6 +39,7 @@ from zmesh.gateway.limits import Limits
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.security import Keystore
+from zmesh.transport.acceptor import Acceptor
 
 logger = logging.getLogger("zmesh.gateway")
 

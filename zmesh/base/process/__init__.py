@@ -10,7 +10,7 @@ exit at any time, and may run on Linux or macOS. This package handles these case
     forks.py               detaches a forked child from its parent's sockets, locks and signal handlers
     startup_watchdog.py    ends a program whose start is still blocked some seconds after SIGTERM
     memory.py              garbage collection thresholds, and returning freed memory to the system
-    open_files.py          the limit of open files: raising it, noticing that it is near, and listening at it
+    open_files.py          the limit of open files: raising it, and noticing that it is near
     logs.py                escapes control characters in log records
     tracebacks.py          removes the frames of libraries from a traceback
     private_sockets.py     Unix sockets that only this user can reach

@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from zmesh.base.wildcards import matches
 from zmesh.errors import HandledElsewhere, NetworkError, Refused
 from zmesh.gateway.services.authorization import SUBSCRIBE
-from zmesh.gateway.services.topics import join_topic
 
 if TYPE_CHECKING:
     from zmesh import Agent
@@ -85,9 +84,7 @@ class ClientSubscriptions:
             self._has_newest = True
         self._left.discard(group)
         try:
-            await join_topic(
-                self._rights.network, self._agent, group, last=last, last_values=last_values, queue=queue, newest=newest
-            )
+            await self._join(group, last, last_values=last_values, queue=queue, newest=newest)
         except NetworkError:
             if before is None:
                 self._groups.pop(group, None)
@@ -185,9 +182,13 @@ class ClientSubscriptions:
             if group in self._left:
                 self._left.remove(group)
                 queue, last_values, newest = self._groups[group]
-                await join_topic(
-                    self._rights.network, self._agent, group, queue=queue, last_values=last_values, newest=newest
-                )
+                await self._join(group, 0, last_values=last_values, queue=queue, newest=newest)
         elif group not in self._left:
             self._left.add(group)
             await self._agent.leave_group(group)
+
+    async def _join(self, group: str, last: int, *, last_values: bool, queue: str | None, newest: bool) -> None:
+        from zmesh.gateway.services.topics import join_topic  # It imports the node, which ``--help`` does not need.
+
+        network = self._rights.network
+        await join_topic(network, self._agent, group, last=last, last_values=last_values, queue=queue, newest=newest)

@@ -20,7 +20,6 @@ from msgspec import Meta
 from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import outcome
-from zmesh.base.process.open_files import Acceptor
 from zmesh.base.process.port_conflicts import create_listener
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
@@ -38,6 +37,7 @@ from zmesh.security.crypto.pairing_code import (
     parse_code,
     show_code,
 )
+from zmesh.transport.acceptor import Acceptor
 from zmesh.transport.interfaces import endpoint_of
 
 logger = logging.getLogger("zmesh")

@@ -15,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.process.forks import direct_descriptors
-from zmesh.base.process.open_files import Acceptor, file_limit
+from zmesh.base.process.open_files import file_limit
 from zmesh.base.process.private_sockets import bind_privately, is_of_this_user
 from zmesh.errors import InternalError, NetworkError, ProtocolViolation, RequestTimeout, UnknownFunction
 from zmesh.functions.catalog import timed_out
@@ -48,6 +48,7 @@ from zmesh.node.clients.messages import (
 from zmesh.node.clients.operations import Operations
 from zmesh.node.context import Context
 from zmesh.node.network import AgentNetwork
+from zmesh.transport.acceptor import Acceptor
 
 logger = logging.getLogger("zmesh.clients")
 
