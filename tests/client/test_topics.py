@@ -111,6 +111,14 @@ def test_event_keeps_its_class_across_topics_and_a_guess_is_reported(api, caplog
     assert "give the publisher's topic the type Opened | Closed" in caplog.text
 
 
+def test_sealed_event_does_not_reveal_its_class(api, caplog):
+    warn_once.cache_clear()
+    with api.topic("doors.*", Opened | Closed).subscribe() as events:
+        api.topic("doors.closed", Closed).publish(Closed("front"), sealed=True)
+        assert values(events, 1) == [Opened("front")]
+    assert "give the publisher's topic the type Opened | Closed" in caplog.text
+
+
 def test_subclass_keeps_its_class_across_topics(api):
     with api.topic("pets.*", Animal).subscribe() as events:
         api.topic("pets.dogs", Dog).publish(Dog("rex", tricks=2))

@@ -450,6 +450,17 @@ class Agent:
         receipt = await publish(agent_id, group, payload)
         return await self._pacer.flush(receipt) if is_due else receipt
 
+    async def publish_event(self, group: str, payload: bytes, key: str, classes: str, durable: bool) -> Receipt:
+        """Internal. Like ``publish``, for a packed value whose ``classes`` travel in a header."""
+        is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
+        if self._mailbox.closed:
+            self._manager.check_open(self)
+        publish: Any = self._manager.recipients.publish if durable else partial(self._groups.publish, key=key)
+        if self._tracing.has_spans:
+            publish = partial(self._tracing.send, "publish", group, self.agent_id, payload, publish)
+        receipt: Receipt = await publish(self.agent_id, group, payload, encoding=Encoding.PACKED, classes=classes)
+        return await self._pacer.flush(receipt) if is_due else receipt
+
     async def broadcast(self, payload: bytes, *, encoding: Encoding = _BYTES) -> Receipt:
         """Send to every other agent of the mesh, like ``publish``. Raises ``MessageTooLarge`` above 1 MiB."""
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()

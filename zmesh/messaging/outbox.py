@@ -57,7 +57,7 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.streams import StreamSource
 from zmesh.messaging.protocol.topics import RetainedMessage
-from zmesh.messaging.tracing import UnsampledTrace
+from zmesh.messaging.tracing import CLASSES_HEADER, UnsampledTrace, classes_header
 
 if TYPE_CHECKING:
     from zmesh.messaging.protocol.frames import BroadcastOptions
@@ -1067,7 +1067,11 @@ class ReceivedMessage(AgentMessage, gc=False, omit_defaults=True):
 
     @property
     def trace_headers(self) -> dict[str, str]:
-        return {} if self._trace is None else self._trace.copy()  # other messages have the same
+        return {} if self._trace is None else {k: v for k, v in self._trace.items() if k != CLASSES_HEADER}
+
+    @property
+    def classes(self) -> str:
+        return "" if self._trace is None else self._trace.get(CLASSES_HEADER, "")
 
     def open_stream_state(self) -> StreamState:
         """Internal. Return the request's stream state, which is created on first use."""
@@ -1230,6 +1234,7 @@ def retained_messages(records: Iterable[RetainedMessage], origin: Origin) -> Ite
             origin,
             r.number,
             _key=r.key,
+            _trace=classes_header(r.classes),
         )
 
 

@@ -43,6 +43,8 @@ Destination = int | Capability | str | None  # an agent, a capability, a group, 
 Given = ParamSpec("Given")
 NO_TRACE: Final[TraceHeaders] = {}
 OWN_TRACES: Final[TraceHeaders] = {"traceparent": ""}  # each message has its own, and none is sampled
+# This header lists the classes of a typed event (``topics/class_names.py``), and belongs to no trace.
+CLASSES_HEADER: Final = "zmesh-classes"
 NO_SCOPE: Final = nullcontext()
 SAMPLED: Final = 1  # among the flags of a trace
 W3C_HEADERS: Final = frozenset(("traceparent", "tracestate", "baggage"))  # of OpenTelemetry's default propagators
@@ -141,9 +143,9 @@ class Tracing:
                 self.is_on = self.has_spans = True
                 self.applies = lambda: True
 
-    def follow(self) -> None:
-        """Start to pass on traces, because a message has arrived that belongs to one."""
-        if not self.is_on and not self._is_missing:
+    def follow(self, headers: TraceHeaders = NO_TRACE) -> None:
+        """Start to pass on traces, because a message has arrived that belongs to one, unless its headers say not."""
+        if not self.is_on and not self._is_missing and list(headers) != [CLASSES_HEADER]:
             try:
                 _import_api()
             except ImportError:
@@ -170,6 +172,13 @@ class Tracing:
         if known.headers is None:
             known.headers = _headers_of(trace.get_current_span(where), where)
         return known.headers
+
+    def event_headers(self, classes: str) -> TraceHeaders | None:
+        """Like ``headers``, with the classes of a typed event if they fit."""
+        headers = self.headers()
+        if not classes or len(headers or ()) >= MAX_TRACE_HEADERS:
+            return headers
+        return headers | {CLASSES_HEADER: classes} if headers else classes_header(classes)
 
     def _sending_in(self, where: Context) -> TraceContext:
         known = self._sending
@@ -498,6 +507,12 @@ def _headers_of(span: Span, where: Context, if_unsampled: type[TraceHeaders] = d
     headers: TraceHeaders = {}
     propagate.inject(headers, _with_span(span, where))
     return limited(headers) or None
+
+
+@lru_cache(MAX_DESCRIPTIONS)
+def classes_header(classes: str) -> TraceHeaders | None:
+    """Messages share a record group only if their headers are the same object, so the result is cached."""
+    return {CLASSES_HEADER: classes} if classes else None
 
 
 def _lone_parent(headers: Mapping[str, str]) -> re.Match[str] | None:

@@ -25,6 +25,8 @@ class PublishOptions(Struct, frozen=True, omit_defaults=True):
     ttl_s: float | None = None
     clear: bool = False
     """Instead of publishing the events, clear the retained values of their keys."""
+    classes: str = ""
+    """The header that lists the classes of the topic's type. A node of version 0.6 ignores it."""
 
 
 PLAIN: Final = PublishOptions()
@@ -89,8 +91,8 @@ class EventBatch(Struct, omit_defaults=True):
     """The first batch has this if it comes from the client's own node, so the field is never sent over a socket."""
     agent_id: int = 0
     """The first batch names the subscription's agent, unless the node runs version 0.6."""
-    sources: list[tuple[int, str, int]] = []
-    """Runs of consecutive events: their count, their publisher, and their time. A node of version 0.6 sends none."""
+    sources: list[tuple[int, str, int, str]] = []
+    """Runs of consecutive events: their count, publisher, time and classes. A node of version 0.6 sends none."""
 
 
 class EventRejection(Struct):

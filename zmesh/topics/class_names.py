@@ -1,112 +1,85 @@
 """Keeps the class of an event whose subscriber has a wider type than its publisher.
 
-A call names a class only if its type allows several. A topic's publisher does not know the subscribers' types, so it
-names every class that one of them could mistake, as ``zmesh.pack(value)`` does.
-
-The general code for names makes publishing four times slower, and receiving nine times. Usually the name is only the
-last entry of the outermost map, the *label*, which both sides handle as bytes.
+A payload is that of ``zmesh.pack(value, Type)``, which names a class only if the publisher's own type allows several.
+So the publisher lists the classes of its type in a header, and the subscriber narrows its own type to them.
 """
 
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from functools import lru_cache
-from typing import Any, Final
+from typing import Annotated, Any, Final, TypeGuard, Union, get_args, get_origin
 
 from zmesh.base.model import Encoding
 from zmesh.functions.encoding import UNREADABLE, Reader, decode_payload, reader_of, warn_of_guesses
-from zmesh.functions.values import classes, graph, sending, wire
-from zmesh.functions.values.resolver import CACHED_TYPES
+from zmesh.functions.values import classes, graph, wire
+from zmesh.functions.values.resolver import CACHED_TYPES, resolve
 
+# Every frame repeats the header, so a longer one is left out.
+MAX_HEADER_CHARS: Final = 2048
 _PACKED: Final = int(Encoding.PACKED)
-# The first byte of a MessagePack map with up to 15 entries is this number plus their count.
-_EMPTY_MAP: Final = 0x80
-_FULL_MAP: Final = 0x8F
 
 
-def _is_class(kind: graph.Type) -> bool:
-    """Whether the type is a class that is encoded as a map, which has room for a name."""
-    return isinstance(kind, graph.Record) and not (
-        kind.flavor is graph.Flavor.TYPED_DICT or kind.is_array or kind.is_root
-    )
-
-
-def _may_be_mistaken(record: graph.Record) -> bool:
-    return len(classes.lineage(record.cls)) > 1 or classes.has_twin(record)
-
-
-def _label_of(cls: Any) -> bytes:
-    return wire.write({wire.CLASS_KEY: [cls.__name__, *classes.lineage(cls)]})[1:]
-
-
-class ClassNamer:
-    """Adds the names of classes to the payloads of one type."""
-
-    def __init__(self, kind: graph.Type) -> None:
-        records = [each for each in graph.all_types(kind) if isinstance(each, graph.Record)]
-        self._is_untyped = kind.annotation is Any
-        named = [each for each in filter(_is_class, records) if _may_be_mistaken(each)]
-        # A reader without zmesh that forbids unknown fields would refuse a name.
-        may_name = not any(each.forbids_unknown for each in records)
-        self.is_needed = self._is_untyped or (may_name and bool(named))
-        self._is_flat = len(records) == 1 and graph.UNTYPED not in kind.traits
-        self._outer_class = next((each.cls for each in named if each is kind.core), None)
-        self._label = b"" if self._outer_class is None else _label_of(self._outer_class)
-
-    def add_names(self, value: object, payload: bytes) -> bytes:
-        if not self.is_needed or (self._is_untyped and type(value).__module__ == "builtins"):
-            return payload
-        # Names that the type's own unions need must stay, and encoding the value without its type would lose some.
-        has_names = wire.may_contain(payload, wire.CLASS_MARK)
-        if (self._is_flat or has_names) and type(value) is self._outer_class and _EMPTY_MAP <= payload[0] < _FULL_MAP:
-            return bytes((payload[0] + 1,)) + payload[1:] + self._label
-        named = value if has_names else sending.with_likely_names(value)
-        return payload if named is value else wire.write(named)
-
-
-def namer_of(reader: Reader) -> ClassNamer:
-    return _cached_namer(reader, len(sys.modules))
+def _is_class(kind: graph.Type) -> TypeGuard[graph.Record]:
+    return isinstance(kind, graph.Record) and kind.flavor is not graph.Flavor.TYPED_DICT
 
 
 @lru_cache(CACHED_TYPES)
-def _cached_namer(reader: Reader, _module_count: int) -> ClassNamer:
-    """An import may add a class with the same fields, so the number of modules is part of the cache key."""
-    return ClassNamer(reader.type)
+def header_of(source: graph.Type | type, _module_count: int) -> str:
+    """Return "" if no class of the type can be mistaken. An import may change that, so pass ``len(sys.modules)``."""
+    kind = source if isinstance(source, graph.Type) else classes.type_of(source)
+    outer = [] if kind is None else graph.all_types(kind, enters=lambda each: not isinstance(each, graph.Record))
+    records = list(filter(_is_class, outer))
+    if not any(len(classes.lineage(each.cls)) > 1 or classes.has_twin(each) for each in records):
+        return ""
+    header = ",".join(" ".join(classes.lineage(each.cls)) for each in records)
+    return header if len(header) <= MAX_HEADER_CHARS else ""
 
 
-class EventDecoder:
-    """Decodes the payloads of a subscription."""
+def _narrowed(kind: graph.Type, lineages: list[list[str]]) -> Any:
+    """Return the annotation with the publisher's classes in place of their bases and of classes with their fields."""
+    if isinstance(kind, graph.Named):
+        return _narrowed(kind.inner, lineages)
+    if (origin := get_origin(kind.annotation)) in (list, tuple, set, frozenset, dict) and get_args(kind.annotation):
+        parts = (each if each is ... else _narrowed(resolve(each), lineages) for each in get_args(kind.annotation))
+        return origin[tuple(parts)]
+    members = kind.leaves if isinstance(kind, graph.Alternatives) else [kind]
+    # A member with metadata is left as it is, so that its constraints still apply.
+    plain = [each for each in members if get_origin(each.annotation) is not Annotated]
+    records = {each: each.core for each in plain if _is_class(each.core)}
+    chosen: list[Any] = []
+    replaced = set()
+    for lineage in lineages:
+        for member in [each for each in records if classes.full_name(records[each].cls) in lineage] or records:
+            found = classes.nearest_loaded(records[member].cls, lineage)
+            if found and (own := classes.record_of(found[0], records[member])):
+                chosen.append(own.annotation)
+                replaced |= {member, *(each for each in records if classes.are_twins(records[each], own))}
+    rest = [each for each in members if each not in replaced]
+    rest = [each.annotation if each is kind or each in records else _narrowed(each, lineages) for each in rest]
+    return Union[*chosen, *rest]
 
-    def __init__(self, reader: Reader) -> None:
-        self._reader = reader
-        self._has_twins = bool(reader.twins)
-        core = reader.type.core
-        members = core.leaves if isinstance(core, graph.Alternatives) else [reader.type]
-        self._members = {
-            _label_of(each.cls): reader_of(each.annotation)
-            for each in members
-            if isinstance(each, graph.Record) and _is_class(each) and reader.type is core
-        }
-        self._labels = tuple(self._members)
 
-    def decode(self, payload: bytes, encoding: int) -> Any:
-        """Warns if the payload fits several members of a union, and names none of them. Raises ``Mismatch``."""
-        if encoding == _PACKED:
-            try:
-                if self._labels and type(payload) is bytes and payload.endswith(self._labels):
-                    return self._decode_labelled(payload)
-                if not self._has_twins:
-                    return self._reader.quickly(payload)
-            except UNREADABLE:
-                pass
-        value = decode_payload(payload, encoding, self._reader)
-        if self._has_twins and not wire.may_contain(payload, wire.CLASS_MARK):
-            warn_of_guesses(self._reader, value, "give the publisher's topic the type {0} | {1}, or tag the classes")
-        return value
+@lru_cache(CACHED_TYPES)
+def _narrowed_reader(reader: Reader, header: str, _module_count: int) -> Reader:
+    with suppress(*UNREADABLE):
+        return reader_of(_narrowed(reader.type, [names.split() for names in header.split(",")]))
+    return reader
 
-    def _decode_labelled(self, payload: bytes) -> Any:
-        """If the label belongs to an inner map, the shortened payload has trailing bytes, which are an error."""
-        for label, member in self._members.items():
-            if payload.endswith(label) and _EMPTY_MAP < payload[0] <= _FULL_MAP:
-                return member.quickly(bytes((payload[0] - 1,)) + payload[1 : -len(label)])
-        return self._reader.quickly(payload)
+
+def decode_event(payload: bytes, encoding: int, header: str, reader: Reader) -> Any:
+    """Warns if the payload fits several members of a union, and nothing says which one it is. Raises ``Mismatch``."""
+    if header:
+        # A payload that does not fit the class in the header may still fit the subscriber's own type.
+        with suppress(*UNREADABLE):
+            return decode_event(payload, encoding, "", _narrowed_reader(reader, header, len(sys.modules)))
+    if encoding == _PACKED and not reader.twins:
+        try:
+            return reader.quickly(payload)
+        except UNREADABLE:
+            pass
+    value = decode_payload(payload, encoding, reader)
+    if reader.twins and not wire.may_contain(payload, wire.CLASS_MARK):
+        warn_of_guesses(reader, value, "give the publisher's topic the type {0} | {1}, or tag the classes")
+    return value

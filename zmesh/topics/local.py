@@ -6,7 +6,9 @@ import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable
 from hashlib import blake2b
-from typing import TYPE_CHECKING, Final, Protocol, cast
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from msgspec.structs import astuple
 
 from zmesh.base.model import Encoding, MissedMessages
 from zmesh.errors import JournalError, NotJoined
@@ -43,15 +45,9 @@ NO_JOURNAL_DELAY_S: Final = 0.25
 _PACKED: Final = Encoding.PACKED
 
 
-class RetainingNode(Protocol):
-    """The part of a node that ``NodeParts`` cannot name, because functions are in a lower layer than topics."""
-
-    @property
-    def retained(self) -> RetainedValues: ...
-
-
-def _retained_of(node: NodeParts) -> RetainedValues:
-    return cast("RetainingNode", node).retained
+def _retained_of(node: Any) -> RetainedValues:
+    """``NodeParts`` cannot name this part, because functions are in a lower layer than topics."""
+    return cast("RetainedValues", node.retained)
 
 
 class LocalTopics:
@@ -68,28 +64,28 @@ class LocalTopics:
     async def publish_batch(self, batch: PublishBatch) -> None:
         agent = self._functions.caller()
         node = self._functions.node()
-        manager = node.agent_manager
         topic = batch.topic
-        durable = batch.options.durable
-        sealed = batch.options.sealed
-        ttl_s = batch.options.ttl_s
-        if batch.options.clear:
+        options = batch.options
+        durable = options.durable
+        sealed = options.sealed
+        if options.clear:
             node.plane.runtime.access.check(Act.PUBLISH, topic, agent.agent_id)
             for event in batch.events:
                 await _retained_of(node).writer.clear(topic, event.key, agent.agent_id)
             return
-        if batch.options.retain and not _retained_of(node).writer.is_retaining(topic):
+        if options.retain and not _retained_of(node).writer.is_retaining(topic):
             await _retained_of(node).writer.retain(topic)
         if durable:
             if node.config.client:
                 raise JournalError(NO_JOURNAL)
-            await manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
-        for event in batch.events:
-            receipt = await agent.publish(
-                topic, event.payload, key=event.key, durable=durable, sealed=sealed, encoding=_PACKED
-            )
-            if ttl_s:
-                _retained_of(node).writer.set_ttl(topic, event.key, receipt._number, ttl_s)
+            await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
+        for payload, key in map(astuple, batch.events):
+            if options.classes and not (sealed or (durable and key)):
+                receipt = await agent.publish_event(topic, payload, key, options.classes, durable)
+            else:
+                receipt = await agent.publish(topic, payload, key=key, durable=durable, sealed=sealed, encoding=_PACKED)
+            if options.ttl_s:
+                _retained_of(node).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
 
     async def reject(self, rejection: EventRejection) -> None:
         mailbox = self._functions.node().plane.mailboxes.get(rejection.agent_id)
@@ -220,10 +216,11 @@ class MailboxReader:
                     _add_event(result, message, "")
             elif topic is not None:
                 result.events += [(topic, each.payload, each.encoding, each.key, False, "") for each in messages]
-                result.sources.append((len(messages), messages[0].sender_node or "", messages[0].timestamp))
+                first = messages[0]
+                result.sources.append((len(messages), first.sender_node or "", first.timestamp, first.classes))
 
 
 def _add_event(batch: EventBatch, message: ReceivedMessage, durable_id: str) -> None:
     topic = message.group or ""
     batch.events.append((topic, message.payload, int(message.encoding), message.key, message.retained, durable_id))
-    batch.sources.append((1, message.sender_node or "", message.timestamp))
+    batch.sources.append((1, message.sender_node or "", message.timestamp, message.classes))

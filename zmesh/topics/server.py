@@ -25,7 +25,7 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import Handler, is_coroutine_function
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.registry.health import HealthCheck
-from zmesh.topics.class_names import EventDecoder
+from zmesh.topics.class_names import decode_event
 from zmesh.topics.decorator import SubscriberOptions, subscriber_options_of
 from zmesh.topics.local import QUEUE_LIMIT, join, queue_member_id, report_stalls
 from zmesh.topics.topic import Event
@@ -65,7 +65,6 @@ class SubscriberServer:
         kind = signature.hints[self._parameter]
         self._takes_event = (typing.get_origin(kind) or kind) is Event
         self._reader = reader_of((*typing.get_args(kind), Any)[0] if self._takes_event else kind)
-        self._decoder = EventDecoder(self._reader)
         self._function = function
         self._is_plain = not is_coroutine_function(function)
         self._context = context if signature.takes_context else None
@@ -148,7 +147,7 @@ class SubscriberServer:
 
     def _argument(self, message: ReceivedMessage, topic: str) -> object:
         try:
-            value = self._decoder.decode(message.payload, message.encoding)
+            value = decode_event(message.payload, message.encoding, message.classes, self._reader)
         except Mismatch as error:
             # The mailbox logs this class without a traceback.
             kind = name_of(self._reader.type.annotation)

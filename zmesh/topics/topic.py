@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
@@ -15,14 +16,7 @@ from msgspec import Struct
 from zmesh.base.public import exported_from
 from zmesh.base.wildcards import is_pattern
 from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
-from zmesh.functions.encoding import (
-    UNREADABLE,
-    UNWRITABLE,
-    Mismatch,
-    Reader,
-    name_of,
-    reader_of,
-)
+from zmesh.functions.encoding import UNREADABLE, UNWRITABLE, Mismatch, Reader, name_of, reader_of
 from zmesh.functions.values import graph
 from zmesh.messaging.validation import check_seconds, checked_group, checked_group_name, checked_key
 from zmesh.topics.backend import (
@@ -38,7 +32,7 @@ from zmesh.topics.backend import (
     SubscribeOptions,
     TopicBackend,
 )
-from zmesh.topics.class_names import ClassNamer, EventDecoder, namer_of
+from zmesh.topics.class_names import decode_event, header_of
 
 T = TypeVar("T")
 # How long the end of a ``with`` block waits for the node. Without an acknowledgement, the event is delivered again.
@@ -103,7 +97,7 @@ class Topic(Generic[T]):
         self._backend = backend
         self._is_pattern = is_pattern(name)
         # This is chosen at the first publication, when the program has defined its classes.
-        self._namer: ClassNamer | None = None
+        self._header: str | None = None
         try:
             self._reader = reader_of(kind)
         except Mismatch as error:
@@ -143,16 +137,10 @@ class Topic(Generic[T]):
             checked_group_name(self.name)
         if key != "":
             checked_key(key)
-        options = PLAIN
-        if durable or sealed or ttl_s is not None:
-            options = _checked_options(PublishOptions(bool(retain), bool(durable), bool(sealed), ttl_s))
-        elif retain:
-            options = RETAIN
-        payload = self._pack(value)
-        namer = self._namer = self._namer or namer_of(self._reader)
-        if namer.is_needed:
-            payload = namer.add_names(value, payload)
-        await self._backend.publish(self.name, payload, key, options)
+        options = RETAIN if retain else PLAIN
+        if durable or sealed or ttl_s is not None or self._header != "":
+            options = self._options(value, retain, durable, sealed, ttl_s)
+        await self._backend.publish(self.name, self._pack(value), key, options)
 
     async def clear_retained(self, *, key: str = "") -> None:
         """Remove the retained value of a key, whichever machine has published it. Subscribers get no event for this.
@@ -173,9 +161,27 @@ class Topic(Generic[T]):
         checked_group_name(self.name)
         if key != "":
             checked_key(key)
-        payload = namer_of(self._reader).add_names(value, self._pack(value))
-        options = _checked_options(PublishOptions(bool(retain), bool(durable), bool(sealed)))
+        options = self._options(value, retain, durable, sealed, None)
+        payload = self._pack(value)
         return payload, partial(self._backend.publish, self.name, payload, key, options)
+
+    def _options(self, value: T, retain: bool, durable: bool, sealed: bool, ttl_s: float | None) -> PublishOptions:
+        header = self._header
+        if self._reader.type.annotation is Any:
+            header = "" if type(value).__module__ == "builtins" else header_of(type(value), len(sys.modules))
+        elif header is None:
+            header = self._header = header_of(self._reader.type, len(sys.modules))
+        if not (header or durable or sealed or ttl_s is not None):
+            return RETAIN if retain else PLAIN
+        if retain and (durable or sealed):
+            raise UsageError("retain=True cannot be combined with durable=True or sealed=True")
+        if ttl_s is not None:
+            check_seconds(ttl_s=ttl_s)
+            if not retain:
+                raise UsageError("ttl_s limits how long a value is retained, so it has no effect without retain=True")
+            ttl_s = float(min(ttl_s, MAX_TTL_S))
+        # A header is not encrypted, so it would reveal the class of a sealed event.
+        return PublishOptions(bool(retain), bool(durable), bool(sealed), ttl_s, classes="" if sealed else header)
 
     def _pack(self, value: T) -> bytes:
         """Serializing checks no types, so the payload is also decoded, as a subscriber would decode it."""
@@ -229,17 +235,6 @@ class Topic(Generic[T]):
         return f"<Topic {self.name!r} of {name_of(self._reader.type.annotation)}>"
 
 
-def _checked_options(options: PublishOptions) -> PublishOptions:
-    if options.retain and (options.durable or options.sealed):
-        raise UsageError("retain=True cannot be combined with durable=True or sealed=True")
-    if options.ttl_s is None:
-        return options
-    check_seconds(ttl_s=options.ttl_s)
-    if not options.retain:
-        raise UsageError("ttl_s limits how long a value is retained, so it has no effect without retain=True")
-    return PublishOptions(retain=True, ttl_s=float(min(options.ttl_s, MAX_TTL_S)))
-
-
 def _check_class(kind: graph.Type, value: object, decoded: object) -> None:
     """Refuse an instance of an unrelated class whose fields happen to fit. As in a call, a dict is accepted."""
     if isinstance(value, (type(decoded), dict, list, tuple)):
@@ -269,9 +264,8 @@ class Subscription(Generic[T]):
         self._backend = backend
         self._options = options
         self._reader = reader
-        self._decoder = EventDecoder(reader)
         self._stream: BatchStream | None = None
-        self._events: deque[tuple[EncodedEvent, tuple[int, str, int]]] = deque()
+        self._events: deque[tuple[EncodedEvent, tuple[int, str, int, str]]] = deque()
         self._agent_id = 0
         self._rejection: EventRejection | None = None
         self._starts = 0
@@ -340,9 +334,9 @@ class Subscription(Generic[T]):
     def _take(self) -> Event[T] | None:
         """Return the next event that has arrived and can be decoded."""
         while self._events:
-            (topic, payload, encoding, key, is_retained, durable_id), (_, publisher, at_ms) = self._events.popleft()
+            (topic, payload, encoding, key, retained, durable_id), (_, node_id, at_ms, header) = self._events.popleft()
             try:
-                value = self._decoder.decode(payload, encoding)
+                value = decode_event(payload, encoding, header, self._reader)
             except Exception as error:  # noqa: BLE001 - the validators of the user's type may raise anything
                 self.undecodable += 1
                 kind = name_of(self._reader.type.annotation)
@@ -353,7 +347,7 @@ class Subscription(Generic[T]):
                 if durable_id or self.undecodable.bit_count() == 1:
                     self._warn(f"cannot decode an event of {topic!r} as {kind} ({self.undecodable} skipped): {error}")
                 continue
-            event = Event(topic, value, key, is_retained, durable_id, self._has_gap, publisher, at_ms)
+            event = Event(topic, value, key, retained, durable_id, self._has_gap, node_id, at_ms)
             self._has_gap = False
             self._owes_acknowledgement = durable_id != ""
             return event
@@ -399,7 +393,7 @@ class Subscription(Generic[T]):
         if batch is None:
             self._is_closed = True
             return
-        runs = batch.sources or [(len(batch.events), "", 0)]
+        runs = batch.sources or [(len(batch.events), "", 0, "")]
         self._events.extend(zip(batch.events, chain.from_iterable(repeat(run, run[0]) for run in runs), strict=True))
         if batch.is_first:
             self._agent_id = batch.agent_id

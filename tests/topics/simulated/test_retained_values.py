@@ -125,13 +125,32 @@ async def test_value_of_a_script_that_has_exited_arrives_after_an_outage(mesh):
     _, valve = await mesh.pair()
     script = await mesh.node("script", client=True)
     async with valve.topic("level").subscribe(last_values=True) as events:
+        await asyncio.sleep(14)
         with mesh.simulation.partition("b"):
             await asyncio.sleep(8)
             for level in range(3):
                 await script.topic("level").publish(level, retain=True)
             await script.leave_network()
-        (event,) = await received(events, 20)
+        (event,) = await received(events, 12)
     assert (event.value, event.retained, event.publisher) == (2, True, "script")
+
+
+@simulated
+async def test_idle_subscriber_polls_every_30_s_and_still_gets_a_value_whose_event_was_lost(mesh):
+    a, b = await mesh.pair()
+    channel = node_of(b).retained.channel
+    receive_reply = channel.receivers[ServerReply]
+    replies = []
+    channel.receivers[ServerReply] = lambda *reply: (replies.append(reply), receive_reply(*reply))
+    async with b.topic("level").subscribe(last_values=True) as events:
+        await asyncio.sleep(20)
+        replies.clear()
+        await asyncio.sleep(90)
+        assert len(replies) == 3
+        # A value that is only written to the store is like one whose event was lost unnoticed.
+        value = RetainedValue("level", "", b"\x01", zmesh.Encoding.PACKED, "a", 1, 1, 1, 1, 1, 0)
+        await node_of(a).retained.channel.request("a", partial(WriteValues, values=[value]))
+        assert (await events.receive(33)).value == 1
 
 
 @simulated
@@ -299,6 +318,16 @@ async def test_publisher_waits_with_its_writes_while_a_released_node_is_a_member
     assert await a.call(retained, a.network, "level") == [1]
     assert inspect_node(a.network).state.keys == ()
     await old.leave()
+    await mesh.until(lambda: inspect_node(a.network).state.keys, 5.0)
+
+
+@directed
+async def test_released_client_does_not_hold_up_writes(mesh):
+    a = await mesh.node("a")
+    old = await mesh.node("old", client=True)
+    await old.call(node_of(old.network).own_record.change, protocol_revision=0)
+    await asyncio.sleep(3)
+    await a.call(a.network.topic("level").publish, 1, retain=True)
     await mesh.until(lambda: inspect_node(a.network).state.keys, 5.0)
 
 

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
+import msgpack
+import pydantic
 import pytest
+from typing_extensions import TypeAliasType
 
 import zmesh
 from tests.support.meshes import simulated
-from tests.support.real_meshes import until
+from tests.support.real_meshes import node_of, until
 
 
 @simulated
@@ -230,7 +233,7 @@ class Knocked:
 
 
 @simulated
-async def test_classes_are_named_as_pack_names_them_at_any_depth(mesh):
+async def test_classes_arrive_at_any_depth_and_payloads_are_those_of_pack(mesh):
     a = await mesh.node("a")
     agent = await a.register_agent()
     await agent.join_group("door")
@@ -239,4 +242,73 @@ async def test_classes_are_named_as_pack_names_them_at_any_depth(mesh):
         for kind, value in sent:
             await a.topic("door", kind).publish(value)
             assert (await events.receive(5)).value == value
-            assert (await anext(agent)).payload == zmesh.pack(value)
+            assert (await anext(agent)).payload == zmesh.pack(value, kind)
+
+
+@pytest.mark.parametrize(
+    ("publishing", "subscribing"),
+    [
+        ({}, {}),
+        ({"key": "front"}, {"newest": True}),
+        ({}, {"queue": "porters"}),
+        ({"durable": True}, {}),
+        ({"durable": True}, {"queue": "porters", "durable": True}),
+    ],
+)
+@simulated
+async def test_class_travels_beside_the_payload_and_starts_no_tracing(mesh, publishing, subscribing):
+    a, b = await mesh.pair()
+    agent = await b.register_agent()
+    await agent.join_group("door")
+    async with b.topic("door", Rang | Knocked).subscribe(**subscribing) as events:
+        await asyncio.sleep(1)
+        for value in (Knocked("x"), Rang("x"), Knocked("y")):
+            await a.topic("door", type(value)).publish(value, **publishing)
+            assert (await events.receive(5)).value == value
+            message = await anext(agent)
+            assert (msgpack.unpackb(message.payload), message.trace_headers) == ({"bell": value.bell}, {})
+    assert not node_of(b).plane.runtime.tracing.is_on
+
+
+@pytest.mark.parametrize("newest", [False, True])
+@pytest.mark.parametrize("is_stored", [False, True])
+@simulated
+async def test_retained_value_keeps_its_class(mesh, newest, is_stored):
+    a, b = await mesh.pair()
+    await a.topic("door", Knocked).publish(Knocked("x"), retain=True)
+    await asyncio.sleep(1)
+    if is_stored:
+        await a.leave_network()
+    async with b.topic("door", Rang | Knocked).subscribe(last_values=True, newest=newest) as events:
+        assert (await events.receive(5)).value == Knocked("x")
+
+
+class Visitor(pydantic.BaseModel):
+    name: str
+
+
+class Courier(Visitor):
+    pass
+
+
+Signal = TypeAliasType("Signal", Rang | Knocked)
+
+
+@pytest.mark.parametrize(
+    ("published", "subscribed", "value"),
+    [
+        (Courier, Visitor | None, Courier(name="x")),
+        (Knocked, Signal, Knocked("x")),
+        (dict[str, Knocked], dict[str, Signal | None], {"front": Knocked("x")}),
+        (tuple[Courier, ...], tuple[Visitor, ...], (Courier(name="x"),)),
+        (Knocked | Pulled, Signal | Pushed | Pulled, Pulled()),
+        (Knocked | int, Signal | int, 5),
+        (Knocked, Rang, Rang("x")),
+    ],
+)
+@simulated
+async def test_subscriber_narrows_its_type_to_the_classes_of_the_publisher(mesh, published, subscribed, value):
+    a = await mesh.node("a")
+    async with a.topic("door", subscribed).subscribe() as events:
+        await a.topic("door", published).publish(Knocked("x") if value == Rang("x") else value)
+        assert (await events.receive(5)).value == value

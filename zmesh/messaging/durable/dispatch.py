@@ -152,7 +152,7 @@ class InboxDispatcher:
     def _deliver(self, dispatched: DispatchedSpan) -> None:
         stored = dispatched.stored
         if stored.trace is not None:
-            self._runtime.tracing.follow()
+            self._runtime.tracing.follow(stored.trace)
         mailbox = self._mailboxes.get(stored.to_agent)
         if mailbox is None:
             dispatched.error = "the agent was closed before it handled the message"

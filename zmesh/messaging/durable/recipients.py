@@ -240,6 +240,7 @@ class Recipients:
         is_sealed: bool = False,
         priority: int = MessagePriority.NORMAL,
         encoding: Encoding = Encoding.BYTES,
+        classes: str = "",
     ) -> Receipt:
         """Store a copy for each member of a group, and one for each of its queues.
 
@@ -266,9 +267,8 @@ class Recipients:
                 "allows, and no durable queue group that this node knows of. Subscribe an agent first"
             )
         self._durable.check_room(sum(map(len, copies.values())))  # all of them are stored, or none
-        publish = partial(
-            self._durable.publish, from_agent, group, is_sealed=is_sealed, priority=int(priority), encoding=encoding
-        )
+        publish = partial(self._durable.publish, from_agent, group, is_sealed=is_sealed, priority=int(priority))
+        publish = partial(publish, encoding=encoding, classes=classes)
         commits: list[Awaitable[Any]] = list(starmap(publish, copies.items()))
         count = len(commits)
         if encoding is not Encoding.BYTES and not is_sealed:  # Only typed topics have durable groups.

@@ -154,6 +154,7 @@ class DurableOutbox:
         target: str,
         group: str = "",
         encoding: Encoding = BYTES,
+        classes: str = "",
     ) -> asyncio.Future[Receipt]:
         """Store a message. The future is done once it is on the disk. Raises ``JournalError``.
 
@@ -161,7 +162,7 @@ class DurableOutbox:
         message was published.
         """
         size = len(payload)
-        trace = self._runtime.tracing.headers()
+        trace = self._runtime.tracing.event_headers(classes)
         spans = self._spans
         if spans.held_bytes + size > self._limit_bytes:
             self.check_room(size)

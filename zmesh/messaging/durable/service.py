@@ -353,13 +353,14 @@ class DurableMessages:
         is_sealed: bool,
         priority: int,
         encoding: Encoding = Encoding.BYTES,
+        classes: str = "",
     ) -> Awaitable[Receipt]:
         """Store one copy of a message to a group. Call this in the same tick of the event loop as ``check_room``."""
         if self.outbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
         kind = MessageType.BROADCAST + (SEALED if is_sealed else 0)
         return self.outbox.submit(
-            from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.target, group, encoding
+            from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.target, group, encoding, classes
         )
 
     def dead_letter_unsent(

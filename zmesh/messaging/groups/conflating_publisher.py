@@ -25,6 +25,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import MAX_IN_ROUND, ConflatedRound, LatestMessage, RoundRequest, Subject
 from zmesh.messaging.protocol.topics import HeldFrame, LargeFrame, RetainedMessage
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.tracing import classes_header
 from zmesh.transport.interfaces import PublishSocket
 
 # These limit the count and total size of the messages buffered for one ``newest=True`` subscriber, on the publishing
@@ -283,8 +284,9 @@ class ConflatingPublisher:
         """Queue a group's retained messages for a subscriber, without replacing newer messages in the queue."""
         buffers = self.buffers[node_id, topic]
         messages = [
-            LatestMessage(group, r.from_agent, r.key, r.number, r.timestamp, r.payload, True, encoding=r.encoding)
+            LatestMessage(group, r.from_agent, r.key, r.number, r.timestamp, r.payload, True, headers, r.encoding)
             for r in records
+            for headers in [classes_header(r.classes)]
         ]
         live = {
             subject for buffer in buffers for subject, one in buffer.waiting.by_subject.items() if not one.is_retained

@@ -348,7 +348,7 @@ class ConflatingSubscriber:
             return
         messages = with_priority(retained_messages([opened], origin), feed.priority)
         if message.trace is not None:
-            runtime.tracing.follow()
+            runtime.tracing.follow(message.trace)
             messages = of_trace(messages, message.trace)
         credit_bytes = len(opened.payload) + RECORD_OVERHEAD_BYTES
         self._passed_over = 0

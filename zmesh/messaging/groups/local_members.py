@@ -358,7 +358,7 @@ class LocalMembers:
                 first += length
                 continue
             if (trace := record_group.trace if isinstance(record_group, TracedTopicRecordGroup) else None) is not None:
-                self._runtime.tracing.follow()
+                self._runtime.tracing.follow(trace)
             for agent_id in members:
                 mailbox = mailboxes.get(agent_id)
                 if mailbox is None or (is_own and agent_id == record_group.from_agent):

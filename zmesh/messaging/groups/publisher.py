@@ -291,6 +291,7 @@ class Groups:
         options: BroadcastOptions | None = None,
         priority: MessagePriority = MessagePriority.NORMAL,
         encoding: Encoding = BYTES,
+        classes: str = "",
     ) -> Receipt:
         """Send a message to all agents in a group, except the sender.
 
@@ -313,7 +314,7 @@ class Groups:
             await topic.wait_for_room(len(payload), priority)
             # Look the topic up again, because it may have been evicted during the wait.
             topic = self._published.get(group) or await self._open_topic(group)
-        trace = runtime.tracing.headers() if runtime.tracing.is_on else None
+        trace = runtime.tracing.event_headers(classes) if classes or runtime.tracing.is_on else None
         if options is None:
             number = topic.append(from_agent, payload, key, priority, trace, encoding)
         else:
@@ -321,7 +322,7 @@ class Groups:
         receipt = Receipt(topic, number)
         if group is not None and self._queues.exist_for(group):
             topic.end_plain()
-            if queued := await self._queues.publish(from_agent, group, payload, key, priority, encoding):
+            if queued := await self._queues.publish(from_agent, group, payload, key, priority, encoding, classes):
                 receipt = Receipt(QueuedDelivery(topic, queued), number)
         if (self._conflating_publisher.buffers and self._conflating_publisher.is_watched(group)) or len(
             payload

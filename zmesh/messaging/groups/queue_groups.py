@@ -85,7 +85,7 @@ class Queues:
         return bool(self._registry.queues_of(group))
 
     async def publish(
-        self, from_agent: int, group: str, payload: bytes, key: str, priority: int, encoding: Encoding
+        self, from_agent: int, group: str, payload: bytes, key: str, priority: int, encoding: Encoding, classes: str
     ) -> Sequence[QueuedMessage]:
         """Send a message to one agent of each queue group that subscribes to the topic ``group``.
 
@@ -95,7 +95,7 @@ class Queues:
         encoded = key.encode()
         envelope = b"%b\0%c%b%b" % (group.encode(), len(encoded), encoded, payload)
         queued = []
-        trace = tracing.headers() if tracing.is_on else None
+        trace = tracing.event_headers(classes) if classes or tracing.is_on else None
         for queue in self._registry.queues_of(group):
             message = QueuedMessage(self._requests, queue, group, from_agent, envelope, priority, trace, encoding)
             if self._unhandled < MAX_UNHANDLED:

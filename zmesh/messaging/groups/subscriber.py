@@ -1132,7 +1132,7 @@ class RetainedReplay:
         node_id = self.node_id
         group = self.feed.origin.group
         records = [
-            RetainedMessage(r.number, r.timestamp, r.from_agent, r.key, r.payload, r.encoding)
+            RetainedMessage(r.number, r.timestamp, r.from_agent, r.key, r.payload, r.encoding, r.classes)
             for r in page.records
             if r.number >= self._min_number and may_publish(node_id, group, r.from_agent)
         ]

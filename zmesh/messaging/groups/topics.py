@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from msgspec import Struct
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import (
@@ -68,6 +68,7 @@ from zmesh.messaging.protocol.frames import (
     TraceHeaders,
     encode,
     encode_retained,
+    trace_of,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import (
@@ -87,6 +88,7 @@ from zmesh.messaging.protocol.topics import (
     TopicPublisher,
 )
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.tracing import CLASSES_HEADER
 from zmesh.messaging.validation import check_encoding
 from zmesh.transport.interfaces import PublishSocket
 
@@ -660,8 +662,9 @@ class PublishedTopic(SendQueue):
             keys = each.keys or [""] * len(each.payloads)
             # Skip the messages that a later one in the same frame would replace.
             kept = range(len(keys)) if retained.last > 1 else sorted({key: at for at, key in enumerate(keys)}.values())
+            rest = each.encoding, (trace_of(each) or {}).get(CLASSES_HEADER, "")
             messages += [
-                RetainedMessage(first + at, timestamp, each.from_agent, keys[at], each.payloads[at], each.encoding)
+                RetainedMessage(first + at, timestamp, each.from_agent, keys[at], each.payloads[at], *rest)
                 for at in kept
             ]
             first += len(keys)
@@ -679,9 +682,7 @@ class PublishedTopic(SendQueue):
         page = ReplayPage(end if last else min(control.position, end), end, ())
         if retained is not None:
             page = retained.page_of_last(last, end) if last else retained.page_from(control.position, end)
-        records = [
-            RetainedRecord(r.number, r.timestamp, r.from_agent, r.key, r.payload, r.encoding) for r in page.records
-        ]
+        records = [RetainedRecord(*astuple(record)) for record in page.records]
         answer = RetainedPage(WIRE_VERSION, self._runtime.incarnation, last, page.first, page.until, records)
         data = encode_retained(self.topic, answer)
         parts = self._parts

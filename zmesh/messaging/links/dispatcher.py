@@ -182,7 +182,7 @@ class RecordDispatcher:
         batch.is_job_work = record_group.is_job_work
         batch.trace = NO_TRACE
         if trace := getattr(record_group, "trace", None):
-            self._runtime.tracing.follow()
+            self._runtime.tracing.follow(trace)
             if parents := getattr(record_group, "parents", None):
                 batch.messages = of_own_traces(messages, parents)
                 batch.trace = OWN_TRACES

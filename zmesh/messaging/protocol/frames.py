@@ -1444,6 +1444,7 @@ class RetainedRecord(msgspec.Struct, array_like=True, gc=False):
     key: str
     payload: bytes
     encoding: Encoding = Encoding.BYTES
+    classes: _TraceText = ""
 
 
 class RetainedPage(msgspec.Struct, array_like=True, gc=False):

@@ -673,10 +673,11 @@ class RetainedMessage(Struct, frozen=True):
     key: str
     payload: bytes
     encoding: Encoding = Encoding.BYTES
+    classes: str = ""  # the value of its ``CLASSES_HEADER``
 
     @property
     def size(self) -> int:
-        return len(self.payload) + len(self.key) + RECORD_BYTES
+        return len(self.payload) + len(self.key) + len(self.classes) + RECORD_BYTES
 
 
 class ReplayPage(Struct, frozen=True):

@@ -46,24 +46,20 @@ class RetainedChannel:
         self._chosen_for: tuple[int, object] | None = None
         self._servers: list[str] = []
         self._rankings: dict[int, list[str]] = {}
-        self._has_released_members = False
+        self._has_released_nodes = False
         self._avoided_until: dict[str, float] = {}
         # For each server, this has how far its clock is ahead of this node's, and when that was last measured.
         self._offsets_ms: dict[str, tuple[int, float]] = {}
 
-    def server_of(self, shard: int) -> str | None:
-        """Return None if no node may store shared state."""
+    def server_of(self, shard: int, *, is_write: bool = False) -> str | None:
+        """Return None if no node may store shared state, or if a write must wait for released nodes to leave."""
         self._choose_servers()
+        if is_write and self._has_released_nodes:
+            return None
         if shard not in self._rankings:
             self._rankings[shard] = sorted(self._servers, key=lambda name: _hash(f"{name} {shard}"))
         now = self._runtime.clock()
         return min(self._rankings[shard], key=lambda name: max(now, self._avoided_until.get(name, now)), default=None)
-
-    @property
-    def has_released_members(self) -> bool:
-        """Whether a member runs version 0.6 or earlier, which would list the registers among its user's keys."""
-        self._choose_servers()
-        return self._has_released_members
 
     def _choose_servers(self) -> None:
         access = self._runtime.access
@@ -71,13 +67,14 @@ class RetainedChannel:
         if state == self._chosen_for:
             return
         self._chosen_for = state
-        records = self._registry.records_up()
-        self._has_released_members = not all(record.is_revision_7 for record in records)
+        records = [record for record in self._registry.records_up() if not record.client]
+        # A replica of version 0.6 or earlier would list the registers among its user's keys. Clients store nothing.
+        self._has_released_nodes = not all(record.is_revision_7 for record in records)
         # The first process of a permanent machine is the most likely one to keep running, and to be a replica.
         ranks = {
             record.node_id: (is_ephemeral(record.certificate), "/" in record.node_id)
             for record in records
-            if record.is_revision_7 and not record.client and access.may_replicate_state(record.node_id)
+            if record.is_revision_7 and access.may_replicate_state(record.node_id)
         }
         best = min(ranks.values(), default=None)
         servers = sorted((name for name, rank in ranks.items() if rank == best), key=_hash)[:MAX_SERVERS]

@@ -26,6 +26,9 @@ from zmesh.topics.retained.messages import PAGE_BYTES, ReadValues, RegisterId, R
 
 T = TypeVar("T")
 POLL_S: Final = 2.0
+# After this many polls without a sign of a missed value, the follower skips all but one of every ``IDLE_POLLS``.
+ALERT_POLLS: Final = 5
+IDLE_POLLS: Final = 15
 # A subscription begins after this long, even if the store has not answered. The stored values then arrive later.
 FIRST_READ_S: Final = 2.0
 # If a server fails during the first read, the next one is asked at once instead of at the next poll.
@@ -59,6 +62,7 @@ class RetainedFollower:
 
     The follower also polls the store. If a stored value is newer than the agent's last event, and no event for its key
     arrives until the next poll, the follower delivers that value. So it needs to detect neither outages nor losses.
+    It only polls more often after an event, a failed read, or a change of the members or the policy.
     """
 
     def __init__(self, node: NodeParts, channel: RetainedChannel, mailbox: Mailbox) -> None:
@@ -115,12 +119,18 @@ class RetainedFollower:
         self._runtime.loop.call_soon(
             self._deliver, [each for each in self._stored if self._is_behind(each) and matches(pattern, each[0])]
         )
+        last_signs = None
+        quiet_polls = 0
         while True:
             await asyncio.sleep(POLL_S)
             if self.mailbox.closed or not self._is_member(pattern):
                 self.unfollow(pattern)
                 return
-            await self._read(pattern)
+            signs = self._node.registry.table.version, self._runtime.access.enforced, self.mailbox.delivered
+            quiet_polls = quiet_polls + 1 if signs == last_signs and not self._behind else 0
+            last_signs = signs
+            if (quiet_polls < ALERT_POLLS or quiet_polls % IDLE_POLLS == 0) and not await self._read(pattern):
+                last_signs = None
             # One of the tasks is enough to deliver the values of all patterns.
             if pattern == next(iter(self._tasks)):
                 self._runtime.loop.call_soon(self._deliver_overdue)
@@ -214,10 +224,8 @@ class RetainedFollower:
     # -- delivering stored values --------------------------------------------------------------------------------------
 
     def _is_behind(self, register: RegisterId) -> bool:
-        if register not in self._stored:
-            return False
         last = self._received.get(register)
-        return last is None or self._stored[register][0].follows(last)
+        return register in self._stored and (last is None or self._stored[register][0].follows(last))
 
     def _deliver_overdue(self) -> None:
         """Deliver the values that the agent has lacked since the last poll. Newer ones may still be on their way."""
@@ -252,10 +260,8 @@ class RetainedFollower:
 
     def _messages_of(self, version: EventVersion, value: RetainedValue) -> Iterable[ReceivedMessage]:
         origin = Origin(value.node_id, version.id_prefix, value.topic, is_retained=True)
-        record = RetainedMessage(
-            value.number, value.published_at_ms, value.from_agent, value.key, value.payload, value.encoding
-        )
-        opened = opened_record(self._runtime, origin, record)
+        fields = value.from_agent, value.key, value.payload, value.encoding, value.classes
+        opened = opened_record(self._runtime, origin, RetainedMessage(value.number, value.published_at_ms, *fields))
         if opened is None:
             # The loss is recorded, and another attempt would fail in the same way.
             self._received[value.topic, value.key] = version

@@ -7,7 +7,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-from zmesh.base.limits import GROUP_NAME_BYTES
+from zmesh.base.limits import GROUP_NAME_BYTES, MAX_TRACE_CHARS
 from zmesh.base.model import RESERVED_KEYS, Encoding
 from zmesh.errors import ProtocolViolation
 from zmesh.state.protocol.crdt import SHARDS, Count, shard_of
@@ -52,10 +52,11 @@ class RetainedValue(Struct, array_like=True, frozen=True, gc=False):
     ordered_at_ms: _Milliseconds
     # With 0, the value never expires.
     ttl_ms: _Milliseconds
+    classes: Annotated[str, Meta(max_length=MAX_TRACE_CHARS)] = ""
 
     @property
     def size(self) -> int:
-        return len(self.topic) + len(self.key) + len(self.payload) + FIELD_BYTES
+        return len(self.topic) + len(self.key) + len(self.payload) + len(self.classes) + FIELD_BYTES
 
     def is_alive(self, now_ms: int) -> bool:
         return self.payload != b"" and (not self.ttl_ms or now_ms < self.ordered_at_ms + self.ttl_ms)

@@ -242,9 +242,8 @@ class RetainedServer:
         """Have publishers drop these values, which they would otherwise keep offering to late subscribers."""
         by_publisher: dict[tuple[str, int], list[tuple[str, str, int]]] = {}
         for value in superseded:
-            by_publisher.setdefault((value.node_id, value.incarnation), []).append(
-                (value.topic, value.key, value.number)
-            )
+            publisher = value.node_id, value.incarnation
+            by_publisher.setdefault(publisher, []).append((value.topic, value.key, value.number))
         table = self._registry.table
         for (node_id, incarnation), values in by_publisher.items():
             if node_id in table.nodes and table.is_present(node_id):

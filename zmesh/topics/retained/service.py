@@ -55,8 +55,7 @@ class RetainedValues:
                 joined.set()
 
     def unfollow(self, agent_id: int, pattern: str) -> None:
-        follower = self._followers.get(agent_id)
-        if follower is not None:
+        if follower := self._followers.get(agent_id):
             follower.unfollow(pattern)
 
     async def leave(self, timeout_s: float) -> None:

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -51,8 +50,8 @@ class RetainedWriter:
         self._runtime = node.plane.runtime
         self._groups = node.agent_manager.groups
         self._channel = channel
-        # This maps each retained topic to its shard, oldest topic first.
-        self._shards: dict[str, int] = {}
+        # The retained topics, oldest first.
+        self._topics: dict[str, None] = {}
         self._pending: dict[RegisterId, RetainedMessage] = {}
         # For each value with a ttl, this has the message's number, the ttl in ms, and the timer that drops it.
         self._ttls: dict[RegisterId, tuple[int, int, asyncio.TimerHandle]] = {}
@@ -62,21 +61,18 @@ class RetainedWriter:
         channel.receivers[ValuesSuperseded] = self._receive_superseded
 
     def is_retaining(self, topic: str) -> bool:
-        return topic in self._shards and self._memory_of(topic) is not None
+        return topic in self._topics and self._memory_of(topic) is not None
 
     async def retain(self, topic: str) -> None:
         """Retain and store the topic's messages from now on."""
-        if len(self._shards) >= MAX_GROUPS:
+        if len(self._topics) >= MAX_GROUPS:
             await self.flush()
-            self._evict_stored_topics()
-        self._shards[topic] = shard_of_topic(topic)
+            unstored = self._unstored_topics()
+            for stored in [each for each in self._topics if each not in unstored][:EVICTED_TOPICS]:
+                del self._topics[stored]
+                self._groups.forget_last_values(stored)
+        self._topics[topic] = None
         self._groups.retain_last_values(topic, self._add)
-
-    def _evict_stored_topics(self) -> None:
-        unstored = self._unstored_topics()
-        for topic in list(islice((topic for topic in self._shards if topic not in unstored), EVICTED_TOPICS)):
-            del self._shards[topic]
-            self._groups.forget_last_values(topic)
 
     def _unstored_topics(self) -> set[str]:
         return {topic for (topic, _), message in self._pending.items() if message.payload}
@@ -115,8 +111,7 @@ class RetainedWriter:
             self._pending[topic, key] = replace(message, payload=b"")
 
     def _drop(self, topic: str, key: str, number: int) -> None:
-        memory = self._memory_of(topic)
-        if memory is not None:
+        if memory := self._memory_of(topic):
             memory.discard(key, number)
 
     async def clear(self, topic: str, key: str, from_agent: int) -> None:
@@ -157,7 +152,7 @@ class RetainedWriter:
             await asyncio.sleep(WRITE_INTERVAL_S if is_written else RETRY_S)
 
     def _add_all(self) -> None:
-        for topic in self._shards:
+        for topic in self._topics:
             if memory := self._memory_of(topic):
                 self._add(topic, memory.last_records(MAX_KEYS))
 
@@ -171,18 +166,13 @@ class RetainedWriter:
             if message.payload and (memory is None or memory.last_of(key) is None):
                 del self._pending[topic, key]
 
-    def _server_of(self, topic: str) -> str | None:
-        if self._channel.has_released_members:
-            return None
-        return self._channel.server_of(self._shards[topic] if topic in self._shards else shard_of_topic(topic))
-
     async def flush(self, server: str | None = None) -> bool:
         """Try once to write all pending values, by default to the servers of their shards. Returns whether all are."""
         await self._node.initial_sync.wait_until_complete()
         async with self._writing:
             by_server: dict[str, list[RegisterId]] = {}
             for register in self._pending:
-                usual = self._server_of(register[0])
+                usual = self._channel.server_of(shard_of_topic(register[0]), is_write=True)
                 if usual is None:
                     return False
                 by_server.setdefault(server or usual, []).append(register)
@@ -191,7 +181,9 @@ class RetainedWriter:
     async def _write(self, server: str, registers: list[RegisterId]) -> bool:
         channel = self._channel
         while registers:
-            if not channel.knows_clock_of(server) and not await self._send(server, []):
+            if not channel.knows_clock_of(server) and not await channel.request(
+                server, partial(WriteValues, values=[])
+            ):
                 return False
             page: dict[RegisterId, RetainedMessage] = {}
             values = []
@@ -202,15 +194,12 @@ class RetainedWriter:
                     page[register] = self._pending[register]
                     values.append(self._value_of(register, page[register], channel.offset_ms(server)))
                     size += values[-1].size
-            if not await self._send(server, values):
+            if not await channel.request(server, partial(WriteValues, values=values)):
                 return False
             for register, message in page.items():
                 if self._pending.get(register) is message:
                     del self._pending[register]
         return True
-
-    async def _send(self, server: str, values: list[RetainedValue]) -> bool:
-        return await self._channel.request(server, partial(WriteValues, values=values)) is not None
 
     def _value_of(self, register: RegisterId, message: RetainedMessage, offset_ms: int) -> RetainedValue:
         runtime = self._runtime
@@ -236,6 +225,7 @@ class RetainedWriter:
             published_at_ms=message.timestamp,
             ordered_at_ms=max(0, message.timestamp + offset_ms),
             ttl_ms=ttl[1] if ttl is not None and ttl[0] == message.number else 0,
+            classes=message.classes,
         )
 
     async def leave(self, timeout_s: float) -> None:
