@@ -44,7 +44,7 @@ async def test_a_released_node_gets_the_payloads_of_messages_with_an_encoding(tm
         agent = await new.register_agent(1)
         await new.register_agent(3, handler=lambda each: zmesh.AgentMessage(3, payload=each.payload, encoding=PACKED))
         new.retain("news")
-        await agent.publish("news", b"retained", encoding=PACKED)
+        await agent.publish_event("news", b"retained", "", "doors:Closed", False)
         old = start([sys.executable, "-P", "-c", ECHO, str(tmp_path / "old"), new.invite()], source)
         try:
             assert (await anext(agent)).payload == b"retained"
@@ -61,6 +61,9 @@ async def test_a_released_node_gets_the_payloads_of_messages_with_an_encoding(tm
                     await send(payload, encoding=PACKED)
                     echoed = await anext(agent)
                     assert (echoed.payload, echoed.encoding) == (payload, zmesh.Encoding.BYTES)
+            for group, durable in (("news", False), ("news", True), ("work", False), ("camera", False)):
+                await agent.publish_event(group, zmesh.pack({"door": 1}), "", "doors:Closed", durable)
+                assert (await anext(agent)).payload == zmesh.pack({"door": 1})
         finally:
             await new.leave_network()
             old.kill()

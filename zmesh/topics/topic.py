@@ -168,7 +168,8 @@ class Topic(Generic[T]):
     def _options(self, value: T, retain: bool, durable: bool, sealed: bool, ttl_s: float | None) -> PublishOptions:
         header = self._header
         if self._reader.type.annotation is Any:
-            header = "" if type(value).__module__ == "builtins" else header_of(type(value), len(sys.modules))
+            cls: type = type(value)
+            header = "" if cls.__module__ == "builtins" else header_of(cls, len(sys.modules))
         elif header is None:
             header = self._header = header_of(self._reader.type, len(sys.modules))
         if not (header or durable or sealed or ttl_s is not None):

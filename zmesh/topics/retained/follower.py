@@ -116,9 +116,7 @@ class RetainedFollower:
         was_read.set()
         await joined.wait()
         # A mailbox starts its handlers at once, which it cannot do from within a task.
-        self._runtime.loop.call_soon(
-            self._deliver, [each for each in self._stored if self._is_behind(each) and matches(pattern, each[0])]
-        )
+        self._runtime.loop.call_soon(self._deliver, [each for each in self._stored if matches(pattern, each[0])])
         last_signs = None
         quiet_polls = 0
         while True:
