@@ -125,7 +125,8 @@ async def test_value_of_a_script_that_has_exited_arrives_after_an_outage(mesh):
     _, valve = await mesh.pair()
     script = await mesh.node("script", client=True)
     async with valve.topic("level").subscribe(last_values=True) as events:
-        await asyncio.sleep(14)
+        # The subscriber is idle after this time, and its next poll is not due until long after the outage.
+        await asyncio.sleep(34)
         with mesh.simulation.partition("b"):
             await asyncio.sleep(8)
             for level in range(3):
