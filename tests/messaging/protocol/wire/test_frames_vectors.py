@@ -138,9 +138,9 @@ def test_a_published_part_is_its_topic_and_a_topic_frame(name: str) -> None:
         assert encode(frame) == body
 
 
-def with_default_encoding(meaning: list[Any]) -> list[Any]:
+def with_default_encoding(meaning: list[Any], *later_fields: Any) -> list[Any]:
     """The vectors of pages and rounds are from version 0.5.0, whose messages have no encoding."""
-    return [*meaning[:5], [[*message, Encoding.BYTES] for message in meaning[5]], *meaning[6:]]
+    return [*meaning[:5], [[*message, Encoding.BYTES, *later_fields] for message in meaning[5]], *meaning[6:]]
 
 
 def test_a_retained_part_is_its_name_and_a_page() -> None:
@@ -148,7 +148,7 @@ def test_a_retained_part_is_its_name_and_a_page() -> None:
     body = data.removeprefix(name)
     assert msgpack.unpackb(body) == meaning
     page = decode_retained(body)
-    meaning = with_default_encoding(meaning)
+    meaning = with_default_encoding(meaning, "")
     assert msgspec.to_builtins(page, builtin_types=[bytes]) == meaning
     assert encode_retained(b"glab\0", page) == name + msgpack.packb(meaning)
 
