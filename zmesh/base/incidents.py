@@ -188,6 +188,8 @@ class IncidentKind(enum.StrEnum):
     """Durable messages wait in the journal of a node that is not running."""
     MESSAGES_WAITING = "messages_waiting"
     """Durable messages are waiting for an agent that is offline."""
+    GROUPS_CUT_OFF = "groups_cut_off"
+    """A durable queue group may miss events, because this node is cut off from most of its mesh."""
     WORK_FAILED = "work_failed"
     """A singleton or a periodic task has raised an error."""
     WORK_GOES_ON = "work_goes_on"

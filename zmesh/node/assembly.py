@@ -315,6 +315,8 @@ class Node:
             self.rpc,
             self.durable,
             self.initial_sync,
+            self.home,
+            self._environment.signer,
             absence_s=self.config.durable_absence_s,
             announce_copy=None if self.config.client else partial(self.own_record.change, has_durable_groups=True),
         )

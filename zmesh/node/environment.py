@@ -18,6 +18,7 @@ from zmesh.base.incidents import Incident, IncidentLog
 from zmesh.base.process.timers import Timers
 from zmesh.base.records import AuthorityPart, NodeRecord, RecordChanges
 from zmesh.base.statistics import ControlStatistics
+from zmesh.messaging.durable.groups.quorum import QuorumHome
 from zmesh.messaging.durable.tables import MessageStorage
 from zmesh.registry.control_events import ControlNotice
 from zmesh.registry.discovery.addresses import Announcement
@@ -44,7 +45,7 @@ class CertificateIssuer(NamedTuple):
     wait_s: float = 0.0
 
 
-class NodeHome(Protocol):
+class NodeHome(QuorumHome, Protocol):
     """A node's keys and files. No other process can use the node's name until ``release`` is called."""
 
     @property
@@ -114,9 +115,6 @@ class NodeHome(Protocol):
 
         This does blocking I/O. Raises ``KeystoreError``.
         """
-
-    def is_alone(self) -> bool:
-        """Whether the mesh was created on this machine, and no other machine has joined it. This does blocking I/O."""
 
     def local_nodes(self) -> Sequence[RunningNode]:
         """The nodes that are running on this machine, including this node. A crashed node may still be listed."""

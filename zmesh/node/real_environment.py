@@ -647,6 +647,12 @@ class KeystoreHome(Struct, frozen=True):
     async def remember(self, addresses: Sequence[str]) -> None:
         await in_thread(self.claim.remember, addresses)
 
+    def load_quorum(self) -> bytes:
+        return self.claim._load_quorum()
+
+    async def save_quorum(self, data: bytes) -> None:
+        await in_thread(self.claim._save_quorum, data)
+
     def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
         self.claim.announce(addresses, relays, no_way)
 

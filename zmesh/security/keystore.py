@@ -145,6 +145,7 @@ FIRST_MACHINE = "the machine that founded the mesh"
 ANNOUNCEMENT = "running.json"
 ADDRESSES = "addresses"
 VOTERS = "voters"
+QUORUM = "quorum.json"
 GATEWAY = "gateway.json"
 JOURNAL = "messages.sqlite"
 
@@ -799,6 +800,13 @@ class IdentityLock:
         """Store the addresses of members. Does nothing for a client. Raises ``KeystoreError``."""
         if self._directory is not None:
             write_private(self._directory / ADDRESSES, "".join(f"{address}\n" for address in addresses).encode())
+
+    def _load_quorum(self) -> bytes:
+        return (read_private(self._directory / QUORUM) or b"") if self._directory is not None else b""
+
+    def _save_quorum(self, data: bytes) -> None:
+        if self._directory is not None:
+            write_private(self._directory / QUORUM, data)
 
     def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
         """Write the node's pid and addresses to a file, so that other local programs can find the node.

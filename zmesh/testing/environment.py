@@ -704,6 +704,7 @@ class SimulatedControl:
 
 SEARCH_INTERVAL_S: Final = 1.0
 _VOTERS: Final[WeakKeyDictionary[object, Sequence[str]]] = WeakKeyDictionary()  # by the disk that remembers them
+_QUORUMS: Final[WeakKeyDictionary[object, dict[str, bytes]]] = WeakKeyDictionary()  # by disk and node
 
 
 class SimulatedHome:
@@ -778,6 +779,13 @@ class SimulatedHome:
 
     async def remember(self, addresses: Sequence[str]) -> None:
         pass
+
+    def load_quorum(self) -> bytes:
+        return _QUORUMS.get(self._host.disk, {}).get(self.identity.node_id, b"")
+
+    async def save_quorum(self, data: bytes) -> None:
+        if self.state is not None:
+            _QUORUMS.setdefault(self._host.disk, {})[self.identity.node_id] = data
 
     def announce(self, addresses: Sequence[str], relays: Sequence[str] = (), no_way: str = "") -> None:
         pass

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 import zmesh
 from tests.support.directed import directed
@@ -53,6 +54,14 @@ async def nodes(mesh, names, **settings):
 
 def has_copy(node):
     return node_of(node.network).record.has_durable_groups
+
+
+def holds_events(node):
+    return node_of(node.network).durable.work_of(HELD) > 0
+
+
+def problems(node):
+    return [each.reason for each in node.network.problems() if each.kind == "groups_cut_off"]
 
 
 def test_full_directory_forgets_only_groups_that_get_no_events():
@@ -133,10 +142,12 @@ async def test_publisher_in_a_minority_keeps_events_for_groups_that_it_cannot_kn
         await publish(c, 2)
         if restarts:
             await c.start()
+            await c.leave()
+            await c.start()
             await asyncio.sleep(15)
     await asyncio.sleep(15)
     assert (known, unknown) == ([1, 2], [2])
-    assert node_of(c.network).durable.work_of(HELD) == 0
+    assert not holds_events(c)
 
 
 @directed
@@ -155,17 +166,136 @@ async def test_publisher_that_starts_alone_keeps_events_for_a_group_that_began_w
     await mesh.until(lambda: got == [1], 15)
 
 
+@pytest.mark.parametrize("limit", ["bytes", pytest.param("events", marks=pytest.mark.slow)])
 @directed
-async def test_held_events_leave_most_of_the_outbox_to_others(mesh):
-    a, _ = await nodes(mesh, "ab", durable_limit_bytes=3 * held.HELD_SHARE)
+async def test_event_beyond_the_limits_for_held_events_counts_as_a_loss(mesh, limit):
+    a, b = await nodes(mesh, "ab", **({"durable_limit_bytes": 3 * held.HELD_SHARE} if limit == "bytes" else {}))
     await open_page(a)
     mesh.power_off("b")
     await asyncio.sleep(5)
+    if limit == "events":
+        topic = a.network.topic("orders.new", int)
+        for _ in range(10):
+            await a.call(lambda: asyncio.gather(*(topic.publish(1, durable=True) for _ in range(1000))))
     for value in range(10):
         await publish(a, value)
         await asyncio.sleep(0.2)
-    assert 0 < a.statistics.durable_outbox_bytes <= 3
-    assert "can keep no more" in a.incidents("messages_waiting")[0]
+    kept = node_of(a.network).durable.work_of(HELD)
+    assert (kept, a.statistics.lost_overflow) == ((2, 8) if limit == "bytes" else (10_000, 10))
+    assert "can keep no more" in problems(a)[0]
+    if limit == "bytes":
+        await b.start()
+        await mesh.until(lambda: not problems(a), 15)
+
+
+@pytest.mark.parametrize(
+    ("names", "case"),
+    [
+        ("abcde", "minority"),
+        ("abcdefg", "majority"),
+        ("abcde", "new publisher"),
+        ("abcde", "new subscriber"),
+        ("abcde", "outdated copies"),
+        ("abcde", "shutdown"),
+    ],
+)
+@directed
+async def test_machines_that_restart_without_the_keepers_keep_events_for_their_groups(mesh, names, case):
+    started = await nodes(mesh, names)
+    subscriber = started[-1]
+    if case in ("outdated copies", "shutdown"):
+        first, keepers = started[:2], started[2:]
+        for node in first:
+            await serve(node, [], "logs")
+        await asyncio.sleep(1)
+        for node in first:
+            await node.leave() if case == "shutdown" else mesh.power_off(node.name)
+            await asyncio.sleep(3)
+    await serve(subscriber, got := [])
+    await asyncio.sleep(1)
+    if case not in ("outdated copies", "shutdown"):
+        keepers = [node for node in started if has_copy(node)]
+        first = [node for node in started if node not in keepers]
+    mesh.power_off(*names)
+    for node in first:
+        await node.start()
+    mesh.nodes[:] = first + keepers
+    publisher = await mesh.node("new") if case.startswith("new") else first[-1]
+    if case == "new subscriber":
+        await serve(publisher, [], "logs")
+        await asyncio.sleep(3)
+        await publisher.start()
+    await open_page(publisher)
+    await publish(publisher, 1)
+    await asyncio.sleep(10)
+    await publish(publisher, 2)
+    for node in keepers:
+        await node.start()
+    await serve(subscriber, got)
+    await mesh.until(lambda: got == [1, 2] and not holds_events(publisher), 15)
+
+
+@directed
+async def test_directory_follows_a_mesh_whose_machines_are_replaced_one_after_another(mesh):
+    old = await nodes(mesh, "abcde")
+    await serve(old[0], got := [])
+    await asyncio.sleep(1)
+    await old[1].leave()
+    new = []
+    for node, name in zip([old[0], *old[2:]], ["v", "w", "", ""], strict=True):
+        if name:
+            mesh.nodes.insert(0, mesh.nodes.pop(mesh.nodes.index(old[-1])))
+            new += await nodes(mesh, name)
+        await node.leave()
+        await asyncio.sleep(1)
+    # This machine remembers five others, which are all gone. The new keepers tell it that nothing is missing.
+    await old[1].start()
+    for value, node in enumerate([*new, old[1]]):
+        await publish(node, value)
+        assert not holds_events(node)
+    await serve(new[0], got)
+    await mesh.until(lambda: sorted(got) == [0, 1, 2], 5)
+
+
+@pytest.mark.parametrize("survivors", [1, 2])
+@directed
+async def test_mesh_whose_keepers_are_gone_for_good_recovers(mesh, survivors):
+    day_s = 86_400
+    started = await nodes(mesh, "abcde")
+    await serve(started[-1], [])
+    await asyncio.sleep(1)
+    left = [node for node in started if not has_copy(node)][:survivors]
+    publisher = left[0]
+    mesh.power_off(*"abcde")
+    for days, is_holding in [(6, True), (2, False), (0, False)]:
+        for node in left:
+            await node.start()
+        await open_page(publisher)
+        await publish(publisher, 1)
+        assert holds_events(publisher) == (days > 0)
+        for node in left:
+            node.host.clock.step_wall(days * day_s)
+        await asyncio.sleep(10)
+        assert holds_events(publisher) == is_holding
+        assert bool(publisher.incidents("groups_cut_off")) == (days == 2)
+
+
+@pytest.mark.parametrize("after_s", [0, 5])
+@directed
+async def test_group_that_begins_in_a_minority_is_a_problem_until_the_majority_knows_it(mesh, after_s):
+    a, _, c = await nodes(mesh, "abc")
+    await serve(c, [], queue="known")
+    await asyncio.sleep(1)
+    with mesh.partition("c"):
+        await asyncio.sleep(after_s)
+        await serve(c, got := [])
+        await serve(c, [], name="renamed", queue="known")
+        await asyncio.sleep(5)
+        (problem,) = problems(c)
+        assert "group 'billing' of 'orders.*' has begun while this node is cut off" in problem
+    await mesh.until(lambda: not problems(c), 15)
+    await publish(a, 1)
+    await mesh.until(lambda: got == [1], 5)
 
 
 @directed
@@ -384,4 +514,24 @@ async def test_node_that_may_not_subscribe_can_neither_begin_nor_delete_a_group(
     with pytest.raises(zmesh.Refused):
         await b.call(delete_durable_group, ClientRights(b.network, Frontend.COMMAND), "orders.*", "billing")
     await b.call(node_of(b.network).group_directory.delete, ("orders.*", "billing"))  # This skips b's own check.
+    await b.call(node_of(b.network).group_directory.begin, 9, ("orders.>", "spy"), "")  # So does this.
     assert await groups(a) == [("orders.*", False, 0)]
+
+
+@directed
+async def test_keeper_without_the_right_passes_on_only_what_a_subscriber_has_signed(mesh):
+    a, b = await nodes(mesh, "ab")
+    policy = (
+        b'[everyone]\nmay.publish-to = ["orders.>"]\n[hub]\nnodes = ["a"]\nmay.offer = ["bill"]\n'
+        b'[billing]\ncapabilities = ["bill"]\nmay.subscribe-to = ["orders.*"]\n'
+    )
+    await a.call(a.network.apply_policy, policy)
+    await a.agent(7, capabilities=["bill"])
+    await a.call(node_of(a.network).group_directory.begin, 7, ("orders.*", "billing"), "")
+    await a.leave()
+    kept = node_of(b.network).group_directory.table
+    kept.merge(replace(kept.records["orders.*", "billing"], queue="altered"))
+    mesh.nodes.reverse()
+    c = await mesh.node("c")
+    await publish(c, 1)
+    assert list(node_of(c.network).group_directory.table.records) == [("orders.*", "billing")]

@@ -129,7 +129,7 @@ class Recipients:
             with suppress(JournalError):
                 await self._directory.load()
             if self._durable.work_of(HELD):
-                self._held.watch()
+                self._held.release_later()
 
     # -- the mesh, for durable messages --------------------------------------------------------------------------------
 
@@ -272,7 +272,7 @@ class Recipients:
         commits: list[Awaitable[Any]] = list(starmap(publish, copies.items()))
         count = len(commits)
         if encoding is not Encoding.BYTES and not is_sealed:  # Only typed topics have durable groups.
-            held = self._held.copy_for_later((*copies, *unsent), len(data))
+            held = self._held.copy_for_later(from_agent, group, (*copies, *unsent), len(data))
             commits += [publish(held, data)] if held else []
         if unsent:
             dead_letter_unsent = partial(
@@ -333,10 +333,8 @@ class Recipients:
     async def _make_plan(self, from_agent: int, group: str, nodes: list[str]) -> PublishPlan:
         """Find the receivers of a topic. Waits for other nodes' answers, and for backlogs that move to new members."""
         await self._load()
-        queue_nodes = dict.fromkeys(self._nodes_of_queues(group))
-        await self._wait_for_members(dict.fromkeys((*nodes, *queue_nodes, *self._homes(group))))
-        # Under a policy, the keepers may lack the right to pass on that a group was replaced. Its members have it.
-        await self._directory.learn(queue_nodes if self._runtime.access.enforced is not None else ())
+        await self._wait_for_members(dict.fromkeys((*nodes, *self._nodes_of_queues(group), *self._homes(group))))
+        await self._directory.learn()
         deadline = self._runtime.clock() + MOVING_S
         while True:
             choices = list(self._choices(from_agent, group))

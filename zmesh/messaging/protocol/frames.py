@@ -1054,7 +1054,7 @@ class ReleaseConnection(msgspec.Struct, array_like=True, frozen=True, gc=False, 
 
 
 # A control message has at most this many durable groups or backlogs, so that it always fits into one record.
-GROUPS_PER_PART: Final = 8
+GROUPS_PER_PART: Final = 2
 
 
 class GroupState(enum.IntEnum):
@@ -1079,6 +1079,9 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
     function: Annotated[str, Meta(max_length=255)]  # the qualified name of its decorated subscriber, or ""
     machine: Annotated[str, Meta(max_length=255)]  # where the group has begun
     seen_ms: _Number  # when it last had a member; the latest time counts, whichever record has it
+    author: Annotated[str, Meta(max_length=255)] = ""  # the node that has written and signed this version
+    certificate: Annotated[bytes, Meta(max_length=4096)] = b""
+    signature: Annotated[bytes, Meta(max_length=64)] = b""
 
     @property
     def key(self) -> tuple[str, str]:
@@ -1123,6 +1126,7 @@ class GroupsReport(msgspec.Struct, array_like=True, frozen=True, tag=39):
     ticket: _Number
     backlogs: Annotated[list[GroupBacklog], Meta(max_length=GROUPS_PER_PART)] = []
     is_last: bool = True
+    has_quorum: bool | None = None  # It is None if the sender is new in the mesh, and cannot tell yet.
 
 
 ControlMessage = (

@@ -489,6 +489,11 @@ class AccessControl:
         """The node with all of its agents, as the subject of a decision."""
         return Actor(node_id) if self.policy is None else self._actor(self.policy, node_id, None)
 
+    def certified_actor(self, policy: Policy, node_id: str, certificate: bytes) -> Actor:
+        """A node that need not be running, with each capability that it may offer."""
+        capabilities = (name for party in policy.parties.values() for name in party.capabilities)
+        return policy.actor(name_in_policy(node_id, certificate), self._roles_of(node_id, certificate), capabilities)
+
     def may_offer(self, node_id: str, capability: str) -> bool:
         """Whether the policy accepts a capability of that node's agents. Choosing among agents refuses nobody."""
         if self.policy is None:

@@ -11,11 +11,14 @@ from math import inf
 from typing import Final
 from zlib import crc32
 
+from msgspec import msgpack
+from msgspec.structs import replace
+
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import NodeStatus
 from zmesh.base.process.tasks import race
 from zmesh.base.records import NodeRecord
 from zmesh.errors import JournalError, NetworkError, NotJoined, UsageError
+from zmesh.messaging.durable.groups.quorum import Quorum, QuorumHome
 from zmesh.messaging.durable.groups.table import MAX_GROUPS, SEEN_MS, GroupTable, Key, changed
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.links.data_plane import DataPlane
@@ -33,7 +36,8 @@ from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.enforcer import machine_of
-from zmesh.security.policy.rules import ANYTHING, Act
+from zmesh.security.policy.rules import Act
+from zmesh.transport.interfaces import BroadcastSigning
 
 logger = logging.getLogger("zmesh.topics")
 
@@ -43,6 +47,7 @@ FORWARD_S: Final = 2.0  # how long a keeper waits for its followers to receive a
 ANSWER_S: Final = 2 * FORWARD_S  # how long a node waits for a keeper that is up
 CHECK_S: Final = 0.25  # the minimum interval between checks of the keepers, and of this node's own groups
 RETRY_S: Final = 5.0  # the interval between attempts to store records
+POLL_S: Final = 2.0  # the interval at which a node that is cut off asks the keepers whether they have a quorum
 # A group that is presumed replaced gets this long to start again. Subscribers of one program start within that time.
 PRESUMED_S: Final = 5.0
 
@@ -63,6 +68,8 @@ class GroupDirectory:
         rpc: NodeRpc,
         durable: DurableMessages,
         peers: InitialSync,
+        home: QuorumHome,
+        signer: BroadcastSigning,
         *,
         absence_s: float,
         announce_copy: Callable[[], None] | None,
@@ -75,18 +82,20 @@ class GroupDirectory:
         self._rpc = rpc
         self._durable = durable
         self._peers = peers
+        self._signer = signer
+        self._quorum = Quorum(plane.runtime, registry, home, absence_s)
         self._announce_copy = announce_copy
         self._is_loaded = False
         self._is_announced = False
+        self._is_checking = False
         self._knows_mesh = False
-        self._is_isolated = False  # This node has lost half of the machines, or has found none of them at its start.
-        self._lacks_copies = False  # All nodes that have a copy of the directory are down.
-        self._machines = 0  # how many machines were up at the last change of the mesh
+        # A new node cannot tell whether the mesh that it sees is whole, until it has asked the keepers.
+        self._is_informed = self._quorum.is_remembered
         self._keepers: list[str] = []
         self._chosen_at = -1  # the version of the member table from which the keepers were chosen
         # Maps each followed node to its incarnation, and to the task of the first exchange with it.
         self._followed: dict[str, tuple[int, asyncio.Task[None]]] = {}
-        self._unanswered: dict[str, None] = {}  # followed nodes whose directory has not arrived in time
+        self._answers: dict[str, bool | None] = {}  # ``has_quorum`` of the followed nodes whose directory has arrived
         self._followers: dict[str, int] = {}  # the incarnation of each node that gets all changes from this one
         self._unsaved: dict[Key, None] = {}
         self._settling: asyncio.Task[None] | None = None  # ends when all changes so far are stored and passed on
@@ -97,6 +106,15 @@ class GroupDirectory:
         plane.links.on_renewed.append(lambda node_id: self._follow_again([node_id]))
         plane.dispatcher.on_session_lost.append(lambda node_id, *_: self._follow_again([node_id]))
         self._runtime.access.on_policy.append(lambda: self._follow_again(list(self._followed)))
+        if announce_copy is not None:
+            registry.table.on_change.append(self._notice_copy)
+
+    def _notice_copy(self, node_id: str) -> None:
+        """Once the mesh has a directory, each node tracks its quorum, since it may publish after a restart."""
+        node = self._registry.table.nodes.get(node_id)
+        if not self._is_checking and node is not None and node.record.has_durable_groups:
+            self._is_checking = True
+            self._runtime.timers.add(self._check, CHECK_S)
 
     async def load(self) -> None:
         """Open the journal, and read the records in it. Raises ``JournalError``."""
@@ -111,30 +129,30 @@ class GroupDirectory:
         if self.table.records and not self._is_announced and self._announce_copy is not None:
             self._is_announced = True
             self._announce_copy()
-            self._runtime.timers.add(self._check, CHECK_S)
 
     # -- keepers -------------------------------------------------------------------------------------------------------
 
-    async def learn(self, others: Iterable[str] = ()) -> None:
-        """Wait until this node follows the keepers and the nodes ``others``. Returns at once if it already does."""
+    async def learn(self) -> None:
+        """Wait until this node follows the keepers. Returns at once if it already does."""
         if not self._knows_mesh:
             has_met_all = await self._peers.wait_until_complete()
             self._knows_mesh = True
-            self._update()
-            self._is_isolated |= not has_met_all and self._machines == 1
-        while exchanges := self._follow(others):
+            if not has_met_all:
+                self._quorum.expect_another_machine()
+                self._chosen_at = -1
+        while exchanges := self._follow():
             await asyncio.wait(exchanges)
+        self._is_informed = self._is_informed or not self.is_cut_off
 
-    def _follow(self, others: Iterable[str] = ()) -> list[asyncio.Task[None]]:
-        """Begin to follow the keepers, and ``others``. Returns the exchanges that have not ended."""
+    def _follow(self) -> list[asyncio.Task[None]]:
+        """Begin to follow the keepers. Returns the exchanges that have not ended."""
         self._update()
         exchanges = []
-        for node_id in (*self._keepers, *others):
+        for node_id in self._keepers:
             if node_id == self._own:
                 continue
             if node_id not in self._followed:
-                if not self._is_up(node_id) or not self._registry.table.nodes[node_id].record.is_revision_7:
-                    continue
+                self._answers.pop(node_id, None)
                 self._share(node_id, list(self.table.records.values()))
                 exchange = self._runtime.tasks.spawn(self._exchange(node_id))
                 self._followed[node_id] = self._registry.incarnation_of(node_id), exchange
@@ -142,35 +160,40 @@ class GroupDirectory:
                 exchanges.append(exchange)
         return exchanges
 
-    def _update(self) -> None:
-        """Choose the keepers, and find out whether this node is cut off, if the mesh has changed."""
+    def _update(self, *, is_confirmed: bool = False) -> None:
+        """Choose the keepers, and check the quorum, if the mesh has changed."""
         table = self._registry.table
-        if self._chosen_at == table.version:
+        if self._quorum.is_overdue and self._peers.is_complete() and self._chosen_at == table.version:
+            self._quorum.give_up()
+        elif self._chosen_at == table.version and not is_confirmed:
             return
         self._chosen_at = table.version
         self._keepers = choose_keepers(filter(self._may_keep, table.records_up()))
         self._followed = {name: each for name, each in self._followed.items() if self._is_up(name, each[0])}
-        up, silent = self._count_machines()
-        copies = [name for name, node in table.nodes.items() if node.record.has_durable_groups]
-        # The registry forgets silent nodes after a while, so each condition lasts until a node returns.
-        self._is_isolated = silent >= up or (self._is_isolated and up <= self._machines)
-        self._lacks_copies = (self._lacks_copies or bool(copies)) and not any(map(self._is_up, copies))
-        self._machines = up
+        self._answers = {name: answer for name, answer in self._answers.items() if name in self._followed}
+        self._quorum.update(self._keepers, is_confirmed=is_confirmed)
+        self._quorum.save_soon(is_doubted=self._is_doubted)
 
-    def _count_machines(self) -> tuple[int, int]:
-        """How many machines are up, and how many others have fallen silent without leaving."""
-        nodes = [node for node in self._registry.table.nodes.values() if not (node.record.client or node.has_left)]
-        up = {machine_of(node.record.node_id) for node in nodes if node.liveness is NodeStatus.ACTIVE}
-        return len(up), len({machine_of(node.record.node_id) for node in nodes} - up)
+    @property
+    def _is_doubted(self) -> bool:
+        """Whether this node is new, and a keeper lacks a quorum."""
+        return not self._is_informed and False in map(self._answers.get, self._keepers)
 
     @property
     def is_cut_off(self) -> bool:
         """Whether groups may exist that this node cannot learn of now."""
         self._update()
-        if self._is_isolated or self._lacks_copies:
+        if self._quorum.is_lost or self._is_doubted:
             return True
-        others = [name for name in self._keepers if name != self._own] if self._unanswered else []
-        return bool(others) and all(name in self._unanswered for name in others)
+        return not self._answers and any(name in self._followed for name in self._keepers)
+
+    async def wait_until_connected(self) -> None:
+        """Wait until this node is not cut off, and has exchanged its directory with the keepers."""
+        await self.learn()
+        while self.is_cut_off:
+            await asyncio.sleep(POLL_S)
+            await self.learn()
+            await self._ask_keepers()
 
     def _follow_again(self, nodes: Iterable[str]) -> None:
         """Repeat the exchange with these nodes, because changes may have been lost or refused."""
@@ -178,13 +201,11 @@ class GroupDirectory:
             self._followed.pop(node_id, None)
 
     def _may_keep(self, record: NodeRecord) -> bool:
-        return record.is_revision_7 and not record.client and self._uses_topics(record.node_id)
-
-    def _uses_topics(self, node_id: str) -> bool:
         access = self._runtime.access
-        return access.enforced is None or any(
-            access.enforced.allows_some(access.actor_of(node_id), act) for act in (Act.PUBLISH, Act.SUBSCRIBE)
+        uses_topics = access.enforced is None or any(
+            access.enforced.allows_some(access.actor_of(record.node_id), act) for act in (Act.PUBLISH, Act.SUBSCRIBE)
         )
+        return record.is_revision_7 and not record.client and uses_topics
 
     def _is_up(self, node_id: str, incarnation: int = 0) -> bool:
         current = self._registry.incarnation_of(node_id)
@@ -193,15 +214,21 @@ class GroupDirectory:
     async def _exchange(self, node_id: str) -> None:
         """Begin to follow a node. Its answer is waited for only once, but still counts if it is late."""
         asking = self._runtime.tasks.spawn(self._ask(node_id, follows=True))
-        self._unanswered[node_id] = None
         await self._while_up(node_id, asyncio.wait([asking]), ANSWER_S)
 
     async def _ask(self, node_id: str, *, follows: bool) -> None:
         """Wait until a node has stored and passed on what it was sent, or its session has ended."""
         with suppress(NetworkError):
-            await self._rpc.call(node_id, partial(AskGroups, follows=follows), GroupsReport)
-            self._unanswered.pop(node_id, None)
-            self._runtime.timers.wake()
+            report = await self._rpc.call(node_id, partial(AskGroups, follows=follows), GroupsReport)
+            self._answers[node_id] = report.has_quorum
+            if report.has_quorum and (self._quorum.is_lost or not self._is_informed):
+                self._is_informed = True
+                self._update(is_confirmed=True)
+            self._quorum.save_soon(is_doubted=self._is_doubted)
+
+    async def _ask_keepers(self) -> None:
+        keepers = [node_id for node_id in self._keepers if node_id in self._answers]
+        await asyncio.gather(*(self._while_up(each, self._ask(each, follows=False), ANSWER_S) for each in keepers))
 
     async def _while_up(self, node_id: str, work: Awaitable[object], timeout_s: float) -> None:
         is_down = partial(self._registry.table.is_gone, node_id)
@@ -218,8 +245,10 @@ class GroupDirectory:
             self._followers[node_id] = self._registry.incarnation_of(node_id)
             _send_groups(outbox, list(self.table.records.values()))
         await self._settled()
+        self._update()
+        has_quorum = False if self._quorum.is_lost else self._is_informed or None
         if outbox.closed is None:
-            outbox.append_control(GroupsReport(question.ticket))
+            outbox.append_control(GroupsReport(question.ticket, has_quorum=has_quorum))
 
     # -- changes -------------------------------------------------------------------------------------------------------
 
@@ -228,17 +257,28 @@ class GroupDirectory:
         self._apply([group for group in shared.groups if self._may_share(node_id, group)], node_id)
 
     def _may_share(self, node_id: str, group: DurableGroup) -> bool:
-        """Any keeper may pass a group on. Taking its events away needs the right to receive them, or to administer."""
+        """Whether the sender or the author of a record may subscribe to its pattern, or may administer the mesh."""
         policy = self._runtime.access.enforced
         if policy is None:
             return True
-        actor = self._runtime.access.actor_of(node_id)
-        if policy.find(actor, Act.SUBSCRIBE, group.pattern) or policy.find(actor, Act.ADMINISTER, ANYTHING):
-            return True
-        return group.state is GroupState.ACTIVE and self._uses_topics(node_id)
+
+        def has_right(name: str, certificate: bytes) -> bool:
+            actor = self._runtime.access.certified_actor(policy, name, certificate)
+            return bool(policy.find(actor, Act.SUBSCRIBE, group.pattern) or policy.find(actor, Act.ADMINISTER))
+
+        return has_right(node_id, self._registry.certificate_of(node_id) or b"") or (
+            self._signer.is_genuine(group.author, group.certificate, _signed_part(group), group.signature)
+            and has_right(group.author, group.certificate)
+        )
+
+    def _sign(self, group: DurableGroup) -> DurableGroup:
+        """The signature lets keepers without any right to the pattern pass a record on while its author is down."""
+        group = replace(group, author=self._own, certificate=self._registry.certificate_of(self._own) or b"")
+        return replace(group, signature=self._signer.sign(_signed_part(group)))
 
     def _apply(self, groups: Sequence[DurableGroup], source: str = "") -> None:
-        """Merge records. Store those that are news, and pass them on."""
+        """Merge records. Store those that are news, and pass them on. Without a ``source``, they are this node's."""
+        groups = groups if source else list(map(self._sign, groups))
         if any(group.key not in self.table.records for group in groups):
             self._unsaved |= dict.fromkeys(self.table.make_room(self._runtime.wall_ms()))
         news = [self.table.records[group.key] for group in groups if self.table.merge(group)]
@@ -303,11 +343,7 @@ class GroupDirectory:
         """Make a change, and wait until the keepers have stored it, and their followers have it."""
         self._apply(groups)
         if groups:
-            keepers = [
-                node_id for node_id in self._keepers if node_id in self._followed and node_id not in self._unanswered
-            ]
-            answers = (self._while_up(each, self._ask(each, follows=False), ANSWER_S) for each in keepers)
-            await asyncio.gather(self._settled(), *answers)
+            await asyncio.gather(self._settled(), self._ask_keepers())
 
     async def delete(self, key: Key) -> None:
         """Delete a group. Its publishers then drop its backlog. Raises ``UsageError``."""
@@ -329,9 +365,12 @@ class GroupDirectory:
         now_ms = self._runtime.wall_ms()
         machine = machine_of(self._own)
         own = DurableGroup(*key, now_ms, GroupState.ACTIVE, "", now_ms, function, machine, now_ms)
+        is_new = key not in self.table.records or self.table.records[key].has_ended
         changes = self.table.begin(own, set(self._members.values()))
         self._members[agent_id] = key
         await self._commit(changes or self.table.confirm(key, now_ms))
+        if is_new and self.is_cut_off:
+            self._runtime.tasks.spawn(self._report_until_registered(key))
         if key not in self.table.records:
             text = (
                 "the mesh has reached its limit of %d durable queue groups, so only publishers that meet a member keep "
@@ -339,6 +378,17 @@ class GroupDirectory:
             )
             logger.warning(text, MAX_GROUPS, key[1], key[0])
         return key in self.table.records
+
+    async def _report_until_registered(self, key: Key) -> None:
+        """A subscription also begins in a minority, but the majority's publishers cannot know its group yet."""
+        source = f"durable queue group {key[1]!r} of {key[0]!r}"
+        reason = (
+            f"the {source} has begun while this node is cut off from its mesh, so it may miss what other machines "
+            "publish until they are reachable: start them, or restore the connection"
+        )
+        self._runtime.incidents.begin(IncidentKind.GROUPS_CUT_OFF, source=source, reason=reason)
+        await self.wait_until_connected()
+        self._runtime.incidents.end(IncidentKind.GROUPS_CUT_OFF, source=source)
 
     def end(self, agent_id: int) -> None:
         """Record that an agent here was closed. Its group stays."""
@@ -350,7 +400,9 @@ class GroupDirectory:
 
     def _check(self, now: float) -> float:
         """Follow new keepers, keep this node's groups alive, and end the groups that they replace."""
-        self._follow()
+        self._update()
+        if self._is_announced:
+            self._follow()
         if not self._members:
             return inf
         now_ms = self._runtime.wall_ms()
@@ -388,6 +440,11 @@ def choose_keepers(records: Iterable[NodeRecord]) -> list[str]:
         )
         keepers += [node_id for _, _, node_id in ranked[:KEEPERS_PER_MACHINE]]
     return keepers
+
+
+def _signed_part(group: DurableGroup) -> bytes:
+    """Merging changes ``seen_ms``, so it is not signed. The prefix tells a record from a signed broadcast."""
+    return b"\xc1durable group" + msgpack.encode(replace(group, seen_ms=0, signature=b""))
 
 
 def _send_groups(link: Outbox, groups: Sequence[DurableGroup]) -> None:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
-from math import inf
 from typing import Final
 
 from zmesh.base.incidents import IncidentKind
@@ -11,12 +11,14 @@ from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.locator import HELD, GroupQueue, decode_target, encode_target
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
 from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime
 
 # The other machines may never return, so held events may use only a small part of the outbox.
 MAX_HELD: Final = 10_000
 HELD_SHARE: Final = 8  # They are stored only while less than this fraction of ``durable_limit_bytes`` is in use.
 SETTLING_S: Final = 5.0  # After a partition, the nodes get this long to find each other and exchange their records.
+SOURCE: Final = "held events"  # of the incident
 CLOCK_SKEW_MS: Final = 1000  # A group also gets the held events from this long before it began.
 
 
@@ -32,49 +34,45 @@ class HeldEvents:
         self._runtime = runtime
         self._directory = directory
         self._durable = durable
-        self._release_at = inf
-        self._is_watching = False
+        self._is_holding = False
         self._is_releasing = False
 
-    def copy_for_later(self, copies: Iterable[MemberCopy], size: int) -> MemberCopy | None:
+    def copy_for_later(self, from_agent: int, topic: str, copies: Iterable[MemberCopy], size: int) -> MemberCopy | None:
         """The extra copy of an event that has these copies, and needs ``size`` bytes with it. None if it needs none."""
-        is_settling = self._runtime.clock() < self._release_at < inf
-        if not (is_settling or self._directory.is_cut_off):
+        if not (self._is_holding or self._directory.is_cut_off):
             return None
+        self._is_holding = True
+        self.release_later()
         if self._durable.work_of(HELD) >= MAX_HELD or not self._durable.has_spare_room(size, HELD_SHARE):
+            # Raising would also take the event from the known groups, and would stop a program in a minority.
             reason = (
                 "this node is cut off from its mesh, and can keep no more durable events for queue groups that it does "
                 "not know yet. The groups that it knows still get them: restore the connection"
             )
-            self._runtime.incidents.report(IncidentKind.MESSAGES_WAITING, source="unknown groups", reason=reason)
+            self._runtime.incidents.begin(IncidentKind.GROUPS_CUT_OFF, source=SOURCE, reason=reason)
+            lose = self._runtime.losses.record_durable
+            lose(LossCause.OVERFLOW, topic, from_agent=from_agent, to_agent=HELD, detail=reason)
             return None
         targets = (decode_target(copy.target) for copy in copies if copy.target)
         served = tuple((each.pattern, each.name) for each in targets if isinstance(each, GroupQueue))
-        self.watch()
         return MemberCopy(HELD, target=encode_target(GroupQueue("", "", except_for=served)))
 
-    def watch(self) -> None:
-        """Release held events as soon as that is possible, from now on."""
-        if not self._is_watching:
-            self._is_watching = True
-            self._runtime.timers.add(self._check, SETTLING_S / 10)
-
-    def _check(self, now: float) -> float:
-        if not self._durable.work_of(HELD) or self._directory.is_cut_off:
-            self._release_at = inf
-            return inf
-        self._release_at = min(self._release_at, now + SETTLING_S)
-        if now >= self._release_at and not self._is_releasing:
+    def release_later(self) -> None:
+        """Distribute the held events as soon as that is possible."""
+        if not self._is_releasing:
             self._is_releasing = True
             self._runtime.tasks.supervise("distributing held events", self._release)
-        return now
 
     async def _release(self) -> None:
-        await self._directory.learn()
-        if self._durable.outbox is not None and not self._directory.is_cut_off:
-            await self._durable.outbox.distribute_held(self._missed_targets)
-        self._release_at = inf
+        while self._is_holding or self._durable.work_of(HELD):
+            await self._directory.wait_until_connected()
+            await asyncio.sleep(SETTLING_S)
+            await self._directory.learn()
+            if self._durable.outbox is not None and not self._directory.is_cut_off:
+                self._is_holding = False
+                await self._durable.outbox.distribute_held(self._missed_targets)
         self._is_releasing = False
+        self._runtime.incidents.end(IncidentKind.GROUPS_CUT_OFF, source=SOURCE)
 
     def _missed_targets(self, held: StoredSpan) -> list[str]:
         target = decode_target(held.target)

@@ -1,0 +1,130 @@
+"""``Quorum``: whether a node sees enough of its mesh to know all durable groups (docs/spec/07-durable.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Protocol
+
+from msgspec import DecodeError, Struct, json
+from msgspec.structs import replace
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import NodeStatus
+from zmesh.errors import KeystoreError
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.registry.registry import Registry
+from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.security.policy.enforcer import machine_of
+
+
+class QuorumHome(Protocol):
+    """The part of a node's home directory that is used here. All methods raise ``KeystoreError``."""
+
+    def is_alone(self) -> bool:
+        """Whether the mesh was created on this machine, and no other machine has joined it. This does blocking I/O."""
+
+    def load_quorum(self) -> bytes:
+        """What ``save_quorum`` has stored, or nothing."""
+
+    async def save_quorum(self, data: bytes) -> None:
+        """Store a few bytes for the node's next start. Does nothing for a client."""
+
+
+class KnownMesh(Struct, frozen=True):
+    """The mesh as a node has last seen it with a quorum."""
+
+    machines: int = 0  # Ephemeral machines are not counted, because they do not return.
+    keepers: tuple[str, ...] = ()  # the keepers' machines that had a copy of the directory
+    lost_ms: int = 0  # since when the node has lacked a quorum, or 0
+    is_abandoned: bool = False  # All other machines have stayed away for so long that none is expected.
+
+
+class Quorum:
+    """Decides whether durable groups may exist that this node cannot learn of. Used on the loop's thread.
+
+    A running node loses its quorum when half of the machines are silent, or no copy of the directory is up. The
+    registry forgets silent nodes, and is empty after a restart, so the node stores what it has last seen. It starts
+    without a quorum, and regains one when most of those machines and most of those keepers are up. That memory may be
+    outdated, so the word of a keeper that has a quorum also counts. After ``absence_s``, the node stops waiting.
+    """
+
+    def __init__(self, runtime: NodeRuntime, registry: Registry, home: QuorumHome, absence_s: float) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self._home = home
+        self._absence_ms = absence_s * 1000
+        self._known = KnownMesh()
+        with suppress(KeystoreError, DecodeError):  # Like a new node, this one then relies on the keepers.
+            self._known = json.decode(home.load_quorum(), type=KnownMesh)
+        self._saved = self._known
+        self._saving = asyncio.Lock()
+        self.is_remembered = self._known != KnownMesh()
+        if self.is_remembered:
+            self._lose()
+
+    @property
+    def is_lost(self) -> bool:
+        return bool(self._known.lost_ms)
+
+    @property
+    def is_overdue(self) -> bool:
+        return self.is_lost and self._runtime.wall_ms() - self._known.lost_ms > self._absence_ms
+
+    def _lose(self) -> None:
+        self._known = replace(self._known, lost_ms=self._known.lost_ms or self._runtime.wall_ms())
+
+    def expect_another_machine(self) -> None:
+        """Call this if the node has not met the nodes that it expected at its start."""
+        with suppress(KeystoreError):
+            if self._known.is_abandoned or self._home.is_alone():
+                return
+        self._known = replace(self._known, machines=max(self._known.machines, 2))
+        self._lose()
+
+    def give_up(self) -> None:
+        """Regard the absent machines as gone for good."""
+        self._known = KnownMesh(is_abandoned=True)
+        reason = (
+            "this node has been cut off for durable_absence_s, and now regards the absent machines as gone. Durable "
+            "queue groups that only they know get none of its events so far: start those groups' subscribers again"
+        )
+        self._runtime.incidents.report(IncidentKind.GROUPS_CUT_OFF, source="", reason=reason, always=True)
+
+    def update(self, keepers: Iterable[str], *, is_confirmed: bool) -> None:
+        """Look at the registry again. ``is_confirmed`` says that a keeper has just reported a quorum."""
+        nodes = [node for node in self._registry.table.nodes.values() if not node.record.client]
+        active = [node.record for node in nodes if node.liveness is NodeStatus.ACTIVE and not node.has_left]
+        up = {machine_of(record.node_id) for record in active}
+        silent = {machine_of(node.record.node_id) for node in nodes if not node.has_left} - up
+        copies = {machine_of(record.node_id) for record in active if record.has_durable_groups}
+        known = self._known
+        has_majority = 2 * len(up) > known.machines
+        has_keepers = not known.keepers or 2 * len(copies.intersection(known.keepers)) > len(known.keepers)
+        if self.is_lost and not (is_confirmed or (has_majority and has_keepers)):
+            return
+        # Machines that have just left still count after a restart: the whole mesh may be shutting down.
+        certificates = {machine_of(node.record.node_id): node.record.certificate for node in nodes}
+        machines = sum(1 for certificate in certificates.values() if not is_ephemeral(certificate))
+        if len(silent) >= len(up) or (known.keepers and not copies):
+            self._known = replace(known, machines=max(known.machines, machines))
+            self._lose()
+        else:
+            kept = tuple(sorted(copies.intersection(map(machine_of, keepers))))
+            self._known = KnownMesh(machines, kept, is_abandoned=known.is_abandoned and len(up) == 1)
+
+    def save_soon(self, *, is_doubted: bool) -> None:
+        """Store what this node knows. A new node that has joined a minority must not remember that as its mesh."""
+        known = KnownMesh() if is_doubted else self._known
+        if self._saved != known:
+            self._saved = known
+            self._runtime.tasks.spawn(self._save())
+
+    async def _save(self) -> None:
+        try:
+            async with self._saving:
+                await self._home.save_quorum(json.encode(self._saved))
+        except KeystoreError as error:
+            reason = f"could not store which machines know the durable queue groups: {error}"
+            self._runtime.incidents.report(IncidentKind.ADDRESSES_NOT_STORED, source="durable groups", reason=reason)
