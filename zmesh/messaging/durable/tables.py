@@ -668,24 +668,20 @@ class MemberTable:
 
     def store_groups(self, groups: Mapping[tuple[str, str], bytes | None], done: Done[None]) -> None:
         """Replace records of the directory. None deletes one."""
-
-        def write(connection: sqlite3.Connection) -> None:
-            for key, value in groups.items():
-                name = _GROUPS + _MARKS.join(key)
-                if value is None:
-                    connection.execute("DELETE FROM meta WHERE name = ?", (name,))
-                else:
-                    row = name, value, crc32(name.encode() + value)
-                    connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
-
-        self._journal.submit(write, done)
+        self._journal.submit(partial(self._write, _GROUPS, groups), done)
 
     def store(self, group: str, queue: str, members: Iterable[StoredGroupMember]) -> None:
         """Replace the stored members of a group and queue."""
-        name = f"{_MEMBERS}{group}{_MARKS}{queue}"
-        value = msgpack.encode(list(members))
-        row = name, value, crc32(name.encode() + value)
-        self._journal.submit(lambda connection: connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row))
+        self._journal.submit(partial(self._write, _MEMBERS, {(group, queue): msgpack.encode(list(members))}))
+
+    def _write(self, prefix: str, rows: Mapping[tuple[str, str], bytes | None], connection: sqlite3.Connection) -> None:
+        for key, value in rows.items():
+            name = prefix + _MARKS.join(key)
+            if value is None:
+                connection.execute("DELETE FROM meta WHERE name = ?", (name,))
+            else:
+                row = name, value, crc32(name.encode() + value)
+                connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
 
 
 _MEMBERS: Final = "members:"

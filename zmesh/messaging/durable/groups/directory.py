@@ -271,14 +271,14 @@ class GroupDirectory:
             and has_right(group.author, group.certificate)
         )
 
-    def _sign(self, group: DurableGroup) -> DurableGroup:
+    def _with_signature(self, group: DurableGroup) -> DurableGroup:
         """The signature lets keepers without any right to the pattern pass a record on while its author is down."""
         group = replace(group, author=self._own, certificate=self._registry.certificate_of(self._own) or b"")
         return replace(group, signature=self._signer.sign(_signed_part(group)))
 
     def _apply(self, groups: Sequence[DurableGroup], source: str = "") -> None:
         """Merge records. Store those that are news, and pass them on. Without a ``source``, they are this node's."""
-        groups = groups if source else list(map(self._sign, groups))
+        groups = groups if source else list(map(self._with_signature, groups))
         if any(group.key not in self.table.records for group in groups):
             self._unsaved |= dict.fromkeys(self.table.make_room(self._runtime.wall_ms()))
         news = [self.table.records[group.key] for group in groups if self.table.merge(group)]

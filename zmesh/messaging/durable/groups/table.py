@@ -94,8 +94,8 @@ class GroupTable:
 
     def missed(self, topic: str, served: Iterable[Key], published_ms: int) -> list[GroupQueue]:
         """The queues that had begun when an event was published, but were not among the ``served`` ones."""
-        have_it = {heir for key in served for heir in self.heirs(GroupQueue(*key))}
-        have_it |= {(self.records[key].successor, key[1]) for key in have_it if key in self.records}
+        heirs = [heir for key in served for heir in self.heirs(GroupQueue(*key))]
+        have_it = {*heirs, *((self.records[key].successor, key[1]) for key in heirs if key in self.records)}
         return [
             target
             for target in self.targets(topic, (), published_ms)
