@@ -101,3 +101,19 @@ async def test_nodes_of_earlier_versions_stay_and_are_named(tmp_path: Path, earl
             members = await asyncio.to_thread(old.type, "members")
             assert all(name in str(members) for name in ("desk", "lamp", "old"))
             await until(lambda: mesh["lamp"].statistics().lost_refused >= 2, "the request and the message are refused")
+
+
+@in_loop
+async def test_durable_group_reaches_a_new_publisher_through_a_keeper_that_may_not_subscribe(tmp_path: Path) -> None:
+    policy = b'[everyone]\nmay.publish-to = ["news"]\n[lamp]\nnodes = ["lamp"]\nmay.subscribe-to = ["news"]\n'
+    async with machines(tmp_path, "desk", "lamp", "phone") as mesh:
+        await mesh["desk"].apply_policy(policy, timeout_s=PATIENCE_S)
+        await mesh.stop("phone")
+        await mesh["lamp"].topic("news", int).subscribe(queue="readers", durable=True)
+        await until(lambda: any((tmp_path / "desk").glob("*/nodes/desk/quorum.json")), "the mesh is remembered")
+        await mesh.stop("lamp")
+        phone = await mesh.start("phone")
+        await phone.topic("news", int).publish(1, durable=True)
+        lamp = await mesh.start("lamp")
+        async with await lamp.topic("news", int).subscribe(queue="readers", durable=True) as events:
+            assert await events.receive(PATIENCE_S) == 1

@@ -18,7 +18,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import race
 from zmesh.base.records import NodeRecord
 from zmesh.errors import JournalError, NetworkError, NotJoined, UsageError
-from zmesh.messaging.durable.groups.quorum import Quorum, QuorumHome
+from zmesh.messaging.durable.groups.quorum import GroupQuorum, QuorumHome
 from zmesh.messaging.durable.groups.table import MAX_GROUPS, SEEN_MS, GroupTable, Key, changed
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.links.data_plane import DataPlane
@@ -83,7 +83,7 @@ class GroupDirectory:
         self._durable = durable
         self._peers = peers
         self._signer = signer
-        self._quorum = Quorum(plane.runtime, registry, home, absence_s)
+        self._quorum = GroupQuorum(plane.runtime, registry, home, absence_s)
         self._announce_copy = announce_copy
         self._is_loaded = False
         self._is_announced = False

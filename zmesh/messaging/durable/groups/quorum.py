@@ -1,4 +1,4 @@
-"""``Quorum``: whether a node sees enough of its mesh to know all durable groups (docs/spec/07-durable.md)."""
+"""``GroupQuorum``: whether a node sees enough of its mesh to know all durable groups (docs/spec/07-durable.md)."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class KnownMesh(Struct, frozen=True):
     is_abandoned: bool = False  # All other machines have stayed away for so long that none is expected.
 
 
-class Quorum:
+class GroupQuorum:
     """Decides whether durable groups may exist that this node cannot learn of. Used on the loop's thread.
 
     A running node loses its quorum when half of the machines are silent, or no copy of the directory is up. The
