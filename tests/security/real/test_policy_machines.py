@@ -116,4 +116,4 @@ async def test_durable_group_reaches_a_new_publisher_through_a_keeper_that_may_n
         await phone.topic("news", int).publish(1, durable=True)
         lamp = await mesh.start("lamp")
         async with await lamp.topic("news", int).subscribe(queue="readers", durable=True) as events:
-            assert await events.receive(PATIENCE_S) == 1
+            assert (await events.receive(PATIENCE_S)).value == 1

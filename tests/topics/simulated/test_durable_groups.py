@@ -189,33 +189,32 @@ async def test_event_beyond_the_limits_for_held_events_counts_as_a_loss(mesh, li
 
 
 @pytest.mark.parametrize(
-    ("names", "case"),
+    ("names", "outdated", "case"),
     [
-        ("abcde", "minority"),
-        ("abcdefg", "majority"),
-        ("abcde", "new publisher"),
-        ("abcde", "new subscriber"),
-        ("abcde", "outdated copies"),
-        ("abcde", "shutdown"),
+        ("abcde", 0, "minority"),
+        ("abcde", 0, "new publisher"),
+        ("abcde", 0, "new subscriber"),
+        ("abcdefg", 1, "majority"),
+        ("abcde", 2, "minority"),
+        ("abcde", 2, "shutdown"),
     ],
 )
 @directed
-async def test_machines_that_restart_without_the_keepers_keep_events_for_their_groups(mesh, names, case):
+async def test_machines_that_restart_without_the_keepers_keep_events_for_their_groups(mesh, names, outdated, case):
+    """``outdated`` keepers stop before the group begins. They restart together with the machines that have no copy."""
     started = await nodes(mesh, names)
-    subscriber = started[-1]
-    if case in ("outdated copies", "shutdown"):
-        first, keepers = started[:2], started[2:]
-        for node in first:
-            await serve(node, [], "logs")
-        await asyncio.sleep(1)
-        for node in first:
-            await node.leave() if case == "shutdown" else mesh.power_off(node.name)
-            await asyncio.sleep(3)
+    await serve(started[-1], [], "logs")
+    await asyncio.sleep(1)
+    *others, subscriber = filter(has_copy, started)
+    first = others[:outdated]
+    for node in first:
+        await node.leave() if case == "shutdown" else mesh.power_off(node.name)
+    await asyncio.sleep(4)
     await serve(subscriber, got := [])
     await asyncio.sleep(1)
-    if case not in ("outdated copies", "shutdown"):
-        keepers = [node for node in started if has_copy(node)]
-        first = [node for node in started if node not in keepers]
+    first += [node for node in started if node not in first and not has_copy(node)]
+    keepers = [node for node in started if node not in first]
+    assert (len(first) > len(keepers)) == (case == "majority")
     mesh.power_off(*names)
     for node in first:
         await node.start()
