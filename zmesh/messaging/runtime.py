@@ -62,6 +62,7 @@ class NodeRuntime:
         self.access = access or AccessControl(node_id, EmptyDirectory(), lambda name, certificate: ())
         self.sealer = sealer
         self.least_wait_s = least_wait_s
+        self.timeout_scale = idle_interval_s / IDLE_INTERVAL_S  # Slow heartbeats slow down the whole control plane.
         self.max_block_s = 0.0  # A hang watchdog lets a job block the loop for this long, so leases must last longer.
         self.statistics = Counters()
         self.ended_jobs = {"done": 0, "failed": 0}  # the jobs that this node's workers have finished

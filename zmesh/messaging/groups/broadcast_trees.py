@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.base.process.timers import IDLE_INTERVAL_S, earliest
+from zmesh.base.process.timers import earliest
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
 from zmesh.messaging.groups.slow_consumers import ConsumerCredit
@@ -94,7 +94,7 @@ class BroadcastTrees:
         self._members: dict[str, _Member] = {}
         self._rings = Rings((runtime.node_id,))
         # Scale the timeouts below if the node's timers are configured to run less often than the default.
-        self._timeout_scale = runtime.timers.idle_interval_s / IDLE_INTERVAL_S
+        self._timeout_scale = runtime.timeout_scale
         self._overlay = Overlay(
             runtime.node_id,
             self._rings,

@@ -97,7 +97,7 @@ FIRST_TIMEOUT_S: Final = 10.0
 # During a node's first moments, joining a group waits until the node knows its peers, so that they can confirm.
 STARTUP_WAIT_S: Final = 1.0
 # A change of a record reaches all members of a wide mesh within a second, plus the time for which the membership
-# protocol collects changes (docs/spec/06-membership.md, section 5).
+# protocol collects changes (docs/spec/06-membership.md, section 5). Both grow with slow heartbeats.
 SPREAD_S: Final = 1.0
 BATCH_S_PER_MEMBER: Final = 0.015
 MAX_BATCH_S: Final = 3.0
@@ -821,7 +821,8 @@ class Groups:
     def set_size(self, members: int) -> None:
         """Record the size of the mesh, which decides who connects in advance, and how fast a record spreads."""
         self._connections.mesh_size = members
-        self._history.spread_s = SPREAD_S + min(MAX_BATCH_S, BATCH_S_PER_MEMBER * members) if self._is_wide else 0.0
+        spread_s = SPREAD_S + min(MAX_BATCH_S, BATCH_S_PER_MEMBER * members)
+        self._history.spread_s = spread_s * self._runtime.timeout_scale if self._is_wide else 0.0
 
     def peer_away(self, node_id: str) -> None:
         """Mark a peer as dead or departed, so that publishing and subscribing do not wait for it."""

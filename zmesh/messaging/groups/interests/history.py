@@ -72,6 +72,7 @@ class FrameHistory:
         self.spread_s = 0.0
         # This is true while publishing must wait, because the history may neither grow nor drop frames.
         self.is_full = False
+        self._segment_s = SEGMENT_S * runtime.timeout_scale
         self._newer = _Segment()
         self._older = _Segment()
         self._marks: deque[tuple[float, int, str]] = deque(maxlen=MAX_MARKS)
@@ -109,7 +110,7 @@ class FrameHistory:
     def _rotate_at(self) -> float:
         if self._keep_until is not None:
             return self._keep_until
-        return self._newer_since + SEGMENT_S if self._newer.frames or self._older.frames else inf
+        return self._newer_since + self._segment_s if self._newer.frames or self._older.frames else inf
 
     def drop_frames(self) -> None:
         """Drop all frames. A late subscriber counts them as lost."""
