@@ -13,10 +13,13 @@ replicas from an epoch.
 from __future__ import annotations
 
 from collections import Counter
+import struct
+from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
-from itertools import chain
+from heapq import nlargest
+from itertools import chain, zip_longest
 from math import inf
 from types import MappingProxyType
 from typing import Final, NamedTuple
@@ -236,7 +239,7 @@ class Placement:
         self._replica_count = replica_count
         self._zones: dict[str, str] = {}
         # This maps each node to its rendezvous hash for each shard.
-        self._scores: dict[str, tuple[bytes, ...]] = {}
+        self._scores: dict[str, tuple[int, ...]] = {}
         self._replicas: list[tuple[str, ...]] = [()] * SHARDS
         self.move_to(candidates)
 
@@ -274,26 +277,20 @@ class Placement:
 
     def choose(self, shard: int, candidates: Mapping[str, object]) -> tuple[str, ...]:
         """Return the highest-scoring candidates for a shard. Every zone gets one replica before any zone gets two."""
-        chosen: dict[str, None] = {}
-        while len(chosen) < self._replica_count:
-            best: dict[str, tuple[bytes, str]] = {}
-            for node in candidates:
-                zone = self._zones[node]
-                score = (self._scores[node][shard], node)
-                if node not in chosen and (zone not in best or score > best[zone]):
-                    best[zone] = score
-            if not best:
-                break
-            ranking = sorted(best.values(), reverse=True)
-            chosen |= dict.fromkeys(node for _, node in ranking[: self._replica_count - len(chosen)])
-        return tuple(chosen)
+        by_zone: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
+        for node in candidates:
+            by_zone[self._zones[node]].append((self._scores[node][shard], node))
+        # The first round has the best node of each zone, the next round the second best, and so on.
+        rounds = zip_longest(*(nlargest(self._replica_count, scores) for scores in by_zone.values()))
+        ranking = [node for each in rounds for _, node in sorted(filter(None, each), reverse=True)]
+        return tuple(ranking[: self._replica_count])
 
 
-def _scores_of(node: str) -> tuple[bytes, ...]:
+def _scores_of(node: str) -> tuple[int, ...]:
     """Return a node's rendezvous hash for each shard. Each BLAKE2 digest is split into eight of these hashes."""
     name = node.encode()
     digests = b"".join(blake2b(name, salt=bytes([part])).digest() for part in range(SHARDS // SCORES_IN_DIGEST))
-    return tuple(digests[at : at + SCORE_BYTES] for at in range(0, len(digests), SCORE_BYTES))
+    return struct.unpack(f">{SHARDS}Q", digests)
 
 
 @lru_cache(maxsize=8)  # The planner asks about the same few lists twice per second.
