@@ -34,7 +34,7 @@ PRIVATE = re.compile(r"_(?!replace$|fields$)[a-zA-Z]\w*")  # those two are publi
 PRIVATE_NAMES_IN_TESTS = 10  # lower it when there are fewer, and never raise it
 # Files that start tasks without ``Tasks``, and how many. Somebody awaits each of these, and so gets its failure.
 AWAITED_TASKS = {
-    "zmesh/base/process/open_files.py": 1,  # starts a transport, as the servers of asyncio do
+    "zmesh/transport/acceptor.py": 1,  # starts a transport, as the servers of asyncio do
     "zmesh/client/areas/locks.py": 1,
     "zmesh/client/portal.py": 1,
     "zmesh/topics/reader.py": 1,

@@ -16,7 +16,7 @@ import msgspec
 from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.workers.reloader import WorkingDirectory
 from zmesh.topics.backend import SubscribeOptions
-from zmesh.topics.handover import Remainder, Step
+from zmesh.topics.handover import HandoverStep, Remainder
 
 MAX_LINE_BYTES: Final = 2**32  # One line has all events that a worker hands over, which flow control limits.
 MAX_TEXT_CHARS: Final = 100_000  # of an error or a traceback
@@ -50,7 +50,7 @@ class Join(_Message, frozen=True):
 class HandOver(_Message, frozen=True):
     """Perform one step of a handover for these subscribers, and answer with ``HandedOver``."""
 
-    step: Step
+    step: HandoverStep
     remainders: dict[str, Remainder]
     timeout_s: float
 
@@ -85,7 +85,7 @@ class Loaded(_Message, frozen=True):
 
 
 class HandedOver(_Message, frozen=True):
-    step: Step
+    step: HandoverStep
     remainders: dict[str, Remainder]
 
 

@@ -11,7 +11,7 @@ from zmesh.errors import Refused
 from zmesh.node.network import node_of
 from zmesh.tools.workers.channel import HandOver
 from zmesh.topics.backend import SubscribeOptions
-from zmesh.topics.handover import Handover, Remainder, StandIn, Step, follows_state
+from zmesh.topics.handover import Handover, HandoverStep, Remainder, StandIn, follows_state
 
 Subscriptions = Mapping[str, SubscribeOptions]  # by the name of the subscriber
 
@@ -77,15 +77,15 @@ async def hand_over(old: Subscribers, new: Subscribers, settling_s: float, timeo
     if not names:
         return
     remainders = {name: Remainder() for name in names.values()}
-    await old.perform(HandOver(Step.PAUSE, remainders, timeout_s))
+    await old.perform(HandOver(HandoverStep.PAUSE, remainders, timeout_s))
     # A publisher that still preferred the old member of a queue group would alternate between the two.
     if any(old.subscriptions[name].queue is not None for name in remainders):
         await asyncio.sleep(settling_s)
-    await new.perform(HandOver(Step.SUBSCRIBE, {name: Remainder() for name in names}, timeout_s))
+    await new.perform(HandOver(HandoverStep.SUBSCRIBE, {name: Remainder() for name in names}, timeout_s))
     await asyncio.sleep(settling_s)
     if new.is_serving:
-        remainders |= await old.perform(HandOver(Step.RELEASE, remainders, timeout_s))
+        remainders |= await old.perform(HandOver(HandoverStep.RELEASE, remainders, timeout_s))
     if not new.is_serving:
-        await old.perform(HandOver(Step.RESUME, remainders, timeout_s))
+        await old.perform(HandOver(HandoverStep.RESUME, remainders, timeout_s))
     else:
-        await new.perform(HandOver(Step.RESUME, {name: remainders[names[name]] for name in names}, timeout_s))
+        await new.perform(HandOver(HandoverStep.RESUME, {name: remainders[names[name]] for name in names}, timeout_s))

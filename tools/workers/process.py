@@ -18,7 +18,7 @@ from zmesh.tools.workers import channel
 from zmesh.tools.workers.channel import Drain, Drained, Exited, FatalError, Forked, Load, Loaded, Message, Ready, Stop
 from zmesh.tools.workers.heartbeat import LOOP_OFFSET, TIMESTAMP, open_heartbeat_file
 from zmesh.topics.backend import SubscribeOptions
-from zmesh.topics.handover import Remainder, Step
+from zmesh.topics.handover import HandoverStep, Remainder
 
 # The fork server gets the supervisor's import path, so that both use the same zmesh.
 FORK_SERVER: Final = (
@@ -102,7 +102,7 @@ class WorkerProcess:
         self._unsent = [channel.encode(load)]
         self._writer: asyncio.StreamWriter | None = None
         self._changed = asyncio.Event()
-        self._handed_over: dict[Step, dict[str, Remainder]] = {}
+        self._handed_over: dict[HandoverStep, dict[str, Remainder]] = {}
 
     @property
     def is_serving(self) -> bool:

@@ -144,8 +144,8 @@ class Node:
         self._settling_s = SETTLING_HEARTBEATS * config.effective_timings.heartbeat_interval_s
         self._loop = asyncio.get_running_loop()
         self.thread = LoopThread(self._loop)
-        # ``_member_events`` is created later. That is safe, because the lambda is not called before ``start``.
-        self._environment = environment.open(config, home, lambda notice: self._member_events.notify(notice))
+        # ``member_events`` is created later. That is safe, because the lambda is not called before ``start``.
+        self._environment = environment.open(config, home, lambda notice: self.member_events.notify(notice))
         try:
             self._make_foundation()
             self._make_components(is_state_lazy=is_state_lazy)
@@ -260,7 +260,7 @@ class Node:
 
     def _make_membership(self) -> None:
         """Create the parts that join the mesh and track its membership."""
-        self._member_events = MemberEventHandler(
+        self.member_events = MemberEventHandler(
             self._loop,
             self.plane,
             self.registry,
@@ -568,7 +568,7 @@ class Node:
             self.peer_finder.stop_peer_cache,
             self.peer_finder.stop_discovery,
             self.pairing.close,
-            self._member_events.close,
+            self.member_events.close,
             self._partitions.close,
             self.drainer.close,
             self.agent_manager.health.close,

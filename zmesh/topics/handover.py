@@ -42,7 +42,7 @@ COPY_SKEW_MS: Final = 50
 Fingerprint = tuple[str, int]
 
 
-class Step(enum.Enum):
+class HandoverStep(enum.Enum):
     """The steps of a handover, in their order."""
 
     PAUSE = "pause"
@@ -145,17 +145,17 @@ class Handover:
         if self.handled is not None and message.is_durable:
             self.handled.append(_fingerprint(message))
 
-    async def perform(self, step: Step, remainder: Remainder, timeout_s: float) -> Remainder:
+    async def perform(self, step: HandoverStep, remainder: Remainder, timeout_s: float) -> Remainder:
         """``RELEASE`` waits up to ``timeout_s`` for running events, and returns the remainder that ``RESUME`` takes."""
         if self._mailbox.closed:  # The user's code has closed the agent.
             return Remainder()
-        if step is Step.RELEASE:
+        if step is HandoverStep.RELEASE:
             return await self._release(timeout_s)
-        if step is Step.PAUSE:
+        if step is HandoverStep.PAUSE:
             await self._pause()
         else:
             await self._subscribe()
-        if step is Step.RESUME:
+        if step is HandoverStep.RESUME:
             self.handled = None
             self._set_leaving(is_on=False)
             self.repeats = {}

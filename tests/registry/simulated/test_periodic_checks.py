@@ -18,7 +18,7 @@ def announce(node: Node, kind: MemberEventKind, record: NodeRecord, size: int) -
     """Pass the node a notice of its control plane, about a member that exists nowhere else."""
     event = MemberEvent(kind, record)
     notice = PeerNotice(event=event, host="", curve_public=b"", fingerprint="", is_wide=True, members=size)
-    node._member_events.notify(notice)
+    node.member_events.notify(notice)
 
 
 def with_members(size: int, work) -> object:

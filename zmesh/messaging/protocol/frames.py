@@ -1049,7 +1049,7 @@ class TopicsReport(msgspec.Struct, array_like=True, frozen=True, tag=34):
     is_last: bool
 
 
-class ReleaseConnection(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=40):
+class ReleaseConnection(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=35):
     """Tells a node of revision 7 that the sender has finished querying it, so that it closes its idle connection."""
 
 

@@ -33,7 +33,7 @@ HELD: Final = {
 
 def describe_lock(prefix: str) -> str:
     """What the lock with this prefix is called in messages, or "" if users do not know of it."""
-    kind, name, part, *_ = *prefix.split("/"), "", ""
+    kind, name, part, *_ = f"{prefix}//".split("/")
     return f"{HELD[kind, part]} {name!r}" if (kind, part) in HELD else ""
 
 

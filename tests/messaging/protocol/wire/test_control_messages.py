@@ -30,6 +30,8 @@ def test_a_control_message_is_what_the_page_says(name: str) -> None:
     assert type(control).__struct_config__.tag == meaning[0]
     if name == "doing, of a node that tells no problems":  # only earlier versions write it
         assert control.problems is None
+    elif name == "history, of an earlier version":
+        assert control.waits
     elif name.endswith("of an earlier version"):
         assert control.count == 0
     else:
