@@ -12,9 +12,8 @@ replicas from an epoch.
 
 from __future__ import annotations
 
-from collections import Counter
 import struct
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
