@@ -127,12 +127,13 @@ class Joiner:
             self._incidents.report(IncidentKind.OTHER_MESH, source=address, reason=reason, always=True)
 
     def _report_no_answer(self, seeds: Sequence[str]) -> None:
-        if self._control.statistics().incidents.keys() & PROOFS_OF_ANSWER:
+        statistics = self._control.statistics()
+        if statistics.incidents.keys() & PROOFS_OF_ANSWER:
             return  # a node answered, but refused or cannot dial back, and another incident says so
-        if self._control.statistics().members > 1:
+        if statistics.members > 1:
             return  # this node was admitted, and its busy event loop has not listed the members yet
-        if self._peer_finder.has_local_seed and self._control.statistics().introductions:
-            return  # it has answered, and admits this node together with others that are still starting
+        if statistics.introductions and (self._peer_finder.has_local_seed or self._control.awaited()):
+            return  # a seed has answered, and will admit this node together with others that are still starting
         addresses = ", ".join(seeds)
         reason = f"no node responded at {addresses} within {self._timeout_s:g} s; still trying"
         if self._config.bootstrap and self._home.is_alone():

@@ -694,7 +694,7 @@ class SimulatedControl:
 
     def statistics(self) -> ControlStatistics:
         process = self._process
-        met = len(process.addresses.address_of)
+        met = len(process.addresses.address_of) or len(process.machine.hosts())
         view = process.machine.view
         seen = len(view), view.digest
         return ControlStatistics(process.sent, process.received, 0, 0, 0, 0, met, 0, process.incidents.counts(), *seen)

@@ -12,7 +12,7 @@ import zmesh
 from tests.registry.real.test_initial_sync import AGENT, CALLS, WORK
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import PATIENCE_S, node_of, until
-from zmesh.testing import inspect_node
+from zmesh.testing import Delay, Rule, inspect_node
 
 SILENT = "tcp://late:7650"
 AT_ONCE_S = 0.5  # a node waits 2 s for the initial sync
@@ -71,6 +71,20 @@ async def test_a_node_that_gets_no_answer_reports_it_and_keeps_asking(
     assert f"no node responded at {SILENT} within {waited_s} s" in incident.reason
     await mesh.network("late", preset=preset).join_network()
     await early.registry.wait_for_nodes(2, PATIENCE_S)
+
+
+@simulated
+async def test_a_seed_that_has_answered_and_delays_the_admission_is_not_reported_as_silent(mesh: SimulatedMesh) -> None:
+    seed = await mesh.node("seed")
+    robot = mesh.network("robot")
+    with mesh.simulation.rules(Rule(("robot",), ("seed",), delay=Delay.uniform(0.3, 0.3))):
+        joining = asyncio.create_task(robot.join_network(seed.info().addresses))
+        await until(lambda: robot.is_joined and node_of(robot).control.awaited(), "the handshake is complete")
+    with mesh.simulation.paused("seed"):
+        await joining
+        assert len(robot.registry.nodes()) == 1
+    await robot.registry.wait_for_nodes(2, PATIENCE_S)
+    assert inspect_node(robot).incidents_of("nobody_answered") == []
 
 
 @simulated

@@ -11,6 +11,7 @@ from tests.messaging.groups.simulated.test_observers import Watcher
 from tests.subjects.subscriptions import SubscriptionsSubject
 from tests.support.meshes import simulated
 from tests.support.real_meshes import near_size, node_of
+from zmesh import Timings
 from zmesh.base.records import MAX_LISTED_GROUPS
 from zmesh.messaging.groups.interests.connections import TIDY_INTERVAL_S
 from zmesh.messaging.groups.interests.history import SEGMENT_S
@@ -18,6 +19,7 @@ from zmesh.node import own_record
 from zmesh.testing import Delay, Rule, assert_holds, inspect_node
 
 MIB = 1024 * 1024
+SLOW_HEARTBEATS = Timings(heartbeat_interval_s=10.0, suspect_after_s=30.0, dead_after_s=60.0)
 
 
 @pytest.fixture(autouse=True)
@@ -41,7 +43,7 @@ class Member:
 
 async def fleet(mesh, *names, **settings):
     """Start a seed and these nodes. Returns an agent on the first of them, followed by all of them."""
-    await mesh.node("seed")
+    await mesh.node("seed", **settings)
     networks = [await mesh.node(name, **settings) for name in names]
     await asyncio.sleep(2)
     return await networks[0].register_agent(), *networks
@@ -233,6 +235,32 @@ async def test_messages_that_the_history_has_dropped_are_counted_and_the_retaine
     assert [missed.count for missed in member.missed] == [3]
     (loss,) = robot.losses()
     assert (loss.cause, loss.detail) == ("topic_gap", "the publisher learned of the subscription too late")
+
+
+@simulated
+async def test_the_history_lasts_longer_when_heartbeats_are_slow(mesh):
+    speaker, depot, _ = await fleet(mesh, "depot", "other", timings=SLOW_HEARTBEATS)
+    robot = mesh.network("robot", timings=SLOW_HEARTBEATS)
+    with mesh.simulation.partition("robot"):
+        await robot.join_network(depot.info().addresses)
+        member = await Member.join(robot, "orders")
+        await speaker.publish("orders", b"stop")
+        await asyncio.sleep(3 * SEGMENT_S)
+    await soon(mesh, lambda: member.payloads or member.missed, 100)
+    assert (member.payloads, member.missed) == ([b"stop"], [])
+
+
+@simulated
+async def test_a_leaving_publisher_waits_longer_for_subscriptions_when_heartbeats_are_slow(mesh):
+    speaker, depot, robot, _ = await fleet(mesh, "depot", "robot", "other", timings=SLOW_HEARTBEATS)
+    await asyncio.sleep(30)
+    with mesh.simulation.rules(Rule(("robot",), clog=True)):
+        member = await Member.join(robot, "orders")
+        await speaker.publish("orders", b"last")
+        leaving = asyncio.create_task(depot.leave_network())
+        await asyncio.sleep(3)
+    await leaving
+    assert member.payloads == [b"last"]
 
 
 @simulated
