@@ -10,7 +10,8 @@ nodes and agents as active. The measured time excludes enrolling the nodes and i
 - ``join/60``, ``join/200``: the time to converge, with 1 and with 50 nodes per process.
 - ``fleet/40``, ``fleet/400``: the nodes converge, and go through the phases telemetry, commands, counter, watch, lock
   and quorum of ``harness/fleet.py``. Then every node answers a request, receives a broadcast, and detects a killed
-  process. The descriptors are those of the hub and of one robot, after the commands.
+  process. The descriptors are counted after the commands: for the hub, for the robot with its own process, and as the
+  mean of the others.
 - ``thousand``: the same for 1,000 nodes, with a heartbeat every 10 s.
 """
 
@@ -162,10 +163,10 @@ def run_phases(mesh: WholeMesh) -> dict[str, float]:
         lost = sum(sum(mesh.ask(run_step, step, mesh.nodes)) for step in steps)
         measured[f"{phase}_s"] = time.monotonic() - began
         measured["lost"] += lost
-        hub, robot = mesh.descriptors()
+        hub, robot, mean = mesh.descriptors()
         if phase == "commands":
-            measured |= {"descriptors_of_the_hub": hub, "descriptors_of_a_robot": robot}
-        outcome = f"{lost} lost; the hub has {hub} descriptors, and a robot {robot}"
+            measured |= {"descriptors_of_the_hub": hub, "descriptors_of_a_robot": robot, "descriptors_mean": mean}
+        outcome = f"{lost} lost; the hub has {hub} descriptors, the last robot {robot}, and the others {mean}"
         print(f"  {mesh.nodes} nodes, {phase}: {measured[f'{phase}_s']:.1f} s, {outcome}", flush=True)
     return measured
 

@@ -415,6 +415,7 @@ UNITS = {
     "connections_per_node": "",
     "descriptors_of_the_hub": "",
     "descriptors_of_a_robot": "",
+    "descriptors_mean": "",
     "telemetry_s": "s",
     "commands_s": "s",
     "counter_s": "s",

@@ -188,10 +188,10 @@ class WholeMesh:
                     used[name] += int((thread / "schedstat").read_text().split()[0]) / 1e6
         return used
 
-    def descriptors(self) -> tuple[int, int]:
-        """Return the number of open file descriptors of the first node and of the last one."""
-        first, *_, last = (sum(1 for _ in Path(f"/proc/{pid}/fd").iterdir()) for pid in self.pipes)
-        return first, last
+    def descriptors(self) -> tuple[int, int, int]:
+        """Return the number of open file descriptors of the first node, of the last one, and the mean of all others."""
+        first, *shared, last = (sum(1 for _ in Path(f"/proc/{pid}/fd").iterdir()) for pid in self.pipes)
+        return first, last, sum(shared) // max(1, self.nodes - 2)
 
     def pss_mb(self) -> float:
         """Return the total memory of all processes. A shared page is divided among the processes that use it (PSS)."""
