@@ -16,7 +16,7 @@ def test_messages_are_read_and_written_as_specified():
     for data, meaning in vectors.values():
         assert msgpack.packb(meaning) == data == encode(decode_message(data))
     (value,) = decode_message(vectors["retained-write"][0]).values
-    assert (value.key, value.number, value.ordered_at_ms, value.ttl_ms) == ("night", 40, 1700000001005, 60000)
+    assert (value.key, value.number, value.ordered_at_us, value.ttl_ms) == ("night", 40, 1700000001005250, 60000)
 
 
 def test_malformed_message_is_refused():

@@ -501,6 +501,11 @@ class Clock:
         """The wall clock at a true time, in ms since the epoch."""
         return EPOCH_MS + round((self.read(true_s) + self._wall_error_s) * 1000)
 
+    def wall_ns(self, true_s: float) -> int:
+        """The wall clock in ns. It is always within the millisecond that ``wall_ms`` rounds to."""
+        exact_ms = (self.read(true_s) + self._wall_error_s) * 1000
+        return self.wall_ms(true_s) * 1_000_000 + int((exact_ms - round(exact_ms) + 0.5) * 999_999)
+
     def drift(self, true_s: float, rate: float) -> None:
         """Run at ``rate`` from now on; 1.0 is right."""
         require(rate > 0.0, "a clock's rate must be positive")

@@ -295,7 +295,7 @@ class SimulatedTransports:
     lease_clock = clock
 
     def wall_ns(self) -> int:
-        return self._host.wall_ms * 1_000_000
+        return self._host.clock.wall_ns(self._host.world.now)
 
     def connection_to(self, fingerprint: str) -> str:
         return ""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
+from itertools import permutations
 
 import pytest
 
@@ -53,6 +54,50 @@ async def test_late_subscriber_gets_only_the_newest_value_whatever_the_clocks_sa
     await asyncio.sleep(1)
     for node in (a, b, c):
         assert await retained(node, "setpoints.*", newest=newest) == [22] * 4
+
+
+@simulated
+async def test_newest_of_several_values_within_one_millisecond_is_retained(mesh):
+    nodes = [await mesh.node(name) for name in "abc"]
+    for node in nodes:
+        await node.topic("warm.up").publish(0, retain=True)
+    for number, order in enumerate(permutations(nodes)):
+        await asyncio.sleep(1)
+        for value, node in enumerate(order):
+            await node.topic(f"levels.{number}").publish(value, retain=True, ttl_s=60 if number % 2 else None)
+            await asyncio.sleep(0.0001)
+    await asyncio.sleep(1)
+    assert await retained(nodes[0], "levels.*") == [2] * 6
+
+
+@pytest.mark.parametrize("ttl_s", [0.01, 2])
+@simulated
+async def test_delayed_event_is_followed_by_the_newer_value_even_if_that_has_expired(mesh, ttl_s):
+    a, b = await mesh.pair()
+    await a.topic("level").publish(0, retain=True)
+    async with b.topic("level").subscribe(last_values=True) as events:
+        await asyncio.sleep(1)
+        with mesh.simulation.partition("a"):
+            await a.topic("level").publish(18, retain=True)
+            await asyncio.sleep(0.1)
+            await b.topic("level").publish(22, retain=True, ttl_s=ttl_s)
+            await asyncio.sleep(0.5)
+        assert [event.value for event in await received(events, 20)] == [0, 22, 18, 22]
+    assert await retained(a, "level") == []
+
+
+@pytest.mark.parametrize(("outage_s", "expected"), [(40, [22]), (65, [])])
+@simulated
+async def test_missed_value_corrects_a_subscriber_until_a_minute_after_its_expiry(mesh, outage_s, expected):
+    _, valve = await mesh.pair()
+    script = await mesh.node("script", client=True)
+    async with valve.topic("level").subscribe(last_values=True) as events:
+        await script.topic("level").publish(18, retain=True)
+        assert (await events.receive(5)).value == 18
+        with mesh.simulation.partition("b"):
+            await script.topic("level").publish(22, retain=True, ttl_s=1)
+            await asyncio.gather(script.leave_network(), asyncio.sleep(outage_s))
+        assert [event.value for event in await received(events, 20)] == expected
 
 
 @simulated
@@ -334,13 +379,20 @@ async def test_released_client_does_not_hold_up_writes(mesh):
 
 @pytest.mark.slow
 @simulated
-async def test_typed_topics_beyond_the_limit_of_the_memory_are_kept_in_the_store(mesh):
+async def test_topics_beyond_the_limit_of_the_memory_are_evicted_only_if_the_store_has_them(mesh):
     a = await mesh.node("a")
+    # The store declines the last map and all orders in its shard, which is full, and the plan, which is too large.
+    for key in range(35):
+        await a.topic("maps").publish(bytes(1_000_000), key=str(key), retain=True)
+        await asyncio.sleep(0.5)
+    await a.topic("plan").publish(bytes(1024 * 1024), retain=True)
     for number in range(10_500):
         await a.topic(f"orders.{number}").publish(number, retain=True)
     await a.topic("alarm").publish(True)
     assert sorted(await retained(a, "orders.*")) == list(range(10_500))
-    assert limits(a) == []
+    assert len(await retained(a, "maps")) == 35
+    assert await retained(a, "plan") == [bytes(1024 * 1024)]
+    assert ["shard" in reason for reason in limits(a)] == [True]
 
 
 @pytest.mark.slow

@@ -104,7 +104,7 @@ def report_retained_topics(incidents: IncidentLog, source: str, topics: int, lim
         return
     reason = (
         f"the retained values of {topics:,} topics exist only in this node's memory, and beyond {limit:,} it refuses "
-        "new retained topics: use keys instead of topics, or clear old values. Typed topics have no such limit if a "
-        "node may store shared state, and no member runs version 0.6 or earlier"
+        "new retained topics: use keys instead of topics, or clear old values. Typed topics have no such limit if "
+        "their values fit into the store, a node may store shared state, and no member runs version 0.6 or earlier"
     )
     incidents.begin(IncidentKind.RETAINED_LIMIT, source=source, reason=reason)

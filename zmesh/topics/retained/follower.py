@@ -22,7 +22,14 @@ from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.security.policy.rules import Act
 from zmesh.state.protocol.crdt import SHARDS
 from zmesh.topics.retained.channel import RetainedChannel
-from zmesh.topics.retained.messages import PAGE_BYTES, ReadValues, RegisterId, RetainedValue, shard_of_topic
+from zmesh.topics.retained.messages import (
+    CORRECTION_MS,
+    PAGE_BYTES,
+    ReadValues,
+    RegisterId,
+    RetainedValue,
+    shard_of_topic,
+)
 
 T = TypeVar("T")
 POLL_S: Final = 2.0
@@ -42,7 +49,7 @@ class EventVersion(Struct, frozen=True, gc=False):
 
     id_prefix: str
     number: int
-    ordered_at_ms: int
+    ordered_at_us: int
 
     def is_same(self, other: EventVersion) -> bool:
         return self.number == other.number and self.id_prefix == other.id_prefix
@@ -50,7 +57,7 @@ class EventVersion(Struct, frozen=True, gc=False):
     def follows(self, other: EventVersion) -> bool:
         if self.id_prefix == other.id_prefix:
             return self.number > other.number
-        return (self.ordered_at_ms, self.id_prefix) > (other.ordered_at_ms, other.id_prefix)
+        return (self.ordered_at_us, self.id_prefix) > (other.ordered_at_us, other.id_prefix)
 
 
 class RetainedFollower:
@@ -173,7 +180,7 @@ class RetainedFollower:
         if register in self._stored and self._stored[register][1].supersedes(value):
             return
         id_prefix = id_prefix_of(value.node_id, value.incarnation, topic_of(value.topic))
-        version = EventVersion(id_prefix, value.number, value.ordered_at_ms)
+        version = EventVersion(id_prefix, value.number, value.ordered_at_us)
         self._stored[register] = version, value
         self._changed[register] = None
         if register in self._received and self._received[register].is_same(version):
@@ -203,7 +210,7 @@ class RetainedFollower:
             stored = self._stored.get(register)
             if origin is not None and origin.group is not None and (stored or self._is_followed(origin.group)):
                 # An event cannot be from the future, whatever its publisher's clock says.
-                version = EventVersion(origin.id_prefix, message._number, min(message.timestamp, now_ms))
+                version = EventVersion(origin.id_prefix, message._number, min(message.timestamp, now_ms) * 1000)
                 if stored is not None and stored[0].is_same(version):
                     version = stored[0]
                 last = self._received.get(register)
@@ -222,32 +229,38 @@ class RetainedFollower:
     # -- delivering stored values --------------------------------------------------------------------------------------
 
     def _is_behind(self, register: RegisterId) -> bool:
+        if register not in self._stored:
+            return False
+        version, value = self._stored[register]
         last = self._received.get(register)
-        return register in self._stored and (last is None or self._stored[register][0].follows(last))
+        now_ms = self._runtime.wall_ms() + self._offset_ms
+        if last is None:
+            return value.is_alive(now_ms)
+        # A value with a short ttl expires before it is overdue. The agent must still not end on the event before it.
+        return version.follows(last) and value.is_alive(now_ms - CORRECTION_MS)
 
     def _deliver_overdue(self) -> None:
         """Deliver the values that the agent has lacked since the last poll. Newer ones may still be on their way."""
         # A subscriber that has stopped reading gets no more values, so that its mailbox stays bounded.
         if not self._unread_bytes:
             self._deliver([each for each, last in self._behind.items() if self._received.get(each) == last])
-        now_ms = self._runtime.wall_ms() + self._offset_ms
         behind = filter(self._is_behind, chain(self._behind, self._changed))
-        self._behind = {each: self._received.get(each) for each in behind if self._stored[each][1].is_alive(now_ms)}
+        self._behind = {each: self._received.get(each) for each in behind}
         self._changed = {}
         if max(len(self._received), len(self._stored)) > self._forget_at:
-            self._stored = {each: stored for each, stored in self._stored.items() if stored[1].is_alive(now_ms)}
+            since_ms = self._runtime.wall_ms() + self._offset_ms - CORRECTION_MS
+            self._stored = {each: stored for each, stored in self._stored.items() if stored[1].is_alive(since_ms)}
             self._received = {each: last for each, last in self._received.items() if each in self._stored}
             self._forget_at = len(self._stored) + MAX_UNSTORED_KEYS
 
     def _deliver(self, registers: list[RegisterId]) -> None:
-        now_ms = self._runtime.wall_ms() + self._offset_ms
         due = [self._stored[register] for register in registers if self._is_behind(register)]
-        due.sort(key=lambda stored: (stored[0].ordered_at_ms, stored[0].number))
+        due.sort(key=lambda stored: (stored[0].ordered_at_us, stored[0].number))
         patterns = [each for each in self._cursors if self._is_member(each) and self._may_subscribe(each)]
         messages: list[ReceivedMessage] = []
         size = 0
         for version, value in due:
-            if value.is_alive(now_ms) and any(matches(pattern, value.topic) for pattern in patterns):
+            if any(matches(pattern, value.topic) for pattern in patterns):
                 messages += self._messages_of(version, value)
                 size += value.size
             if size >= PAGE_BYTES:

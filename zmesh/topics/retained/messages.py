@@ -20,6 +20,9 @@ MAX_PAYLOAD_BYTES: Final = 1024 * 1024
 PAGE_BYTES: Final = 256 * 1024
 # A value's fields other than its topic, key and payload take at most about this much.
 FIELD_BYTES: Final = 64
+# For this long after a value has expired, it still corrects subscribers whose last event it has superseded. That covers
+# two polls of an idle subscriber.
+CORRECTION_MS: Final = 60_000
 
 _Topic = Annotated[str, Meta(min_length=1, max_length=GROUP_NAME_BYTES)]
 _Key = Annotated[str, Meta(max_length=255)]
@@ -47,9 +50,10 @@ class RetainedValue(Struct, array_like=True, frozen=True, gc=False):
     incarnation: Count
     from_agent: Annotated[int, Meta(ge=0)]
     number: Count
-    # The time of publication, by the publisher's clock and by the server's. Only the latter orders publishers.
+    # The time of publication, by the publisher's clock and by the server's. Only the latter orders publishers. It is in
+    # microseconds, because a program can publish through two machines within one millisecond.
     published_at_ms: _Milliseconds
-    ordered_at_ms: _Milliseconds
+    ordered_at_us: Annotated[int, Meta(ge=0, lt=1 << 60)]
     # With 0, the value never expires.
     ttl_ms: _Milliseconds
     classes: Annotated[str, Meta(max_length=MAX_TRACE_CHARS)] = ""
@@ -59,7 +63,7 @@ class RetainedValue(Struct, array_like=True, frozen=True, gc=False):
         return len(self.topic) + len(self.key) + len(self.payload) + len(self.classes) + FIELD_BYTES
 
     def is_alive(self, now_ms: int) -> bool:
-        return self.payload != b"" and (not self.ttl_ms or now_ms < self.ordered_at_ms + self.ttl_ms)
+        return self.payload != b"" and (not self.ttl_ms or now_ms < self.ordered_at_us // 1000 + self.ttl_ms)
 
     def has_publisher_of(self, other: RetainedValue) -> bool:
         return self.node_id == other.node_id and self.incarnation == other.incarnation
@@ -68,7 +72,7 @@ class RetainedValue(Struct, array_like=True, frozen=True, gc=False):
         """Values of one process are ordered by their numbers, so a change of its clock cannot reorder them."""
         if self.has_publisher_of(other):
             return self._rank() > other._rank()
-        return (self.ordered_at_ms, self.node_id) > (other.ordered_at_ms, other.node_id)
+        return (self.ordered_at_us, self.node_id) > (other.ordered_at_us, other.node_id)
 
     def _rank(self) -> tuple[int, bool, int, int]:
         """A tombstone has the number of the message before it. A ttl may be written after its value."""
@@ -96,6 +100,7 @@ class ServerReply(Struct, array_like=True, frozen=True, tag=2):
     ticket: Count
     now_ms: _Milliseconds
     is_refused: bool = False
+    # After a write, these are the values whose registers have no payload. Their own payloads are left out.
     values: list[RetainedValue] = []
     # These are the cursors that have advanced.
     cursors: dict[_Shard, Count] = {}

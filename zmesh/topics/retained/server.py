@@ -21,6 +21,7 @@ from zmesh.security.policy.rules import Act
 from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, Shard, shard_of
 from zmesh.topics.retained.channel import RetainedChannel
 from zmesh.topics.retained.messages import (
+    CORRECTION_MS,
     KEY_PREFIX,
     PAGE_BYTES,
     ReadValues,
@@ -42,7 +43,7 @@ TOMBSTONE_MS: Final = 24 * 3600 * 1000
 MAX_SHARD_BYTES: Final = 32 * 1024 * 1024
 REGISTER_BYTES: Final = 1024
 # A stored time that is this far ahead comes from a wrong clock. A value that is at most this old then supersedes it.
-CLOCK_TOLERANCE_MS: Final = 1000
+CLOCK_TOLERANCE_US: Final = 1_000_000
 # If the store is slow, requests pile up. Further ones are refused, and their senders try another server.
 MAX_OPEN_REQUESTS: Final = 4096
 
@@ -188,7 +189,7 @@ class RetainedServer:
                     return ServerReply(request.ticket, now_ms, False, values, cursors, has_more=True)
                 cursors[number] = position
                 if matches(request.pattern, value.topic):
-                    values.append(value if value.is_alive(now_ms) else replace(value, payload=b""))
+                    values.append(value if value.is_alive(now_ms - CORRECTION_MS) else replace(value, payload=b""))
                     size += values[-1].size
         return ServerReply(request.ticket, now_ms, False, values, cursors)
 
@@ -198,40 +199,45 @@ class RetainedServer:
         if None in verdicts.values():
             return self._refusal(request)
         shards = {topic: shard_of_topic(topic) for topic in topics if verdicts[topic]}
+        unstored = []
         if shards:
             numbers = dict.fromkeys(shards.values())
             await self._open(numbers)
             values = [value for value in request.values if value.topic in shards and value.node_id == node_id]
             superseded = [self._put(shards[value.topic], value) for value in values]
+            for value in values:
+                stored = self._indexes[shards[value.topic]].get((value.topic, value.key))
+                if stored is None or not stored.payload:
+                    unstored.append(replace(value, payload=b""))
             for number in numbers:
                 self._report_size(number)
             await self._store.flushed()
             self._notify_publishers(filter(None, superseded))
-        return ServerReply(request.ticket, self._runtime.wall_ms())
+        return ServerReply(request.ticket, self._runtime.wall_ms(), values=unstored)
 
     def _put(self, number: int, value: RetainedValue) -> RetainedValue | None:
         """Store a value unless its register has a newer one. Returns the loser, if it is from another publisher."""
         index = self._indexes[number]
         register = value.topic, value.key
         stored = index.get(register)
-        now_ms = self._runtime.wall_ms()
-        ordered_at_ms = min(value.ordered_at_ms, now_ms)
+        now_us = self._runtime.wall_ns() // 1000
+        ordered_at_us = min(value.ordered_at_us, now_us)
         superseded = None
         if stored is not None and value.has_publisher_of(stored):
             if not value.supersedes(stored):
                 return None
-            ordered_at_ms = max(ordered_at_ms, stored.ordered_at_ms)
+            ordered_at_us = max(ordered_at_us, stored.ordered_at_us)
         elif stored is not None:
-            is_clock_wrong = stored.ordered_at_ms > now_ms + CLOCK_TOLERANCE_MS
-            if ordered_at_ms < (now_ms - CLOCK_TOLERANCE_MS if is_clock_wrong else stored.ordered_at_ms):
+            is_clock_wrong = stored.ordered_at_us > now_us + CLOCK_TOLERANCE_US
+            if ordered_at_us < (now_us - CLOCK_TOLERANCE_US if is_clock_wrong else stored.ordered_at_us):
                 return value
-            ordered_at_ms = max(ordered_at_ms, stored.ordered_at_ms + 1)
+            ordered_at_us = max(ordered_at_us, stored.ordered_at_us + 1)
             superseded = stored
         if stored is None and index.size >= MAX_SHARD_BYTES:
             return None
         payload = value.payload if index.size < 2 * MAX_SHARD_BYTES else b""
-        value = replace(value, ordered_at_ms=ordered_at_ms, payload=payload)
-        expires_ms = now_ms + value.ttl_ms + TOMBSTONE_MS if value.ttl_ms or not payload else 0
+        value = replace(value, ordered_at_us=ordered_at_us, payload=payload)
+        expires_ms = now_us // 1000 + value.ttl_ms + TOMBSTONE_MS if value.ttl_ms or not payload else 0
         key = KEY_PREFIX + value.topic
         index.shard.put(key, ItemKind.REGISTER, value.key.encode(), encode(value), self._store.stamp(), expires_ms)
         index.set(register, value)

@@ -17,6 +17,7 @@ from zmesh.messaging.groups.retention import MAX_KEYS, report_retained_topics
 from zmesh.messaging.protocol.topics import RetainedMessage, RetainedStore
 from zmesh.topics.retained.channel import RetainedChannel
 from zmesh.topics.retained.messages import (
+    CORRECTION_MS,
     MAX_PAYLOAD_BYTES,
     PAGE_BYTES,
     RegisterId,
@@ -53,6 +54,11 @@ class RetainedWriter:
         # The retained topics, oldest first.
         self._topics: dict[str, None] = {}
         self._pending: dict[RegisterId, RetainedMessage] = {}
+        # A timestamp has whole milliseconds, so this has the exact time of publication of the pending messages. One
+        # that is written again has no entry: it counts from the start of its millisecond, and cannot win a second race.
+        self._published_at_us: dict[RegisterId, int] = {}
+        # The store has declined these values, because they are too large or their shard is full.
+        self._declined: set[RegisterId] = set()
         # For each value with a ttl, this has the message's number, the ttl in ms, and the timer that drops it.
         self._ttls: dict[RegisterId, tuple[int, int, asyncio.TimerHandle]] = {}
         self._has_pending = asyncio.Event()
@@ -67,19 +73,38 @@ class RetainedWriter:
         """Retain and store the topic's messages from now on."""
         if len(self._topics) >= MAX_GROUPS:
             await self.flush()
-            unstored = self._unstored_topics()
+            unstored = self._declined_topics() | self._pending_topics()
             for stored in [each for each in self._topics if each not in unstored][:EVICTED_TOPICS]:
                 del self._topics[stored]
                 self._groups.forget_last_values(stored)
         self._topics[topic] = None
-        self._groups.retain_last_values(topic, self._add)
+        self._groups.retain_last_values(topic, self._add_published)
 
-    def _unstored_topics(self) -> set[str]:
+    def _pending_topics(self) -> set[str]:
         return {topic for (topic, _), message in self._pending.items() if message.payload}
+
+    def _declined_topics(self) -> set[str]:
+        self._declined = set(filter(self._is_in_memory, self._declined))
+        return {topic for topic, _ in self._declined}
+
+    def _is_in_memory(self, register: RegisterId) -> bool:
+        topic, key = register
+        memory = self._memory_of(topic)
+        return memory is not None and memory.last_of(key) is not None
 
     def _memory_of(self, topic: str) -> RetainedStore | None:
         published = self._groups.publisher.published.get(topic)
         return None if published is None else published.retained
+
+    def _add_published(self, topic: str, messages: Iterable[RetainedMessage]) -> None:
+        now_us = self._runtime.wall_ns() // 1000
+        for message in messages:
+            self._published_at_us[topic, message.key] = min(now_us, message.timestamp * 1000 + 999)
+            self._add(topic, [message])
+
+    def _remove_pending(self, register: RegisterId) -> None:
+        del self._pending[register]
+        self._published_at_us.pop(register, None)
 
     def _add(self, topic: str, messages: Iterable[RetainedMessage]) -> None:
         for message in messages:
@@ -104,11 +129,13 @@ class RetainedWriter:
             self._ttls.pop(register)[2].cancel()
 
     def _expire(self, topic: str, key: str) -> None:
-        number, _, _ = self._ttls.pop((topic, key))
+        number, ttl_ms, _ = self._ttls.pop((topic, key))
         self._drop(topic, key, number)
         message = self._pending.get((topic, key))
         if message is not None and message.number == number:
-            self._pending[topic, key] = replace(message, payload=b"")
+            # The value is still written with its payload, so that it can correct subscribers.
+            timer = self._runtime.loop.call_later(CORRECTION_MS / 1000, self._expire, topic, key)
+            self._ttls[topic, key] = number, ttl_ms, timer
 
     def _drop(self, topic: str, key: str, number: int) -> None:
         if memory := self._memory_of(topic):
@@ -122,7 +149,7 @@ class RetainedWriter:
         number = self._groups.publisher.next_number(topic) - 1
         self._drop(topic, key, number)
         self._cancel_ttl((topic, key))
-        self._add(topic, [RetainedMessage(number, self._runtime.wall_ms(), from_agent, key, b"")])
+        self._add_published(topic, [RetainedMessage(number, self._runtime.wall_ms(), from_agent, key, b"")])
         await self.flush()
 
     def _receive_superseded(self, node_id: str, notice: ValuesSuperseded) -> None:
@@ -144,11 +171,12 @@ class RetainedWriter:
                 self._add_all()
             self._has_pending.clear()
             is_written = await self.flush()
+            unstored = self._declined_topics()
             if not is_written:
                 self._has_pending.set()
                 self._limit_pending()
-            unstored = 0 if is_written else len(self._unstored_topics())
-            report_retained_topics(self._runtime.incidents, "typed topics", unstored, MAX_GROUPS)
+                unstored |= self._pending_topics()
+            report_retained_topics(self._runtime.incidents, "typed topics", len(unstored), MAX_GROUPS)
             await asyncio.sleep(WRITE_INTERVAL_S if is_written else RETRY_S)
 
     def _add_all(self) -> None:
@@ -158,13 +186,17 @@ class RetainedWriter:
 
     def _limit_pending(self) -> None:
         """While the store is unavailable, the limits of the memory also apply to the values that wait for it."""
+        for register, message in list(self._pending.items()):
+            if not message.payload or self._is_in_memory(register):
+                continue
+            if register in self._ttls:
+                # An expired value must still supersede the stored one.
+                self._pending[register] = replace(message, payload=b"")
+            else:
+                self._remove_pending(register)
         tombstones = [register for register, message in self._pending.items() if not message.payload]
         for register in tombstones[:-MAX_PENDING_TOMBSTONES]:
-            del self._pending[register]
-        for (topic, key), message in list(self._pending.items()):
-            memory = self._memory_of(topic)
-            if message.payload and (memory is None or memory.last_of(key) is None):
-                del self._pending[topic, key]
+            self._remove_pending(register)
 
     async def flush(self, server: str | None = None) -> bool:
         """Try once to write all pending values, by default to the servers of their shards. Returns whether all are."""
@@ -194,11 +226,14 @@ class RetainedWriter:
                     page[register] = self._pending[register]
                     values.append(self._value_of(register, page[register], channel.offset_ms(server)))
                     size += values[-1].size
-            if not await channel.request(server, partial(WriteValues, values=values)):
+            reply = await channel.request(server, partial(WriteValues, values=values))
+            if reply is None:
                 return False
+            self._declined.difference_update(page)
+            self._declined.update((value.topic, value.key) for value in reply.values)
             for register, message in page.items():
                 if self._pending.get(register) is message:
-                    del self._pending[register]
+                    self._remove_pending(register)
         return True
 
     def _value_of(self, register: RegisterId, message: RetainedMessage, offset_ms: int) -> RetainedValue:
@@ -213,6 +248,7 @@ class RetainedWriter:
             runtime.incidents.report(IncidentKind.RETAINED_LIMIT, source=topic, reason=reason)
             payload = b""
         ttl = self._ttls.get(register)
+        published_at_us = self._published_at_us.get(register, message.timestamp * 1000)
         return RetainedValue(
             topic,
             key,
@@ -223,7 +259,7 @@ class RetainedWriter:
             message.from_agent,
             message.number,
             published_at_ms=message.timestamp,
-            ordered_at_ms=max(0, message.timestamp + offset_ms),
+            ordered_at_us=max(0, published_at_us + offset_ms * 1000),
             ttl_ms=ttl[1] if ttl is not None and ttl[0] == message.number else 0,
             classes=message.classes,
         )
