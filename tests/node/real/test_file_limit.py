@@ -87,7 +87,7 @@ def test_a_node_without_descriptors_stays_idle_says_so_and_recovers(home, loop):
                     publisher = await late.register_agent()
                     for _ in range(3):
                         await publisher.publish("orders", b"")
-                    async with asyncio.timeout(10):
+                    async with asyncio.timeout(PATIENCE_S):
                         while await robot.cpu_share() > 0.05:
                             pass
                     knock(stack, robot, home)
