@@ -33,6 +33,7 @@ from zmesh.messaging.groups.interests.announcement import PublisherAnnouncement
 from zmesh.messaging.groups.interests.connections import PublisherConnections, max_unicast_bytes_of
 from zmesh.messaging.groups.interests.history import FrameHistory
 from zmesh.messaging.groups.interests.invitations import Invitations
+from zmesh.messaging.groups.interests.new_queues import NewQueues
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
     CONFLATED,
@@ -206,6 +207,7 @@ class Groups:
         self._connections = PublisherConnections(
             runtime, unicast, self.subscriptions, self._observers, self._away, record.set_subscriptions
         )
+        self._new_queues = NewQueues(runtime, unicast, queues, self._connections)
         self._peers = self._connections.peers
         self._started_at = runtime.clock()
         self._pause_at = 0.0
@@ -600,6 +602,14 @@ class Groups:
         finally:
             self._connections.joined(topic)
 
+    async def wait_until_queue_is_known(self, agent_id: int, group: str, queue: str) -> None:
+        """Wait until the publishers know the queue group that an agent has just joined.
+
+        ``join`` does not include this wait, because a program that starts many members would wait for each in turn.
+        """
+        await self._wait_for_peers()
+        await self._new_queues.wait(agent_id, group, queue, is_wide=self._is_wide)
+
     async def _wait_for_peers(self) -> None:
         wait_s = self._started_at + STARTUP_WAIT_S - self._runtime.clock()
         if wait_s > 0:
@@ -822,7 +832,8 @@ class Groups:
         """Record the size of the mesh, which decides who connects in advance, and how fast a record spreads."""
         self._connections.mesh_size = members
         spread_s = SPREAD_S + min(MAX_BATCH_S, BATCH_S_PER_MEMBER * members)
-        self._history.spread_s = spread_s * self._runtime.timeout_scale if self._is_wide else 0.0
+        self._new_queues.spread_s = spread_s * self._runtime.timeout_scale
+        self._history.spread_s = self._new_queues.spread_s if self._is_wide else 0.0
 
     def peer_away(self, node_id: str) -> None:
         """Mark a peer as dead or departed, so that publishing and subscribing do not wait for it."""

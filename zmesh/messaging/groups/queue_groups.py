@@ -84,6 +84,11 @@ class Queues:
     def exist_for(self, group: str) -> bool:
         return bool(self._registry.queues_of(group))
 
+    def members_since_ms(self, group: str, queue: str) -> dict[int, int]:
+        """Map the members that get a queue group's messages to when they were registered, by their own wall clocks."""
+        members = self._registry.members((group, queue))
+        return {agent_id: self._registry.agents_of(node_id)[agent_id].since_ms for agent_id, node_id, _ in members}
+
     async def publish(
         self, from_agent: int, group: str, payload: bytes, key: str, priority: int, encoding: Encoding, classes: str
     ) -> Sequence[QueuedMessage]:

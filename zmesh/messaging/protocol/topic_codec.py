@@ -153,6 +153,22 @@ class Withdrawal(Struct, array_like=True, frozen=True, gc=False, tag=9):
     """Tells a publisher that the sender has disconnected, and needs a new invitation."""
 
 
+class QueueQuery(Struct, array_like=True, frozen=True, gc=False, tag=10):
+    """Asks whether a publisher lists a member of a queue group that was registered at ``since_ms`` or later."""
+
+    group: _Group
+    queue: _Group
+    since_ms: _Timestamp
+
+
+class QueueConfirmation(Struct, array_like=True, frozen=True, gc=False, tag=11):
+    """Repeats a ``QueueQuery`` whose answer is yes. Other queries get no answer."""
+
+    group: _Group
+    queue: _Group
+    since_ms: _Timestamp
+
+
 def decode_retained_record(data: bytes) -> RetainedRecord:
     """Raises only ``ProtocolViolation``."""
     try:
@@ -172,6 +188,8 @@ UnicastMessage = (
     | CatchUpRequest
     | CatchUpReply
     | Withdrawal
+    | QueueQuery
+    | QueueConfirmation
 )
 
 _decoder = LateDecoder(UnicastMessage)

@@ -147,6 +147,11 @@ class PublisherConnections:
         """
         return self.mesh_size <= FEW_MEMBERS and not (self.is_client or record.client)
 
+    def live_publishers(self) -> list[NodeRecord]:
+        """Return the records of the live peers to which this node is connected."""
+        node_ids = () if self._is_closed else self._subscriptions.peers
+        return [self.peers[node_id][0] for node_id in node_ids if node_id not in self._away]
+
     def update_peer(self, record: NodeRecord, address: PeerAddress | None) -> None:
         """Follow a peer's latest record. ``address`` is that of its publish socket, if known."""
         self._unlist(record.node_id)
