@@ -44,6 +44,7 @@ class Join(_Message, frozen=True):
     is_drained: bool
     is_replacement: bool  # another worker stops when this one is ready, so all callers must know this one by then
     successors: tuple[str, ...] = ()  # these subscribers wait for ``HandOver``
+    former_patterns: dict[str, str] = {}  # for each durable subscriber whose pattern has changed
     only_delivers: bool = False  # deliver what the journal has, and exit
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import Protocol
+from collections.abc import Iterable, Mapping
+from typing import Final, Protocol
 
 from zmesh import Agent, AgentNetwork
+from zmesh.base.wildcards import overlaps
 from zmesh.errors import Refused
 from zmesh.node.network import node_of
 from zmesh.tools.workers.channel import HandOver
@@ -14,6 +15,8 @@ from zmesh.topics.backend import SubscribeOptions
 from zmesh.topics.handover import Handover, HandoverStep, Remainder, StandIn, follows_state
 
 Subscriptions = Mapping[str, SubscribeOptions]  # by the name of the subscriber
+
+STARTUP_S: Final = 86_400.0  # A worker answers its first order after its startup code, which may take very long.
 
 
 class Subscribers(Protocol):
@@ -62,13 +65,54 @@ async def perform(handovers: Mapping[str, Handover], order: HandOver) -> dict[st
 
 
 def predecessors(old: Subscriptions, new: Subscriptions) -> dict[str, str]:
-    """Map each new subscriber to the old one that it replaces. It may have another name or other options, not both."""
+    """Map each new subscriber to the old one that it replaces.
+
+    It has the same name, or the same options. Otherwise both are durable, with the same queue name and overlapping
+    patterns, and neither has another such match.
+    """
     found = {name: name for name in new if name in old and follows_state(old[name]) == follows_state(new[name])}
     for name, subscription in new.items():
         renamed = (each for each in old if each not in found.values() and old[each] == subscription)
         if name not in found and (former := next(renamed, None)) is not None:
             found[name] = former
+    pairs = [
+        (name, former)
+        for name in new.keys() - found.keys()
+        for former in old.keys() - found.values()
+        if _may_replace_group(old[former], new[name])
+    ]
+    for name, former in pairs:
+        if sum(1 for each in pairs if each[0] == name or each[1] == former) == 1:
+            found[name] = former
     return found
+
+
+def _may_replace_group(old: SubscribeOptions, new: SubscribeOptions) -> bool:
+    return old.durable and new.durable and old.queue == new.queue and overlaps(old.topic, new.topic)
+
+
+def former_patterns(running: Iterable[Subscriptions], new: Subscriptions) -> dict[str, str]:
+    """Map each new subscriber to the pattern of the durable queue group that it replaces in the running workers."""
+    continued = {(each.topic, each.queue) for each in new.values()}
+    return {
+        name: old[former].topic
+        for old in running
+        for name, former in predecessors(old, new).items()
+        if _may_replace_group(old[former], new[name]) and (old[former].topic, old[former].queue) not in continued
+    }
+
+
+async def hand_over_state(old: Subscribers, new: Subscribers, timeout_s: float) -> None:
+    """Start the subscribers that follow state, as soon as their worker has started and their predecessors have paused.
+
+    They cannot wait for ``hand_over``, because the worker's calls and health checks may need their values.
+    """
+    names = predecessors(old.subscriptions, new.subscriptions)
+    names = {name: former for name, former in names.items() if follows_state(new.subscriptions[name])}
+    if names and await new.perform(HandOver(HandoverStep.SUBSCRIBE, {name: Remainder() for name in names}, STARTUP_S)):
+        remainders = {name: Remainder() for name in names.values()}
+        remainders |= await old.perform(HandOver(HandoverStep.PAUSE, remainders, timeout_s))
+        await new.perform(HandOver(HandoverStep.RESUME, {name: remainders[names[name]] for name in names}, timeout_s))
 
 
 async def hand_over(old: Subscribers, new: Subscribers, settling_s: float, timeout_s: float) -> None:

@@ -28,7 +28,14 @@ from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers.channel import Join, Load, Ready, Stop, Unhealthy
 from zmesh.tools.workers.fork_server import ORPHAN_POLL_S, ORPHAN_TIMEOUT_S
 from zmesh.tools.workers.former_workers import FormerWorkers
-from zmesh.tools.workers.handover import StandIns, Subscribers, hand_over, predecessors
+from zmesh.tools.workers.handover import (
+    StandIns,
+    Subscribers,
+    former_patterns,
+    hand_over,
+    hand_over_state,
+    predecessors,
+)
 from zmesh.tools.workers.monitor import HangMonitor
 from zmesh.tools.workers.names import worker_number, worker_prefix, worker_settings
 from zmesh.tools.workers.process import ForkServer, WorkerFailed, WorkerProcess
@@ -206,13 +213,16 @@ class Supervisor:
     ) -> None:
         """Let a new worker join, and wait until this node can call it. Raises ``WorkerFailed``.
 
-        Subscribers that replace those of ``predecessor`` wait for ``_hand_over``.
+        Subscribers that replace those of ``predecessor`` wait for ``_hand_over``, unless they follow state.
         """
         await worker.wait_until_loaded()
         self._has_loaded = True
         await self._former_workers.release(worker.name)
         successors = predecessors(predecessor.subscriptions, worker.subscriptions) if predecessor else {}
-        worker.send(Join(self._is_drained, is_replacement, tuple(successors)))
+        patterns = former_patterns((each.subscriptions for each in self._processes), worker.subscriptions)
+        worker.send(Join(self._is_drained, is_replacement, tuple(successors), patterns))
+        if predecessor is not None:
+            await hand_over_state(predecessor, worker, self._network.config.grace_period_s)
         await self._wait_until_announced(worker, must_be_healthy=is_replacement)
         self._announced.add(worker)
         self._last_traceback = ""

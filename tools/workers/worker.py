@@ -224,17 +224,19 @@ class WorkerNode:
             network.set_maintenance(True)
         for name in join.successors:
             self._handovers[name].has_predecessor = True
+        for name, pattern in join.former_patterns.items():
+            self._handovers[name].former_pattern = pattern
         watchdog = WorkerWatchdog(network, self._heartbeat_file, self._settings, threads, writer.write)
         serving = running(network, self._application, self._stop, watchdog)
         async with _logging_incidents(network, self._log), serving as agents:
             if self._stop.is_set:
                 return
+            handing_over = asyncio.ensure_future(self._follow_handovers(writer))
             if join.is_replacement:
                 await self._stop.unless_set(self._greet_other_nodes())
             agent_ids = tuple(agent.agent_id for agent in agents)
             writer.write(channel.encode(Ready(network.info().incarnation, agent_ids, tuple(served_names(agents)))))
             retiring = asyncio.ensure_future(self._retire(agents, threads, watchdog, writer))
-            handing_over = asyncio.ensure_future(self._follow_handovers(writer))
             try:
                 await self._stop.unless_set(self._follow_drains(writer, is_on=join.is_drained))
             finally:

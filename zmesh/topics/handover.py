@@ -37,6 +37,8 @@ MAX_KEPT_BYTES: Final = 64 * 1024 * 1024
 EVENT_OVERHEAD_BYTES: Final = 512
 # The copies of a durable event are stored one after the other, so their timestamps can differ by up to this much.
 COPY_SKEW_MS: Final = 50
+# A subscriber that follows state continues after this long, because its successor may have failed or stay unhealthy.
+MAX_PAUSE_S: Final = 10.0
 
 # What all subscribers' copies of an event have in common, and the timestamp of one copy.
 Fingerprint = tuple[str, int]
@@ -96,7 +98,7 @@ class Remainder(Struct):
 
 
 def follows_state(subscription: SubscribeOptions) -> bool:
-    """Whether a subscriber needs the current values as soon as it starts. It then takes nothing from a predecessor."""
+    """Whether a subscriber needs the current values as soon as it starts, so that its handover cannot wait."""
     return subscription.last_values or subscription.newest
 
 
@@ -112,10 +114,14 @@ class Handover:
     def __init__(self, subscription: SubscribeOptions) -> None:
         self.subscription = subscription
         self.has_predecessor = False
+        self.former_pattern: str | None = None  # of the durable queue group that this subscriber's group replaces
         self._is_subscribed = False
         self.repeats: dict[str, list[int]] = {}
         # From ``PAUSE`` on, this collects the fingerprints of the durable events that are still handled here.
         self.handled: list[Fingerprint] | None = None
+        # From ``PAUSE`` on, a subscriber that follows state collects its events here instead of handling them.
+        self.kept: dict[object, WaitingEvent] | None = None
+        self._pause_timer: asyncio.TimerHandle | None = None
 
     async def start(self, node: NodeParts, agent: Agent, function: str = "") -> None:
         """Subscribe the agent, unless it has to wait for its predecessor. Raises ``Refused``."""
@@ -123,10 +129,10 @@ class Handover:
         self._agent = agent
         self._function = function
         self._mailbox = node.plane.mailboxes[agent.agent_id]
-        if self.has_predecessor and not follows_state(self.subscription):
+        if self.has_predecessor:
             node.plane.runtime.access.check(Act.SUBSCRIBE, self.subscription.topic, agent.agent_id)
             self._mailbox.pause()
-        else:
+        if not self.has_predecessor or follows_state(self.subscription):
             await self._subscribe()
 
     def is_repeat(self, message: ReceivedMessage) -> bool:
@@ -145,14 +151,25 @@ class Handover:
         if self.handled is not None and message.is_durable:
             self.handled.append(_fingerprint(message))
 
+    def set_aside(self, message: ReceivedMessage) -> bool:
+        """Keep an event for the successor. Returns False for a durable one, which is handled where it is stored."""
+        if self.kept is None or message.is_durable:
+            return False
+        key = (message.group, message.sender_node, message.key) if self.subscription.newest else len(self.kept)
+        self.kept.pop(key, None)
+        self.kept[key] = WaitingEvent.of(message)
+        return True
+
     async def perform(self, step: HandoverStep, remainder: Remainder, timeout_s: float) -> Remainder:
         """``RELEASE`` waits up to ``timeout_s`` for running events, and returns the remainder that ``RESUME`` takes."""
         if self._mailbox.closed:  # The user's code has closed the agent.
             return Remainder()
         if step is HandoverStep.RELEASE:
             return await self._release(timeout_s)
+        if step is HandoverStep.PAUSE and follows_state(self.subscription):
+            return await self._stop_following(timeout_s)
         if step is HandoverStep.PAUSE:
-            await self._pause()
+            self._pause()
         else:
             await self._subscribe()
         if step is HandoverStep.RESUME:
@@ -166,22 +183,44 @@ class Handover:
 
     def resume(self, events: list[WaitingEvent]) -> None:
         """Handle these events, and then those that wait in the mailbox."""
-        self._mailbox.resume([event.message() for event in events])
+        if self.kept is not None and self._is_subscribed:
+            events = list(self.kept.values())
+            self.kept = None
+        messages = [event.message() for event in events]
+        if messages and follows_state(self.subscription):
+            # Of two copies, this subscriber's own one counts, because it comes after the retained values.
+            own = self._mailbox.take_waiting()
+            received = set(map(_fingerprint, own))
+            messages = [*(each for each in messages if _fingerprint(each) not in received), *own]
+        self._mailbox.resume(messages)
 
     async def _subscribe(self) -> None:
         if not self._is_subscribed:
             self._is_subscribed = True
-            await join(self._node, self._agent, self.subscription, self._function)
+            await join(self._node, self._agent, self.subscription, self._function, self.former_pattern)
 
     async def _unsubscribe(self) -> None:
         self._is_subscribed = False
         with suppress(NetworkError):
             await self._agent.leave_group(self.subscription.topic)
 
-    async def _pause(self) -> None:
-        if follows_state(self.subscription):
-            await self._unsubscribe()
-        elif self.subscription.queue is None:
+    async def _stop_following(self, timeout_s: float) -> Remainder:
+        """Finish the running events, and return the others. A paused mailbox would leave some at the publishers."""
+        runtime = self._node.plane.runtime
+        if self._pause_timer is not None:
+            self._pause_timer.cancel()
+        kept = self.kept = self.kept or {}
+        deadline = runtime.clock() + timeout_s
+        mailbox = self._mailbox
+        while (mailbox.running or mailbox.backlog) and runtime.clock() < deadline:  # noqa: ASYNC110 - no event marks that
+            await asyncio.sleep(POLL_S)
+        if self.subscription.newest:  # A publisher sends its newest event only when the subscriber has become idle.
+            await asyncio.sleep(IDLE_S)
+        self._pause_timer = runtime.loop.call_later(MAX_PAUSE_S, self.resume, [])
+        return Remainder(list(kept.values()))
+
+    def _pause(self) -> None:
+        if self.subscription.queue is None:
             self.handled = []
             self._mailbox.pause()
         else:
@@ -193,10 +232,11 @@ class Handover:
             self._node.agent_manager.announce(self._agent.agent_id)
 
     async def _release(self, timeout_s: float) -> Remainder:
-        if follows_state(self.subscription):
-            return Remainder()
         if self.subscription.queue is None:
             await self._unsubscribe()
+        if follows_state(self.subscription):
+            self.kept = {}  # The successor has these events.
+            return Remainder()
         waiting = [each for each in self._mailbox.take_waiting() if each.group and not self.is_repeat(each)]
         events = list(map(WaitingEvent.of, waiting))
         self.resume([])

@@ -152,10 +152,14 @@ def report_stalls(node: NodeParts, mailbox: Mailbox, subscriber: str) -> None:
     mailbox.stuck_after_s = min(mailbox.stuck_after_s, node.config.hang_timeout_s or mailbox.stuck_after_s)
 
 
-async def join(node: NodeParts, agent: Agent, options: SubscribeOptions, function: str = "") -> None:
+async def join(
+    node: NodeParts, agent: Agent, options: SubscribeOptions, function: str = "", former_pattern: str | None = None
+) -> None:
     """Subscribe an agent. ``function`` is the qualified name of a decorated subscriber, which a deploy may update."""
     agent.is_lasting = options.durable
-    await node.agent_manager.recipients.prepare_subscription(agent, options.topic, options.queue, function)
+    await node.agent_manager.recipients.prepare_subscription(
+        agent, options.topic, options.queue, function, former_pattern
+    )
     if options.last_values:
         async with _retained_of(node).following(agent.agent_id, [options.topic], is_newest=options.newest):
             await agent.join_group(options.topic, newest=options.newest, last_values=True)

@@ -122,6 +122,8 @@ class SubscriberServer:
         handover = self._handover
         if message.group is None or (handover is not None and handover.repeats and handover.is_repeat(message)):
             return
+        if handover is not None and handover.kept is not None and handover.set_aside(message):
+            return
         while self._node.agent_manager.health.is_starting(self._agent.agent_id):
             self._mailbox.record_progress()
             await asyncio.sleep(STARTUP_POLL_S)

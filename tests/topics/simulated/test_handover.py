@@ -8,10 +8,12 @@ import pytest
 
 import zmesh
 from tests.support.meshes import simulated
+from zmesh.gateway.services.durable_groups import list_durable_groups
 from zmesh.node.network import serve_subscriber
-from zmesh.tools.workers.handover import StandIns, hand_over, perform
+from zmesh.tools.workers.handover import StandIns, former_patterns, hand_over, hand_over_state, perform
+from zmesh.topics.backend import SubscribeOptions
 from zmesh.topics.decorator import subscriber_options_of
-from zmesh.topics.handover import Handover
+from zmesh.topics.handover import MAX_PAUSE_S, Handover
 
 SETTLING_S = 0.5
 GRACE_S = 20.0
@@ -22,7 +24,7 @@ class Worker:
 
     is_serving = True
 
-    async def start(self, network, handled, name="check", topic="numbers", *, has_predecessor, **options):
+    async def start(self, network, handled, name="check", topic="numbers", *, has_predecessor, beside=(), **options):
         @zmesh.subscriber(topic, **options)
         async def check(number: int) -> None:
             await asyncio.sleep(0.2)
@@ -32,7 +34,9 @@ class Worker:
         self.subscriptions = {name: subscriber_options_of(check).subscription}
         self._handovers = {name: Handover(self.subscriptions[name])}
         self._handovers[name].has_predecessor = has_predecessor
-        await serve_subscriber(network, check, None, None, (), handover=self._handovers[name])
+        running = (each.subscriptions for each in beside)
+        self._handovers[name].former_pattern = former_patterns(running, self.subscriptions).get(name)
+        await serve_subscriber(network, check, None, None, (), name, handover=self._handovers[name])
         return self
 
     async def perform(self, order):
@@ -141,3 +145,85 @@ async def test_successor_with_a_wider_pattern_continues_a_durable_backlog_in_ord
     await publishing
     await asyncio.sleep(35)
     assert numbers(handled) == list(range(190))
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        [("v2", "*"), ("v2", "*")],
+        [("v2", "*"), ("v1", "numbers"), ("v1", "numbers")],
+        [("v2", "*"), ("v3", ">"), ("v3", ">")],
+    ],
+    ids=["complete", "rolled back halfway", "overtaken halfway"],
+)
+@simulated
+async def test_two_workers_with_a_new_name_and_pattern_handle_each_durable_event_once(mesh, steps):
+    sensor, first = await mesh.pair()
+    handled = []
+    options = {"has_predecessor": False, "queue": "q", "durable": True}
+    workers = [await Worker().start(each, handled, "v1", **options) for each in (first, await mesh.node("second"))]
+    publishing = asyncio.create_task(publish(sensor, 0, is_durable=True))
+    await asyncio.sleep(2)
+    for number, (name, topic) in enumerate(steps):
+        node = await mesh.node(f"new-{number}")
+        workers.append(await Worker().start(node, handled, name, topic, beside=workers, **options))
+        await asyncio.sleep(1)
+        await workers.pop(0).network.leave_network()
+    await publishing
+    await asyncio.sleep(3)
+    assert sorted(numbers(handled)) == list(range(40))
+    assert [(each.pattern, each.backlog) for each in await list_durable_groups(sensor, 2)] == [(topic, 0)]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "expected"),
+    [
+        ({"a": "x.*", "b": "*.y"}, {"c": "x.>", "d": "*.y"}, {"c": "x.*"}),
+        ({"a": "x.*"}, {"a": "x.>", "b": "*.y"}, {"a": "x.*"}),
+        ({"a": "x.*"}, {"a": "x.*", "b": "*.y"}, {}),
+        ({"a": "x.*"}, {"a": "x.>", "b": "x.*"}, {}),
+        ({"a": "x.*"}, {"b": "x.y", "c": "x.z"}, {}),
+        ({"a": "x.*"}, {"b": "y.*"}, {}),
+    ],
+)
+def test_group_is_replaced_only_if_it_is_dropped_and_has_one_successor(old, new, expected):
+    def durable(topics):
+        return {name: SubscribeOptions(topic, "q", durable=True) for name, topic in topics.items()}
+
+    assert former_patterns([durable(old)], durable(new)) == expected
+
+
+async def start_following(mesh, handled, option, *, retain):
+    """Begin to replace a subscriber that follows state, and has a backlog of the numbers below 20."""
+    sensor, first = await mesh.pair()
+    second = await mesh.node("new")
+    old = await Worker().start(first, handled, has_predecessor=False, **{option: True})
+    await asyncio.sleep(1)
+    topic = sensor.topic("numbers", int)
+    for number in range(20):
+        await topic.publish(number, retain=retain)
+        await asyncio.sleep(0.005)
+    new = await Worker().start(second, handled, has_predecessor=True, **{option: True})
+    await hand_over_state(old, new, GRACE_S)
+    return topic, old, new
+
+
+@pytest.mark.parametrize(("option", "retain"), [("last_values", True), ("last_values", False), ("newest", False)])
+@simulated
+async def test_subscriber_that_follows_state_stops_before_its_successor_starts(mesh, option, retain):
+    topic, old, new = await start_following(mesh, handled := [], option, retain=retain)
+    await asyncio.sleep(0.5)
+    await topic.publish(20, retain=retain)
+    await hand_over(old, new, SETTLING_S, GRACE_S)
+    await asyncio.sleep(MAX_PAUSE_S + 5)
+    assert numbers(handled) == ([0, 19, 20] if option == "newest" else list(range(21)))
+    assert {name for name, _ in handled[2:]} == {"new"}
+
+
+@simulated
+async def test_subscriber_that_follows_state_continues_if_the_deploy_does_not(mesh):
+    topic, old, new = await start_following(mesh, handled := [], "last_values", retain=True)
+    await new.network.leave_network()
+    await topic.publish(20, retain=True)
+    await asyncio.sleep(MAX_PAUSE_S + 5)
+    assert [number for name, number in handled if name == old.network.node_id] == list(range(21))

@@ -603,10 +603,13 @@ class Recipients:
             async with asyncio.timeout(self._runtime.with_min_wait(GROUP_TIMEOUT_S)):
                 await asyncio.gather(*flushes, return_exceptions=True)
 
-    async def prepare_subscription(self, agent: LocalMember, group: str, queue: str | None, function: str) -> None:
+    async def prepare_subscription(
+        self, agent: LocalMember, group: str, queue: str | None, function: str, former_pattern: str | None
+    ) -> None:
         """Call this before a typed subscriber joins its group. If the agent ``is_lasting``, the group is durable.
 
-        ``function`` is the qualified name of a decorated subscriber, or "". Raises ``JournalError``, ``Refused``.
+        ``function`` is the qualified name of a decorated subscriber, or "". ``former_pattern`` is the pattern of the
+        subscriber that it replaces in a deploy. Raises ``JournalError``, ``Refused``.
         """
         agent_id = agent.agent_id
         key = group, queue or ""
@@ -614,7 +617,7 @@ class Recipients:
         is_in_directory = False
         if agent.is_lasting:
             self._runtime.access.check(Act.SUBSCRIBE, group, agent_id)
-            is_in_directory = await self._directory.begin(agent_id, key, function)
+            is_in_directory = await self._directory.begin(agent_id, key, function, former_pattern)
         one = ReportedMember(
             group, agent_id, key[1], agent.is_lasting, is_exclusive=True, is_in_directory=is_in_directory
         )

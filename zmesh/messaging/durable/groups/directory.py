@@ -358,7 +358,7 @@ class GroupDirectory:
 
     # -- members on this node ------------------------------------------------------------------------------------------
 
-    async def begin(self, agent_id: int, key: Key, function: str) -> bool:
+    async def begin(self, agent_id: int, key: Key, function: str, former_pattern: str | None) -> bool:
         """Record that an agent here serves a group. Returns False if the directory is full. Raises ``JournalError``."""
         await self.load()
         await self.learn()
@@ -366,7 +366,7 @@ class GroupDirectory:
         machine = machine_of(self._own)
         own = DurableGroup(*key, now_ms, GroupState.ACTIVE, "", now_ms, function, machine, now_ms)
         is_new = key not in self.table.records or self.table.records[key].has_ended
-        changes = self.table.begin(own, set(self._members.values()))
+        changes = self.table.begin(own, set(self._members.values()), former_pattern)
         self._members[agent_id] = key
         await self._commit(changes or self.table.confirm(key, now_ms))
         if is_new and self.is_cut_off:

@@ -25,8 +25,8 @@ class GroupTable:
     not show whether two overlapping groups are versions of one subscriber, or two services. So a new group replaces an
     overlapping one with the same queue name in only two cases:
 
-    - Both have the same function. The old group is ROLLING for as long as it has members, and an event that matches
-      both patterns is stored once.
+    - Both have the same function, or a supervisor says that one subscriber replaces the other. The old group is ROLLING
+      for as long as it has members, and an event that matches both patterns is stored once.
     - The old group has begun on the same machine, and has no member. It is PRESUMED_REPLACED for a few seconds, in case
       it is only starting late. Its copies from that time are provisional.
 
@@ -131,18 +131,27 @@ class GroupTable:
 
     # -- subscribing ---------------------------------------------------------------------------------------------------
 
-    def begin(self, own: DurableGroup, served_here: Collection[Key]) -> list[DurableGroup]:
-        """The changes for a member that starts. ``own`` is the record that its group gets if the group is new."""
+    def begin(self, own: DurableGroup, served_here: Collection[Key], former_pattern: str | None) -> list[DurableGroup]:
+        """The changes for a member that starts. ``own`` is the record that its group gets if the group is new.
+
+        ``former_pattern`` is the pattern of the subscriber that this member replaces, if a supervisor knows that.
+        """
         now_ms = own.changed_ms
         known = self.records.get(own.key)
         if known is not None and not known.has_ended:
-            # If no worker runs the new version of a rolling deploy, the deploy was rolled back.
-            is_rollback = known.state is GroupState.ROLLING and not self._is_served((known.successor, known.queue))
+            # A rolling deploy is rolled back if its new version is being replaced, or no worker runs that version.
+            is_rollback = known.state is GroupState.ROLLING and (
+                known.successor == former_pattern or not self._is_served((known.successor, known.queue))
+            )
             if not is_rollback:
                 renamed = own.function not in ("", known.function) and known.state is GroupState.ACTIVE
                 return [changed(known, now_ms, function=own.function)] if renamed else []
         overlapping = [old for old in self._overlapping(own) if old.key not in served_here]
-        versions = [old for old in overlapping if own.function and old.function == own.function]
+        versions = [
+            replace(old, function=own.function)  # ``confirm`` recognizes versions by their function.
+            for old in overlapping
+            if (own.function and old.function == own.function) or former_pattern in (old.pattern, old.successor)
+        ]
         changes = [
             changed(old, now_ms, state=GroupState.ROLLING if self._is_served(old.key) else GroupState.REPLACED)
             for old in versions
