@@ -77,11 +77,19 @@ async def converge(host: Host, nodes: int) -> float:
 
 
 async def run_step(host: Host, step: Step, nodes: int) -> int:
-    """Run one step of a phase on this process's robots. Return how much they have lost."""
+    """Run one step of a phase on this process's robots. Return how much they have lost. An error counts as a loss."""
+
+    async def one(robot: Robot) -> int:
+        try:
+            return await step(robot)
+        except zmesh.NetworkError as error:
+            print(f"  {step.__name__} has failed: {error}", flush=True)
+            return 1
+
     for number, network in host.networks.items():
         if number not in host.robots:
             host.robots[number] = Robot(network, number, nodes, TIMEOUT_S / 2)
-    return sum(await asyncio.gather(*map(step, host.robots.values())))
+    return sum(await asyncio.gather(*map(one, host.robots.values())))
 
 
 async def request_each_node(host: Host, nodes: int) -> float:
