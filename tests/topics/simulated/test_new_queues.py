@@ -61,7 +61,7 @@ async def test_a_new_queue_group_gets_the_first_event_of_an_older_publisher(mesh
     with monkeypatch.context() as patch:
         patch.setattr(own_record, "replace", lambda record, **new: replace(record, **new | {"protocol_revision": 0}))
         shop = await mesh.node("shop")
-    node_of(shop).agent_manager.groups._unicast.register(QueueQuery, lambda *_: pytest.fail("it cannot decode this"))
+    node_of(shop).agent_manager.groups.unicast.register(QueueQuery, lambda *_: pytest.fail("it cannot decode this"))
     await asyncio.sleep(3)
     await assert_gets_first_event(shop, packer, 1)
 
@@ -86,5 +86,5 @@ async def test_a_node_that_is_alone_does_not_wait(mesh):
 @simulated
 async def test_a_publisher_that_does_not_confirm_delays_the_subscription_by_two_seconds(mesh):
     _, shop, packer = await three_nodes(mesh)
-    node_of(shop).agent_manager.groups._unicast.register(QueueQuery, lambda *_: None)
+    node_of(shop).agent_manager.groups.unicast.register(QueueQuery, lambda *_: None)
     assert await seconds_to_subscribe(packer, "orders") == pytest.approx(2, abs=0.1)

@@ -184,7 +184,7 @@ class Groups:
         )
         # These peers are dead or have left the mesh.
         self._away: dict[str, None] = {}
-        self._unicast = unicast = UnicastChannel(runtime, links)
+        self.unicast = unicast = UnicastChannel(runtime, links)
         self.publisher = Publisher(plane, self._members, unicast, self.trees, self._away, record)
         self._announcement = self.publisher.announcement
         self._history = self.publisher.history
@@ -796,7 +796,7 @@ class Groups:
         is_new = before is None or before[0].incarnation != incarnation
         is_back = node_id in self._away
         max_bytes = max_unicast_bytes_of(self._runtime, record)
-        self._unicast.set_peer(node_id, max_bytes, takes_repairs=record.supports_unicast_repairs)
+        self.unicast.set_peer(node_id, max_bytes, takes_repairs=record.supports_unicast_repairs)
         self._connections.update_peer(record, address)
         if before is not None and is_new:
             self.publisher.forget_incarnation(node_id)
@@ -844,7 +844,7 @@ class Groups:
 
     def forget_peer(self, node_id: str, *, may_return: bool = True) -> None:
         """Forget a peer that has been away for long. ``may_return`` is false if its process is known to have ended."""
-        self._unicast.forget_peer(node_id)
+        self.unicast.forget_peer(node_id)
         self._away.pop(node_id, None)
         self.trees.forget_member(node_id)
         self._connections.forget_peer(node_id, may_return=may_return)
