@@ -347,6 +347,7 @@ class LinkTable:
             self._timers.wake()
             self._awake.pop(link, None)
             self._busy.pop(link, None)
+            self._rests_until.pop(node_id, None)
             self._closed_sessions.pop(node_id, None)
             # Keep the inbound session, so that nothing is delivered twice if the peer returns.
             self._closed_sessions[node_id] = link.inbound
