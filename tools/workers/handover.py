@@ -12,7 +12,7 @@ from zmesh.errors import Refused
 from zmesh.node.network import node_of
 from zmesh.tools.workers.channel import HandOver
 from zmesh.topics.backend import SubscribeOptions
-from zmesh.topics.handover import Handover, HandoverStep, Remainder, StandIn, follows_state
+from zmesh.topics.handover import Handover, HandoverStep, Remainder, TemporarySubscriber, follows_state
 
 Subscriptions = Mapping[str, SubscribeOptions]  # by the name of the subscriber
 
@@ -20,7 +20,7 @@ STARTUP_S: Final = 86_400.0  # A worker answers its first order after its startu
 
 
 class Subscribers(Protocol):
-    """The subscribers of a worker, or their stand-ins."""
+    """The subscribers of a worker, or their temporary subscribers."""
 
     @property
     def subscriptions(self) -> Subscriptions: ...
@@ -31,7 +31,7 @@ class Subscribers(Protocol):
     async def perform(self, order: HandOver) -> dict[str, Remainder]: ...
 
 
-class StandIns:
+class TemporarySubscribers:
     """Subscribes in the supervisor's own node while no worker runs."""
 
     is_serving = True
@@ -39,21 +39,21 @@ class StandIns:
     def __init__(self, network: AgentNetwork, subscriptions: Subscriptions) -> None:
         self.subscriptions = {name: each for name, each in subscriptions.items() if not follows_state(each)}
         self._node = node_of(network)
-        self._stand_ins = {name: StandIn(each) for name, each in self.subscriptions.items()}
+        self._temporary = {name: TemporarySubscriber(each) for name, each in self.subscriptions.items()}
         self._agents: list[Agent] = []
 
     async def start(self) -> None:
-        """Register the stand-ins. Those that the policy refuses are left out."""
-        for name, stand_in in self._stand_ins.items():
-            agent = self._node.agent_manager.register(None, (), stand_in.keep, {"name": name}, None, 1, concurrency=1)
+        """Register the temporary subscribers. Those that the policy refuses are left out."""
+        for name, temporary in self._temporary.items():
+            agent = self._node.agent_manager.register(None, (), temporary.keep, {"name": name}, None, 1, concurrency=1)
             self._agents.append(agent)
             try:
-                await stand_in.start(self._node, agent)
+                await temporary.start(self._node, agent)
             except Refused:
                 del self.subscriptions[name]
 
     async def perform(self, order: HandOver) -> dict[str, Remainder]:
-        return await perform(self._stand_ins, order)
+        return await perform(self._temporary, order)
 
     async def close(self) -> None:
         await asyncio.gather(*(agent.close() for agent in self._agents))

@@ -29,8 +29,8 @@ from zmesh.tools.workers.channel import Join, Load, Ready, Stop, Unhealthy
 from zmesh.tools.workers.fork_server import ORPHAN_POLL_S, ORPHAN_TIMEOUT_S
 from zmesh.tools.workers.former_workers import FormerWorkers
 from zmesh.tools.workers.handover import (
-    StandIns,
     Subscribers,
+    TemporarySubscribers,
     former_patterns,
     hand_over,
     hand_over_state,
@@ -69,8 +69,8 @@ class Supervisor:
     Each worker has a number, which is part of its node's name. A *keeper* task for each number restarts its worker with
     exponential backoff. A rolling restart starts a worker under the lowest free number, gives that number a keeper once
     the worker serves, and then retires an old number. The only worker hands its subscriptions over to its successor,
-    through stand-ins if the two cannot overlap. The supervisor is a ``Drainable``, so that draining its node drains all
-    workers.
+    through temporary subscribers if the two cannot overlap. The supervisor is a ``Drainable``, so that draining its
+    node drains all workers.
     """
 
     def __init__(
@@ -110,7 +110,7 @@ class Supervisor:
         self._has_loaded = False  # whether the code has ever been imported
         self._last_traceback = ""
         self._settling_s = SETTLING_HEARTBEATS * network.config.effective_timings.heartbeat_interval_s
-        self._stand_ins: StandIns | None = None
+        self._temporary: TemporarySubscribers | None = None
         self._former_workers = FormerWorkers(network, settings, self._needs_name)
         self._is_drained = add_drainable(network.coordinator, self)
 
@@ -263,11 +263,11 @@ class Supervisor:
         while True:
             with contextlib.suppress(WorkerFailed):
                 if not is_started:
-                    await self._start(worker, self._stand_ins)
+                    await self._start(worker, self._temporary)
                 self._note_attempt(worker)
-                if self._stand_ins is not None:
+                if self._temporary is not None:
                     async with self._replacing:
-                        await self._hand_over(self._stand_ins, worker)
+                        await self._hand_over(self._temporary, worker)
                 self._group.create_task(self._replace_when_unhealthy(worker))
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(worker.wait_until_exited(), STABLE_S)
@@ -304,7 +304,7 @@ class Supervisor:
             # Work that may finish has no time limit, and the successor's subscribers must not wait for it.
             predecessor = worker if worker is self._only_worker and not unhealthy.may_finish_work else None
             if not can_overlap:
-                await self._start_stand_ins(predecessor)
+                await self._start_temporary_subscribers(predecessor)
             else:
                 successor = self._spawn(self._free_number())
                 with contextlib.suppress(WorkerFailed):
@@ -463,7 +463,7 @@ class Supervisor:
     async def _replace(self, number: int) -> bool:
         """Returns False if the new worker has failed, or another restart has been requested while it started."""
         worker = self._spawn(self._free_number())
-        predecessor = self._stand_ins or self._only_worker
+        predecessor = self._temporary or self._only_worker
         try:
             await unless(self._stop.restart, self._start(worker, predecessor, is_replacement=True))
         except WorkerFailed:
@@ -493,7 +493,7 @@ class Supervisor:
             if not is_loaded:
                 await self._stop_workers(workers)
                 return False
-        await self._start_stand_ins(self._only_worker)
+        await self._start_temporary_subscribers(self._only_worker)
         await self._retire(self._workers)
         for worker in workers:
             self._keep(worker)
@@ -506,19 +506,19 @@ class Supervisor:
         workers = [each for each in self._workers.values() if each.is_serving and each.is_answering]
         return workers[0] if workers and self._count == 1 else None
 
-    async def _start_stand_ins(self, old: WorkerProcess | None) -> None:
-        if self._stand_ins is None and old is not None and old.subscriptions:
-            self._stand_ins = StandIns(self._network, old.subscriptions)
-            await self._stand_ins.start()
-            await self._hand_over(old, self._stand_ins)
+    async def _start_temporary_subscribers(self, old: WorkerProcess | None) -> None:
+        if self._temporary is None and old is not None and old.subscriptions:
+            self._temporary = TemporarySubscribers(self._network, old.subscriptions)
+            await self._temporary.start()
+            await self._hand_over(old, self._temporary)
 
     async def _hand_over(self, old: Subscribers | None, new: Subscribers) -> None:
         if old is not None:
             timeout_s = RELOAD_GRACE_S if self._settings.reload else self._network.config.grace_period_s
             await hand_over(old, new, self._settling_s, timeout_s)
-        if self._stand_ins is not None and old is self._stand_ins and new.is_serving:
-            await self._stand_ins.close()
-            self._stand_ins = None
+        if self._temporary is not None and old is self._temporary and new.is_serving:
+            await self._temporary.close()
+            self._temporary = None
 
     async def _wait_until_known(self, workers: Iterable[WorkerProcess]) -> None:
         for worker in workers:

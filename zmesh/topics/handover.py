@@ -32,7 +32,7 @@ IDLE_S: Final = 0.25
 # A backlog of durable events delays a reload by at most this long.
 MAX_DURABLE_S: Final = 20.0
 POLL_S: Final = 0.02
-# A stand-in unsubscribes when its events need this much memory, because its successor may never start.
+# A temporary subscriber unsubscribes when its events need this much memory, because its successor may never start.
 MAX_KEPT_BYTES: Final = 64 * 1024 * 1024
 EVENT_OVERHEAD_BYTES: Final = 512
 # The copies of a durable event are stored one after the other, so their timestamps can differ by up to this much.
@@ -264,7 +264,7 @@ class Handover:
                 progress_at = clock()
 
 
-class StandIn(Handover):
+class TemporarySubscriber(Handover):
     """Keeps a subscriber's events between the exit of its process and the start of the next one."""
 
     def __init__(self, subscription: SubscribeOptions) -> None:
@@ -279,7 +279,7 @@ class StandIn(Handover):
                 await super()._subscribe()
 
     async def keep(self, message: Any) -> None:
-        """The handler of the stand-in's agent."""
+        """The handler of the temporary subscriber's agent."""
         if message.group is None or self.is_repeat(message):
             return
         self._kept.append(message)

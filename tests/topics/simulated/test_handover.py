@@ -10,7 +10,7 @@ import zmesh
 from tests.support.meshes import simulated
 from zmesh.gateway.services.durable_groups import list_durable_groups
 from zmesh.node.network import serve_subscriber
-from zmesh.tools.workers.handover import StandIns, former_patterns, hand_over, hand_over_state, perform
+from zmesh.tools.workers.handover import TemporarySubscribers, former_patterns, hand_over, hand_over_state, perform
 from zmesh.topics.backend import SubscribeOptions
 from zmesh.topics.decorator import subscriber_options_of
 from zmesh.topics.handover import MAX_PAUSE_S, Handover
@@ -86,21 +86,21 @@ async def test_two_switches_keep_the_order_of_a_backlog(mesh, options, is_durabl
 
 @pytest.mark.parametrize("queue", [None, "q"])
 @simulated
-async def test_stand_in_keeps_the_events_while_no_worker_runs(mesh, queue):
+async def test_temporary_subscriber_keeps_the_events_while_no_worker_runs(mesh, queue):
     supervisor, first = await mesh.pair()
     handled = []
     old = await Worker().start(first, handled, has_predecessor=False, queue=queue)
     publishing = asyncio.create_task(publish(supervisor, 20))
     await asyncio.sleep(2)
-    stand_ins = StandIns(supervisor, old.subscriptions)
-    await stand_ins.start()
-    await hand_over(old, stand_ins, SETTLING_S, 0.3)
+    temporary = TemporarySubscribers(supervisor, old.subscriptions)
+    await temporary.start()
+    await hand_over(old, temporary, SETTLING_S, 0.3)
     await first.leave_network()
     await asyncio.sleep(2)
     topic = "*" if queue is None else "numbers"
     new = await Worker().start(await mesh.node("new"), handled, topic=topic, has_predecessor=True, queue=queue)
-    await hand_over(stand_ins, new, SETTLING_S, 0.3)
-    await stand_ins.close()
+    await hand_over(temporary, new, SETTLING_S, 0.3)
+    await temporary.close()
     await publishing
     await asyncio.sleep(8)
     assert numbers(handled) == list(range(60))
