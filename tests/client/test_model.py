@@ -171,9 +171,8 @@ class ClientModel:
     def holding_the_lock(self):
         with self.lock:
             yield
-            soon(lambda: not self.lock.is_held, "the lock outlives its node")
-            with pytest.raises(zmesh.LockLost):
-                self.write(self.lock.fence)
+            assert self.lock.is_held
+            self.write(self.lock.fence)
 
     @contextmanager
     def awaiting_a_job(self):

@@ -632,8 +632,9 @@ def relay_findings(nodes: Sequence[NodeInfo], outdated: Sequence[str]) -> list[F
 
 
 def _some(names: Sequence[str]) -> str:
-    more = f" and {len(names) - NAMED_NODES:,} more" if len(names) > NAMED_NODES else ""
-    return ", ".join(names[:NAMED_NODES]) + more
+    if len(names) <= MAX_LISTED:
+        return ", ".join(names)
+    return f"{', '.join(names[:NAMED_NODES])} and {len(names) - NAMED_NODES:,} more"
 
 
 def _outer(addresses: Sequence[str]) -> list[str]:

@@ -133,9 +133,11 @@ class Context(ContextParameter):
             UsageError: The function is not a method of an actor, the method is read-only, or an argument is invalid.
         """
         from zmesh.functions.context import DeferredEvent
+        from zmesh.topics.topic import prepare_event
 
         call = self._writing_actor("publish_on_commit")
-        payload, publish = self._network.topic(topic).prepare(value, key, retain=retain, durable=durable, sealed=sealed)
+        target = self._network.topic(topic)
+        payload, publish = prepare_event(target, value, key, retain=retain, durable=durable, sealed=sealed)
         call.events.append(DeferredEvent(topic, payload, durable, sealed, publish))
 
     def _writing_actor(self, method: str) -> ActorCall:

@@ -154,17 +154,6 @@ class Topic(Generic[T]):
         """
         await self._backend.publish(checked_group_name(self.name), b"", "" if key == "" else checked_key(key), CLEAR)
 
-    def prepare(
-        self, value: T, key: str, *, retain: bool, durable: bool, sealed: bool
-    ) -> tuple[bytes, Callable[[], Awaitable[object]]]:
-        """Internal. Check and serialize an event. Return its payload, and the function that publishes it later."""
-        checked_group_name(self.name)
-        if key != "":
-            checked_key(key)
-        options = self._options(value, retain, durable, sealed, None)
-        payload = self._pack(value)
-        return payload, partial(self._backend.publish, self.name, payload, key, options)
-
     def _options(self, value: T, retain: bool, durable: bool, sealed: bool, ttl_s: float | None) -> PublishOptions:
         header = self._header
         if self._reader.type.annotation is Any:
@@ -234,6 +223,18 @@ class Topic(Generic[T]):
 
     def __repr__(self) -> str:
         return f"<Topic {self.name!r} of {name_of(self._reader.type.annotation)}>"
+
+
+def prepare_event(
+    topic: Topic[T], value: T, key: str, *, retain: bool, durable: bool, sealed: bool
+) -> tuple[bytes, Callable[[], Awaitable[object]]]:
+    """Check and serialize an event. Return its payload, and the function that publishes it later."""
+    checked_group_name(topic.name)
+    if key != "":
+        checked_key(key)
+    options = topic._options(value, retain, durable, sealed, None)
+    payload = topic._pack(value)
+    return payload, partial(topic._backend.publish, topic.name, payload, key, options)
 
 
 def _check_class(kind: graph.Type, value: object, decoded: object) -> None:
