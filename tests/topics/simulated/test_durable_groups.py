@@ -513,7 +513,7 @@ async def test_node_that_may_not_subscribe_can_neither_begin_nor_delete_a_group(
     with pytest.raises(zmesh.Refused):
         await b.call(delete_durable_group, ClientRights(b.network, Frontend.COMMAND), "orders.*", "billing")
     await b.call(node_of(b.network).group_directory.delete, ("orders.*", "billing"))  # This skips b's own check.
-    await b.call(node_of(b.network).group_directory.begin, 9, ("orders.>", "spy"), "")  # So does this.
+    await b.call(node_of(b.network).group_directory.begin, 9, ("orders.>", "spy"), "", None)  # So does this.
     assert await groups(a) == [("orders.*", False, 0)]
 
 
@@ -526,7 +526,7 @@ async def test_keeper_without_the_right_passes_on_only_what_a_subscriber_has_sig
     )
     await a.call(a.network.apply_policy, policy)
     await a.agent(7, capabilities=["bill"])
-    await a.call(node_of(a.network).group_directory.begin, 7, ("orders.*", "billing"), "")
+    await a.call(node_of(a.network).group_directory.begin, 7, ("orders.*", "billing"), "", None)
     await a.leave()
     kept = node_of(b.network).group_directory.table
     kept.merge(replace(kept.records["orders.*", "billing"], queue="altered"))
