@@ -158,7 +158,6 @@ nav:
           - Coordinator: reference/coordinator.md
           - Testing and the simulator: reference/testing.md
           - Platforms: reference/platforms.md
-          - Differences between versions: reference/version-differences.md
           - Benchmarks: reference/benchmarks.md
       - Command line:
           - reference/commands.md
