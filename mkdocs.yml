@@ -63,137 +63,119 @@ plugins:
             signature_crossrefs: true
             line_length: 88
 
+# The user's manual ends before "Appendix". tests/project/test_site.py limits its length.
 nav:
   - Home: index.md
   - Tutorial:
-      - Install: tutorial/install.md
-      - Your first function: tutorial/first-function.md
-      - Two machines: tutorial/two-machines.md
-      - Streams and parallel calls: tutorial/streams-and-map.md
-      - Background jobs: tutorial/jobs.md
-      - A FastAPI application: tutorial/fastapi.md
-      - Publish and subscribe: tutorial/messages.md
-      - Shared state: tutorial/shared-state.md
+      - tutorial/install.md
+      - tutorial/messages.md
+      - tutorial/two-machines.md
+      - tutorial/shared-state.md
+      - tutorial/first-function.md
+      - tutorial/streams-and-map.md
+      - tutorial/jobs.md
+      - tutorial/fastapi.md
   - How-to guides:
       - Coming from another tool:
-          - Coming from Celery: guides/from-celery.md
-          - Coming from NATS or MQTT: guides/from-nats.md
-          - Coming from pyzmq: guides/from-pyzmq.md
-      - Functions and jobs:
-          - Run workers: guides/workers.md
-          - Call from scripts and web servers: guides/clients.md
-          - Use zmesh with FastAPI: guides/fastapi.md
-          - Serve the methods of a class: guides/serve-a-class.md
-          - Handle errors, timeouts and cancellation: guides/errors-and-timeouts.md
-          - Write jobs that resume safely: guides/job-steps.md
-          - Debug a failed job: guides/debug-jobs.md
-          - Resolve stuck jobs: guides/stuck-jobs.md
-          - Run scheduled and singleton tasks: guides/periodic-tasks.md
-          - Run code around every call: guides/middleware.md
-          - Test your application: guides/testing.md
-          - Build a retrieval service: guides/retrieval-service.md
+          - guides/from-nats.md
+          - guides/from-pyzmq.md
+          - guides/from-celery.md
       - Messages and state:
-          - Build a network of agents: guides/agent-api.md
-          - Send messages between agents: guides/agents.md
-          - Use topics and queue groups: guides/publish-subscribe.md
-          - Send messages that survive a crash: guides/durable-messages.md
-          - Use locks, transactions and leader election: guides/locks.md
-          - Run one actor per key: guides/virtual-actors.md
-          - Choosing a pattern: guides/choosing-a-pattern.md
+          - guides/agents.md
+          - guides/publish-subscribe.md
+          - guides/durable-messages.md
+          - guides/locks.md
+          - guides/virtual-actors.md
+          - guides/choosing-a-pattern.md
+      - Functions and jobs:
+          - guides/workers.md
+          - Call from scripts and web servers: guides/clients.md
+          - guides/fastapi.md
+          - guides/errors-and-timeouts.md
+          - guides/job-steps.md
+          - guides/debug-jobs.md
+          - guides/periodic-tasks.md
+          - guides/middleware.md
+          - guides/testing.md
       - Integrations:
-          - HTTP gateway: guides/http-gateway.md
-          - Browsers and JavaScript: guides/javascript.md
           - Other languages: guides/other-languages.md
+          - guides/http-gateway.md
+          - guides/javascript.md
           - Agent frameworks: guides/agent-frameworks.md
-          - AI assistants (MCP): guides/mcp.md
-          - A2A agents: guides/a2a.md
-          - Using etcd: guides/etcd.md
-      - Machines and networks:
-          - Add machines to a mesh: guides/join-machines.md
-          - Machines and invitations: guides/machines.md
-          - guides/ephemeral-machines.md
-          - Networks and firewalls: guides/networking.md
-          - Connect from behind a NAT or a firewall: guides/nat.md
+          - guides/mcp.md
+          - guides/a2a.md
+          - guides/etcd.md
       - Operations:
-          - Deployment: guides/deployment.md
+          - guides/machines.md
+          - guides/networking.md
+          - guides/deployment.md
           - guides/logging.md
-          - Monitoring: guides/monitoring.md
-          - Tracing: guides/tracing.md
-          - Measure throughput and latency: guides/performance.md
-          - Backup and restore: guides/backup.md
+          - guides/monitoring.md
+          - guides/tracing.md
+          - guides/performance.md
+          - guides/backup.md
           - guides/recover-the-store.md
-          - Troubleshooting: guides/troubleshooting.md
-          - Upgrading: upgrading.md
+          - guides/troubleshooting.md
+          - upgrading.md
       - Security:
-          - Access policy: guides/access-policy.md
-          - Encryption: guides/encryption.md
-          - Audit log: guides/audit-log.md
+          - guides/access-policy.md
+          - guides/encryption.md
+          - guides/audit-log.md
   - Concepts:
-      - How zmesh works: concepts/overview.md
-      - concepts/machines.md
-      - Guarantees: concepts/guarantees.md
-      - "Guarantees: calls and jobs": concepts/call-guarantees.md
-      - "Guarantees: messaging": concepts/messaging-guarantees.md
-      - "Guarantees: state and coordination": concepts/state-guarantees.md
-      - "Guarantees: membership and security": concepts/mesh-guarantees.md
-      - Security model: concepts/security.md
-      - Threat model: concepts/threat-model.md
-      - When to use another tool: concepts/alternatives.md
-      - Glossary: concepts/glossary.md
+      - concepts/overview.md
+      - concepts/guarantees.md
+      - concepts/security.md
+      - concepts/alternatives.md
+      - concepts/glossary.md
   - Reference:
-      - Behaviour and limits:
-          - Functions: reference/functions.md
-          - Types: reference/types.md
-          - Actors: reference/actors.md
-          - Jobs: reference/jobs.md
-          - Job output: reference/job-output.md
-          - Schedules and limits: reference/scheduling.md
-          - Listing jobs, and bulk changes: reference/job-queries.md
-          - reference/replay.md
-          - reference/workers.md
-          - reference/clients.md
+      - Messages and state:
+          - reference/agents.md
+          - reference/delivery.md
           - reference/topics.md
-          - Agents and messages: reference/agents.md
-          - Shared state: reference/state.md
-          - Coordinator: reference/coordinator.md
-          - Testing and the simulator: reference/testing.md
-          - Platforms: reference/platforms.md
-          - Benchmarks: reference/benchmarks.md
-      - Command line:
-          - reference/commands.md
-          - reference/settings.md
-          - Command-line usage: reference/command-line.md
-          - JSON output: reference/json-output.md
+          - reference/state.md
+          - reference/actors.md
+          - reference/coordinator.md
+      - Functions and jobs:
+          - reference/functions.md
+          - reference/types.md
+          - reference/clients.md
+          - reference/workers.md
+          - reference/jobs.md
+          - reference/job-output.md
+          - reference/scheduling.md
+          - reference/job-queries.md
+          - reference/replay.md
       - Gateway:
-          - HTTP API: reference/http.md
-          - WebSocket API: reference/websocket.md
-          - Functions in other languages: reference/external-functions.md
-          - MCP server: reference/mcp.md
-          - A2A server: reference/a2a.md
+          - reference/http.md
+          - reference/websocket.md
+          - reference/external-functions.md
+          - reference/mcp.md
+          - reference/a2a.md
       - Operations:
-          - Networking: reference/networking.md
-          - Machine administration: reference/administration.md
-          - Policy files: reference/policy.md
-          - Files and backups: reference/files.md
-          - Incidents: reference/incidents.md
-          - Metrics and spans: reference/metrics.md
-          - The dashboard: reference/dashboard.md
+          - reference/command-line.md
+          - reference/machines.md
+          - reference/networking.md
+          - reference/policy.md
+          - reference/files.md
+          - reference/dashboard.md
+          - reference/platforms.md
       - Python API:
           - Overview: reference/api/README.md
-          - reference/api/functions.md
-          - reference/api/jobs.md
-          - reference/api/topics.md
-          - reference/api/clients.md
           - reference/api/network.md
           - reference/api/agents.md
+          - reference/api/topics.md
           - reference/api/state.md
           - reference/api/coordinator.md
-          - reference/api/files.md
+          - reference/api/clients.md
+          - reference/api/functions.md
+          - reference/api/jobs.md
           - reference/api/errors.md
           - reference/api/gateway.md
           - reference/api/patterns.md
           - reference/api/testing.md
+          - reference/api/administration.md
           - reference/api/security.md
+          - reference/api/files.md
   - Socket patterns:
       - Overview: patterns/README.md
       - patterns/messages.md
@@ -219,6 +201,13 @@ nav:
       - patterns/proxy.md
       - patterns/peers.md
       - patterns/ironhouse.md
+  - Appendix:
+      - reference/commands.md
+      - reference/settings.md
+      - reference/json-output.md
+      - reference/incidents.md
+      - reference/metrics.md
+      - reference/benchmarks.md
   - Internals:
       - Design:
           - Overview: design/README.md
@@ -264,3 +253,6 @@ nav:
           - spec/16-relays.md
           - spec/17-clients.md
           - spec/18-zeromq-frontend.md
+          - spec/19-socket-patterns.md
+      - concepts/threat-model.md
+      - reference/testing.md

@@ -1,4 +1,4 @@
-"""Two nodes that use the whole agent API. docs/guides/agent-api.md explains each step.
+"""Two nodes that use the whole agent API. docs/guides/agents.md explains each step.
 
 python examples/agent_network.py
 """

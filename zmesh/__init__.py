@@ -1,33 +1,34 @@
-"""Remote functions, durable jobs, actors, topics and shared state for Python, on ZeroMQ and without a broker.
+"""A brokerless network for agents, built on ZeroMQ: programs find each other, exchange messages and share state.
 
-Declare what to serve in a module, such as ``shop.py``, and run ``zmesh-node --agent shop`` in its directory:
+Declare what to serve in a module, such as ``hall.py``, and run ``zmesh-node --agent hall`` in its directory:
 
     import zmesh
-
-    @zmesh.function(durable=True)
-    def greet(name: str) -> str:
-        return f"Hello, {name}"
 
     @zmesh.subscriber("sensors.*")
     def show(celsius: float) -> None:
         print(celsius)
 
-Another program can then call the function, run it as a job that survives crashes, and publish an event:
+    @zmesh.function
+    def greet(name: str) -> str:
+        return f"Hello, {name}"
+
+Any other program in the mesh can then publish an event, share a value, and call the function:
 
     import zmesh
-    from shop import greet
 
     mesh = zmesh.connect()
-    print(mesh.remote(greet)("Ada"))
-    print(mesh.remote(greet).spawn("Ada").result())
     mesh.topic("sensors.hall", float).publish(21.5)
+    mesh.state.counter("visits").add()
+    print(mesh.remote("greet")("Ada"))
 
 To add a machine, run ``zmesh invite`` here, and ``zmesh-node --join STRING`` there. The main names are:
 
-- ``function``, ``subscriber``, ``actor`` and ``lifespan`` declare what a worker serves.
-- ``Context`` gives a job checkpointed steps, durable sleeps and input from people.
-- ``connect`` returns a blocking client, and ``AsyncClient`` is the client for asyncio.
 - ``AgentNetwork`` runs a node in your own program, and ``NetworkConfig`` holds its settings.
+- An ``Agent`` of that node sends an ``AgentMessage`` to another agent's id, or to a ``Capability``.
+- ``connect`` returns a blocking client, and ``AsyncClient`` is the client for asyncio. Like a node, both have topics,
+  shared state and locks.
+- ``subscriber``, ``actor``, ``function`` and ``lifespan`` declare what ``zmesh-node`` serves.
+- A function with ``durable=True`` can run as a job that survives crashes, with the steps of its ``Context``.
 - ``NetworkError`` is the base class of the exceptions, which ``zmesh.errors`` lists.
 """
 

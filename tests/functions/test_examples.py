@@ -76,7 +76,7 @@ def test_web_application_answers_under_gunicorn(tmp_path):
 
 def test_retrieval_service_is_short_and_its_guide_quotes_it():
     lines = [line for path in (ROOT / "examples/retrieval").glob("*.py") for line in path.read_text().splitlines()]
-    blocks = re.findall(r"```py\n(.*?)```", (ROOT / "docs/guides/retrieval-service.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```py\n(.*?)```", (ROOT / "examples/retrieval/README.md").read_text(), re.DOTALL)
     assert len(lines) < 200
     assert set("".join(blocks).splitlines()) - set(lines) == {"    ..."}
 

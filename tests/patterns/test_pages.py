@@ -1,4 +1,4 @@
-"""The pages of docs/patterns have the code's own diagrams, and their examples are short and run."""
+"""The specification has the code's own diagrams, and the examples of docs/patterns are short and run."""
 
 from __future__ import annotations
 
@@ -30,25 +30,25 @@ ROOT = Path(__file__).parents[2]
 PAGES = ROOT / "docs/patterns"
 EXAMPLES = sorted((ROOT / "examples/patterns").glob("*.py"))
 TABLES: dict[str, list[StateTable[Any, Any]]] = {
-    "binary-star.md": [BINARY_STAR],
-    "clone.md": [CLONE],
-    "freelance.md": [FREELANCE],
-    "gap-detection.md": [GAP_DETECTION],
-    "lazy-pirate.md": [LAZY_PIRATE],
-    "majordomo.md": [WORKER, REGISTERED_WORKER],
-    "paranoid-pirate.md": [WORKER, REGISTERED_WORKER],
-    "suicidal-snail.md": [SUICIDAL_SNAIL],
-    "titanic.md": [TITANIC],
-    "transfer.md": [TRANSFER],
+    "Binary Star": [BINARY_STAR],
+    "Clone": [CLONE],
+    "Freelance": [FREELANCE],
+    "Gap detection": [GAP_DETECTION],
+    "Lazy Pirate": [LAZY_PIRATE],
+    "Paranoid Pirate": [WORKER, REGISTERED_WORKER],
+    "Suicidal Snail": [SUICIDAL_SNAIL],
+    "Titanic": [TITANIC],
+    "Transfer": [TRANSFER],
 }
 
 
-@pytest.mark.parametrize("page", TABLES)
-def test_the_diagram_on_the_page_is_the_codes_table(page: str) -> None:
-    text = (PAGES / page).read_text(encoding="utf-8")
-    for table in TABLES[page]:
+@pytest.mark.parametrize("pattern", TABLES)
+def test_the_diagram_in_the_specification_is_the_codes_table(pattern: str) -> None:
+    sections = (ROOT / "docs/spec/19-socket-patterns.md").read_text(encoding="utf-8").split("\n## ")
+    (text,) = [section for section in sections if section.startswith(pattern)]
+    for table in TABLES[pattern]:
         diagram = f"```mermaid\n{table.diagram()}\n```"
-        assert diagram in text, f"{page} should have this:\n{diagram}"
+        assert diagram in text, f"The section on {pattern} should have this:\n{diagram}"
 
 
 @pytest.mark.slow

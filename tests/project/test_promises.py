@@ -1,4 +1,4 @@
-"""Every guarantee and every mitigation in docs/concepts has a test."""
+"""Every guarantee and every mitigation in the manual has a test."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ import pytest
 from tests.mistakes.plant import mistakes
 
 TESTS = Path(__file__).parents[1]
-CONCEPTS = TESTS.parent / "docs" / "concepts"
-PAGES = [page.read_text(encoding="utf-8") for page in sorted(CONCEPTS.glob("*-guarantees.md"))]
+DOCS = TESTS.parent / "docs"
+PAGES = [page.read_text(encoding="utf-8") for page in sorted(DOCS.rglob("*.md"))]
+GUARANTEES = "Guarantees of "
 SHOWN_BY: dict[str, dict[str, list[str]]] = tomllib.loads((TESTS / "promises.toml").read_text(encoding="utf-8"))
 
 
@@ -23,8 +24,12 @@ def sections_of(page: str) -> list[tuple[str, str]]:
 
 
 def test_every_promise_is_shown_by_tests_and_these_show_nothing_else() -> None:
-    sections = [section for page in PAGES for section in sections_of(page)]
-    promised = {title: re.findall(r"^- \*\*(.+?)\.\*\*", text, re.MULTILINE) for title, text in sections}
+    sections = [section for page in PAGES for section in sections_of(page) if section[0].startswith(GUARANTEES)]
+    promised = {
+        title.removeprefix(GUARANTEES).capitalize(): re.findall(r"^- \*\*(.+?)\.\*\*", text, re.MULTILINE)
+        for title, text in sections
+    }
+    assert len(promised) == len(sections)
     assert sum(map(len, promised.values())) > 50
     assert {section: list(named) for section, named in SHOWN_BY.items()} == promised
     assert [name for named in SHOWN_BY.values() for name, tests in named.items() if not tests] == []
@@ -59,7 +64,7 @@ def test_every_listed_mistake_can_still_be_planted() -> None:
 
 def test_each_protection_has_its_test() -> None:
     shown_by: dict[str, dict[str, str]] = tomllib.loads((TESTS / "threats.toml").read_text(encoding="utf-8"))
-    sections = sections_of((CONCEPTS / "threat-model.md").read_text(encoding="utf-8"))
+    sections = sections_of((DOCS / "concepts/threat-model.md").read_text(encoding="utf-8"))
     threats = {title: re.findall(r"^\| (?!Threat \|)(.+?) \| ", text, re.MULTILINE) for title, text in sections}
     assert sum(map(len, threats.values())) > 30
     assert {section: list(named) for section, named in shown_by.items()} == {k: v for k, v in threats.items() if v}

@@ -6,11 +6,15 @@ from pathlib import Path
 
 import pytest
 
+import zmesh
+
 pytestmark = pytest.mark.computes
 
 ROOT = Path(__file__).parents[2]
 PAGES = "".join(page.read_text("utf-8") for page in sorted((ROOT / "docs/reference/api").glob("*.md")))
 LISTED = re.findall(r"^::: (\S+)$", PAGES, re.MULTILINE)
+NAVIGATION = (ROOT / "mkdocs.yml").read_text("utf-8").partition("\nnav:")[2]
+MAX_MANUAL_WORDS = 100_000
 PUBLIC = ("zmesh", "zmesh.errors", "zmesh.gateway", "zmesh.patterns", "zmesh.security", "zmesh.testing")
 
 
@@ -27,6 +31,20 @@ def test_every_public_name_is_in_the_reference(name):
 
 
 def test_every_page_is_in_the_navigation_of_the_site():
-    navigation = (ROOT / "mkdocs.yml").read_text("utf-8").partition("\nnav:")[2]
     pages = [page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")]
-    assert sorted(re.findall(r"\S+\.md$", navigation, re.MULTILINE)) == sorted(pages)
+    assert sorted(re.findall(r"\S+\.md$", NAVIGATION, re.MULTILINE)) == sorted(pages)
+
+
+def test_the_users_manual_is_within_its_word_limit():
+    """The appendix and the internals do not count, and neither does markup such as the bars of a table."""
+    pages = re.findall(r"\S+\.md$", NAVIGATION[: NAVIGATION.index("- Appendix:")], re.MULTILINE)
+    tokens = [token for page in pages for token in (ROOT / "docs" / page).read_text("utf-8").split()]
+    assert len(pages) > 50
+    assert sum(any(map(str.isalnum, token)) for token in tokens) <= MAX_MANUAL_WORDS
+
+
+def test_each_member_of_a_network_is_listed_either_for_programs_or_for_administration():
+    lists = re.findall(r"^      members: \[(.*?)\]", PAGES, re.MULTILINE | re.DOTALL)
+    members = {name: getattr(zmesh.AgentNetwork, name) for name in dir(zmesh.AgentNetwork) if name[0] != "_"}
+    public = [name for name, member in members.items() if not (member.__doc__ or "").startswith("Internal.")]
+    assert sorted(re.findall(r"\w+", " ".join(lists))) == sorted([*public, "config"])

@@ -254,7 +254,7 @@ WORK: Final = ("strong keys", "watch", "QUORUM", "adding", "keyed agents", "job"
 
 
 class Forgetting:
-    """Keeps lost disks within the limits of docs/concepts/state-guarantees.md.
+    """Keeps lost disks within the limits of docs/reference/state.md.
 
     One node forgets at a time, once the store has all its voters. An older disk meets a member that knows better.
     """

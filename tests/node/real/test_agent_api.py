@@ -40,4 +40,4 @@ def test_invalid_bootstrap_node_is_reported_with_the_name_of_the_argument(tmp_pa
 
 def test_example_is_the_program_that_the_guide_runs() -> None:
     code = (ROOT / "examples/agent_network.py").read_text(encoding="utf-8").rpartition('"""')[2]
-    assert code.strip() in (ROOT / "docs/guides/agent-api.md").read_text(encoding="utf-8")
+    assert code.strip() in (ROOT / "docs/guides/agents.md").read_text(encoding="utf-8")

@@ -17,7 +17,7 @@ from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.recovery import recovered_id
 from zmesh.testing.storage import SimulatedReplicaStorage
 
-TAKEOVER_S = 2.0  # docs/concepts/machines.md
+TAKEOVER_S = 2.0  # docs/reference/machines.md
 
 
 def put(node: DirectedNode, value: bytes) -> asyncio.Future[object]:

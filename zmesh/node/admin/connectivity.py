@@ -1,4 +1,4 @@
-"""Asks members of other machines to dial this node, for ``zmesh doctor`` (docs/guides/nat.md)."""
+"""Asks members of other machines to dial this node, for ``zmesh doctor`` (docs/guides/networking.md)."""
 
 from __future__ import annotations
 
