@@ -19,7 +19,6 @@ from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from zmesh.base.config import JOINED_LAST
 from zmesh.base.model import now_ms
-from zmesh.gateway.http.rest import MAX_BACKLOG, MAX_BACKLOG_BYTES
 from zmesh.gateway.http.sse import KEEPALIVE_S
 from zmesh.security import Keystore
 from zmesh.tools.framework.context import CommandContext
@@ -286,7 +285,7 @@ async def test_a_group_is_heard_until_the_listener_goes(tmp_path: Path) -> None:
         )
 
 
-@pytest.mark.parametrize(("kept", "size"), [(MAX_BACKLOG, 4), (8, MAX_BACKLOG_BYTES // 8)])
+@pytest.mark.parametrize(("kept", "size"), [(1000, 4), (8, 1024 * 1024)])
 @at_desk
 async def test_a_slow_listener_gets_the_newest_messages_and_learns_what_it_has_missed(desk, kept, size):
     token, speaker = desk.token(), await desk.network.register_agent()

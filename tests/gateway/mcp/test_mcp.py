@@ -25,7 +25,6 @@ from zmesh.gateway.mcp.assistant import (
     MAX_HELD_BYTES,
     MAX_LISTED,
     MAX_MESSAGES,
-    MAX_PUBLISHED,
     MAX_WAIT_S,
     Assistant,
 )
@@ -469,7 +468,7 @@ async def test_a_message_that_the_assistant_has_seen_is_not_repeated(desk):
     assert await use_tool(desk, bob, "read", seen=(await reading)["result"][0]["message"]) == {"result": []}
 
 
-@pytest.mark.parametrize(("kept", "size"), [(MAX_PUBLISHED, 4), (8, 1024 * 1024)])
+@pytest.mark.parametrize(("kept", "size"), [(1000, 4), (8, 1024 * 1024)])
 @at_desk
 async def test_a_closed_assistant_holds_up_no_group_and_learns_what_it_has_missed(desk, kept, size):
     bob, speaker = desk.token("bob"), await desk.network.register_agent()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import deque
 from collections.abc import Awaitable
 from functools import partial
 from http import HTTPStatus
@@ -29,9 +28,8 @@ from zmesh import (
     FunctionInfo,
     MessagePriority,
     MessageTooLarge,
-    MissedMessages,
-    NetworkError,
     NodeInfo,
+    Overflow,
     Progress,
     RegistryEvent,
     RequestOptions,
@@ -46,7 +44,8 @@ from zmesh.gateway.http.openapi import add_functions
 from zmesh.gateway.http.operations import OPERATIONS, Payload, QueryParams, openapi_document, operation
 from zmesh.gateway.http.sse import EVENTS, Events, event_stream, json_lines_stream, while_connected
 from zmesh.gateway.json_input import for_json
-from zmesh.gateway.limits import MIB, PayloadReservation
+from zmesh.gateway.limits import PayloadReservation
+from zmesh.gateway.services.events import message_numbers
 from zmesh.gateway.services.functions import (
     call_function,
     capability_destination,
@@ -59,15 +58,13 @@ from zmesh.gateway.services.functions import (
 )
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import STRONG, ClientState
-from zmesh.gateway.services.topics import join_topic
+from zmesh.gateway.services.topics import TopicFeed, join_topic
 from zmesh.gateway.services.values import MEDIA_TYPES, Format, encoding_of, json_of, value_fields
 from zmesh.node.network import node_of
 from zmesh.security import Act
 
 Seconds = Annotated[float, Meta(gt=0)]
 BODY_IDLE_TIMEOUT_S: Final = 30.0  # the longest pause between two parts of a payload
-MAX_BACKLOG: Final = 1000  # messages that may wait for a slow listener before some are dropped
-MAX_BACKLOG_BYTES: Final = 8 * MIB  # the same in bytes
 
 
 class NoParams(QueryParams, frozen=True):
@@ -436,85 +433,25 @@ async def listen(request: Request, params: ListenParams) -> Response:
     return await event_stream(request, _group_events(request, group, params))
 
 
-class _Backlog:
-    """The messages that wait for an HTTP listener, urgent ones first.
-
-    When it is full, the oldest message is dropped, so that a slow browser never delays a publisher.
-    """
-
-    def __init__(self, *, is_conflating: bool) -> None:
-        self.missed = 0
-        self.wakeup = asyncio.Event()
-        self._is_conflating = is_conflating
-        self._ordinary: deque[AgentMessage] = deque()
-        self._urgent: deque[AgentMessage] = deque()
-        self._size = 0
-        self._is_idle = asyncio.Event()
-
-    def add(self, message: AgentMessage) -> Awaitable[None] | None:
-        """Handle a message of the group.
-
-        For a conflating listener the handler lasts until the backlog is empty, so that the next message is the latest
-        one.
-        """
-        self._size += len(message.payload)
-        while self._must_drop():
-            dropped = (self._ordinary or self._urgent).popleft()
-            self._size -= len(dropped.payload)
-            self.missed += 1
-        if message.priority >= MessagePriority.HIGH:
-            self._urgent.append(message)
-        else:
-            self._ordinary.append(message)
-        self.wakeup.set()
-        self._is_idle.clear()
-        return self._until_idle() if self._is_conflating and message.group and not message.is_durable else None
-
-    def _must_drop(self) -> bool:
-        count = len(self._ordinary) + len(self._urgent)
-        return count >= MAX_BACKLOG or (count > 0 and self._size > MAX_BACKLOG_BYTES)
-
-    async def _until_idle(self) -> None:
-        await self._is_idle.wait()
-
-    def miss(self, gap: MissedMessages) -> None:
-        self.missed += gap.count
-        self.wakeup.set()
-
-    def take(self) -> AgentMessage | None:
-        """The next message; None if the backlog is empty."""
-        if queue := self._urgent or self._ordinary:
-            self._size -= len(queue[0].payload)
-            return queue.popleft()
-        self.mark_idle()
-        return None
-
-    def mark_idle(self) -> None:
-        self.wakeup.clear()
-        self._is_idle.set()
-
-
 async def _group_events(request: Request, group: str, params: ListenParams) -> Events:
-    backlog = _Backlog(is_conflating=params.newest)
+    feed = TopicFeed(caller_of(request), Overflow.DROP_OLDEST, message_numbers(), sorts_by_priority=True)
+
+    def add(message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
+        # The handler of a conflating listener lasts until its message is sent, so that the next one is the latest.
+        return feed.buffer.add(message, waits=params.newest and message.group is not None)
+
     network = gateway_of(request).network
-    agent = await network.register_agent(handler=backlog.add, metadata={"kind": "gateway"})
-    try:
-        agent.on_missed(backlog.miss)
+    async with feed.agent(add, {"kind": "gateway"}) as agent:
         await join_topic(network, agent, group, last=params.last, last_values=params.last_values, newest=params.newest)
         if hint := mqtt_hint(group):
             yield "", f" {hint}"
         while True:
-            await backlog.wakeup.wait()
-            if backlog.missed:
-                count = backlog.missed
-                backlog.missed = 0
-                yield "missed", Missed(count)
-            elif (message := backlog.take()) is not None:
-                yield "message", _message_fields(message)
-    finally:
-        backlog.mark_idle()
-        with contextlib.suppress(NetworkError):  # the network may have been left
-            await agent.close()
+            entry = await feed.buffer.take()
+            if isinstance(entry, int):
+                yield "missed", Missed(entry)
+            else:
+                yield "message", _message_fields(entry.message)
+                feed.end_unconfirmed(entry)
 
 
 def _message_fields(message: AgentMessage) -> dict[str, object]:

@@ -30,7 +30,6 @@ from zmesh.base.model import (
     Overflow,
     destination,
     encoded_answer,
-    now_ms,
 )
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UnknownFunction, UsageError
@@ -49,6 +48,7 @@ from zmesh.gateway.mcp.job_tools import AssistantJobs
 from zmesh.gateway.mcp.jsonrpc import INVALID_PARAMS, Message, RpcError, ToolRequest, ToolResult, as_text
 from zmesh.gateway.raw_json import EMPTY_OBJECT, decoded, is_null, is_object, is_string, members_of, validated
 from zmesh.gateway.services.authorization import AuthorizedRequest, ClientRights, Frontend
+from zmesh.gateway.services.events import BufferedMessage, EventBuffer, message_numbers
 from zmesh.gateway.services.functions import (
     capability_destination,
     describe_agent,
@@ -64,7 +64,7 @@ from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions, Gro
 from zmesh.gateway.services.values import encoding_of, value_fields
 
 if TYPE_CHECKING:  # the tools are described before the library is loaded
-    from zmesh import Agent, AgentNetwork, FunctionInfo, MissedMessages
+    from zmesh import Agent, AgentNetwork, FunctionInfo
 
 # derived from the assistants' names, so that they stay the same
 FIRST_ID = 1_000_000_000
@@ -75,8 +75,6 @@ MAX_REPEATED: Final = 200  # that are kept while one answer after the other is l
 DEFAULT_TIMEOUT_S: Final = 60.0
 ALONE: Final = "no other machine was found: run 'zmesh-node' on this machine to see how to join a mesh"
 MAX_LISTED: Final = 200
-MAX_PUBLISHED: Final = 1000  # messages of groups that wait for the assistant; then the oldest are dropped
-MAX_PUBLISHED_BYTES: Final = 8 * 1024 * 1024  # the same in bytes
 MAX_HELD: Final = 1000  # unread direct messages, not counting durable ones; further ones are refused
 MAX_HELD_BYTES: Final = 256 * 1024  # the same in bytes. Each holds credit that the other agents of the node need too
 CLIENT_TIMEOUT_S: Final = 1.0  # every client waits this long; a later answer may come after its timeout
@@ -99,37 +97,20 @@ def _content_of(message: AgentMessage) -> dict[str, object]:
     return {"text": message.payload.decode(errors="backslashreplace")}
 
 
-class InboxMessage:
-    """A message for the assistant. Unless it was published, its handler waits until it was read or answered."""
+def _wants_answer(entry: BufferedMessage) -> bool:
+    return entry.outcome is not None and entry.message.message_type is MessageType.QUERY
 
-    def __init__(self, number: int, message: AgentMessage) -> None:
-        self.number = number
-        self.message = message
-        self.is_read = False
-        self.outcome: asyncio.Future[AgentMessage | None] = asyncio.get_running_loop().create_future()
 
-    @property
-    def wants_answer(self) -> bool:
-        return self.message.message_type is MessageType.QUERY
-
-    def described(self) -> dict[str, object]:
-        """The message as shown to the assistant."""
-        message = self.message
-        text = _content_of(message)
-        shown: dict[str, object] = {
-            "message": self.number,
-            "from": f"{message.from_agent} on {message.sender_node}",
-        } | text
-        if message.group is not None:
-            shown["group"] = message.group
-        if self.wants_answer:
-            left_s = message.remaining_s
-            shown["answer_within_s"] = None if left_s is None else round(left_s)
-        return shown
-
-    def end(self, answer: AgentMessage | None = None) -> None:
-        if not self.outcome.done():
-            self.outcome.set_result(answer)
+def _described_message(entry: BufferedMessage) -> dict[str, object]:
+    """The message as shown to the assistant."""
+    message = entry.message
+    shown = {"message": entry.number, "from": f"{message.from_agent} on {message.sender_node}", **_content_of(message)}
+    if message.group is not None:
+        shown["group"] = message.group
+    if _wants_answer(entry):
+        left_s = message.remaining_s
+        shown["answer_within_s"] = None if left_s is None else round(left_s)
+    return shown
 
 
 class AssistantInbox:
@@ -140,83 +121,42 @@ class AssistantInbox:
 
     Only the latest ``read`` gets messages. A client may time out without cancelling its call: if an answer was late,
     the next ``read`` repeats its messages. No sender waits for an assistant, which may be closed for weeks.
-
-    A conversation can outlive this process, and the assistant then still knows the numbers of earlier messages. So
-    numbers count up from the start time in microseconds, which JavaScript's numbers still hold exactly.
     """
 
     def __init__(self) -> None:
-        self._entries: dict[int, InboxMessage] = {}
-        self._first = self._next = now_ms() * 1000
-        self._published: dict[int, int] = {}  # the sizes of the messages that were published, oldest first
-        self._published_bytes = 0
-        self._held: dict[int, int] = {}  # the same for the messages that count towards ``MAX_HELD``
-        self._missed = 0  # published messages that were dropped since the last report to the assistant
+        numbers = message_numbers()
+        self._first = next(numbers) + 1
+        self.buffer = EventBuffer(Overflow.DROP_OLDEST, numbers)
+        self._entries = self.buffer.entries
+        self._count = 0  # of all messages so far
         self._wakeup = asyncio.Event()  # of the latest ``read``
         self._reader: Message | None = None  # the request of that ``read``
-        self._read_last: list[InboxMessage] = []
+        self._read_last: list[BufferedMessage] = []
         self._is_in_doubt = False  # whether those may not have reached the assistant
 
     def take(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
         """Handle a message to the assistant's agent. Raises ``InboxFull``."""
         if message.to_agent is not None and not message.is_durable:
-            size = len(message.payload)
-            if self._held and (len(self._held) >= MAX_HELD or sum(self._held.values()) + size > MAX_HELD_BYTES):
+            direct = (entry.message for entry in self._entries.values() if entry.outcome is not None)
+            held = [len(each.payload) for each in direct if not each.is_durable]
+            if held and (len(held) >= MAX_HELD or sum(held) + len(message.payload) > MAX_HELD_BYTES):
                 raise InboxFull(
-                    f"this assistant has reached its limit of {len(self._held)} unread messages: send later, or send "
-                    "a durable message"
+                    f"this assistant has reached its limit of {len(held)} unread messages: send later, or send a "
+                    "durable message"
                 )
-            self._held[self._next] = size
-        entry = self._entries[self._next] = InboxMessage(self._next, message)
-        self._next += 1
+        self._count += 1
         self._wakeup.set()
-        if message.to_agent is not None:
-            return self._outcome_of(entry)
-        self._published_bytes += len(message.payload)
-        while self._published and (
-            len(self._published) >= MAX_PUBLISHED or self._published_bytes > MAX_PUBLISHED_BYTES
-        ):
-            oldest = self._entries[next(iter(self._published))]
-            if not oldest.is_read:
-                self._missed += 1
-            self._end(oldest)
-        self._published[entry.number] = len(message.payload)
-        return None
-
-    async def _outcome_of(self, entry: InboxMessage) -> AgentMessage | None:
-        try:
-            return await entry.outcome
-        finally:
-            del self._entries[entry.number]
-            self._held.pop(entry.number, None)
-
-    def _end(self, entry: InboxMessage) -> None:
-        entry.end()
-        if entry.number in self._published:
-            self._published_bytes -= self._published.pop(entry.number)
-            del self._entries[entry.number]
+        return self.buffer.add(message)
 
     def retain(self, may_receive: Callable[[str | None], bool]) -> None:
         """Drop the messages of groups that the assistant may not hear any more."""
         for entry in [entry for entry in self._entries.values() if not may_receive(entry.message.group)]:
-            if entry.message.to_agent is not None and not entry.outcome.done():
-                entry.outcome.set_exception(GroupPaused(entry.message.group))
-            self._end(entry)
+            self.buffer.end(entry, error=GroupPaused(entry.message.group))
         self._read_last = [entry for entry in self._read_last if may_receive(entry.message.group)]
-
-    def miss(self, gap: MissedMessages) -> None:
-        """Count published messages that have not reached the node."""
-        self._missed += gap.count
-
-    def take_missed(self) -> int:
-        """The number of published messages that were dropped since the last call."""
-        missed = self._missed
-        self._missed = 0
-        return missed
 
     async def read(
         self, call: ToolRequest, wait_s: float, seen: int | None
-    ) -> tuple[list[InboxMessage], list[InboxMessage]]:
+    ) -> tuple[list[BufferedMessage], list[BufferedMessage]]:
         """Return the unread messages, and the repeated ones. If there are none, wait for one, or for a later ``read``.
 
         ``seen`` is the last number that the assistant has received; None means all that were returned to it.
@@ -225,8 +165,8 @@ class AssistantInbox:
         for entry in list(self._entries.values()):
             if seen is not None and entry.number > seen:
                 entry.is_read = False
-            elif entry.is_read and not entry.wants_answer:
-                self._end(entry)
+            elif entry.is_read and not _wants_answer(entry):
+                self.buffer.end(entry)
         self._wakeup.set()
         self._wakeup = wakeup = asyncio.Event()
         self._reader = call.message
@@ -246,32 +186,32 @@ class AssistantInbox:
         self._is_in_doubt = asyncio.get_running_loop().time() - call.began >= CLIENT_TIMEOUT_S
         return new, repeated
 
-    def _unread(self) -> list[InboxMessage]:
-        return [entry for entry in self._entries.values() if not entry.is_read and not entry.outcome.done()]
+    def _unread(self) -> list[BufferedMessage]:
+        return [entry for entry in self._entries.values() if not entry.is_read]
 
     def redeliver(self, request: Message) -> None:
         """Return the messages of this request again, if it was the latest ``read``: its answer has not arrived."""
         if request is self._reader:
             for entry in self._read_last:
-                entry.is_read = entry.outcome.done()
+                entry.is_read = entry.number not in self._entries
             self._read_last = [entry for entry in self._read_last if entry.is_read]
             self._is_in_doubt = True
 
     def answer(self, number: int, text: str) -> None:
         """Answer a request. Raises ``UsageError`` unless the assistant has read it, and its requester still waits."""
-        if not self._first <= number < self._next:
+        if not self._first <= number < self._first + self._count:
             raise UsageError(
                 f"there is no message {number}: the number is wrong, or is from before a restart, which cancels all "
                 "requests. Call 'read' to get the pending messages"
             )
         entry = self._entries.get(number)
-        if entry is None or not entry.wants_answer or entry.outcome.done():
+        if entry is None or not _wants_answer(entry):
             raise UsageError(
                 f"message {number} is not waiting for an answer: it was already answered, or has timed out"
             )
         if not entry.is_read:
             raise UsageError(f"you have not read message {number}: call 'read' first, and answer what it asks")
-        entry.end(encoded_answer(text.encode(), encoding_of(text.encode())))
+        self.buffer.end(entry, encoded_answer(text.encode(), encoding_of(text.encode())))
         if entry in self._read_last:  # so the assistant has got them
             self._is_in_doubt = False
 
@@ -490,7 +430,7 @@ class Assistant:
             rights.decide(OFFER, self._name)  # an observed policy counts it
         elif self.has_builtin_tools:
             subscriptions.offer_when_allowed(self._name)
-        agent.on_missed(self.inbox.miss)
+        agent.on_missed(lambda missed: self.inbox.buffer.miss(missed.count))
         if self._agent.done():  # an earlier attempt has failed
             self._agent = asyncio.get_running_loop().create_future()
         self._agent.set_result(agent)
@@ -674,10 +614,10 @@ class Assistant:
         until there are none: the next message of another assistant comes only after you have read its last one.
         """
         new, repeated = await self.inbox.read(_call.get(), min(wait_s, MAX_WAIT_S), seen)
-        fields: dict[str, object] = {"result": [entry.described() for entry in new]}
+        fields: dict[str, object] = {"result": list(map(_described_message, new))}
         if repeated:
-            fields |= {"repeated": [entry.described() for entry in repeated], "note": REPEATED}
-        missed = self.inbox.take_missed() if new else 0
+            fields |= {"repeated": list(map(_described_message, repeated)), "note": REPEATED}
+        missed = self.inbox.buffer.take_missed() if new else 0
         if missed:
             fields["missed_messages"] = missed
         return _ToolFields(fields)

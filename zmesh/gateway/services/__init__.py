@@ -13,7 +13,8 @@ no frontend can forget a check or reveal more than another. Nothing here depends
 - ``jobs.py``: the jobs that a client may start, see and change.
 - ``state.py``: reading, writing and watching shared state.
 - ``subscriptions.py``: the capabilities and groups of a client's agent, which pause while they are forbidden.
-- ``topics.py``: listing topics, and observing them.
+- ``events.py``: the messages that wait for a client until it has handled them.
+- ``topics.py``: listing topics, observing them, and subscribing to them for a client.
 - ``durable_groups.py``: listing and deleting durable queue groups.
 - ``summaries.py``: summarizes a payload in one readable line.
 - ``mesh_view.py``: snapshots of the mesh with its rates, for the dashboard.

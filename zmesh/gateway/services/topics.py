@@ -1,21 +1,31 @@
-"""Listing and watching topics, for the dashboard and for ``zmesh topics`` and ``zmesh listen``."""
+"""Listing, observing and subscribing to topics, for the frontends and for ``zmesh topics`` and ``zmesh listen``."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Sequence
+import logging
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
-from zmesh import Agent, AgentMessage, AgentNetwork, MissedMessages
+from zmesh import Agent, AgentMessage, AgentNetwork, LossCause, MissedMessages, NetworkError, Overflow
 from zmesh.base.wildcards import WildcardIndex, is_pattern, overlaps
 from zmesh.gateway.services.authorization import SUBSCRIBE, ClientRights
 from zmesh.gateway.services.durable_groups import DurableGroupSummary, list_durable_groups
+from zmesh.gateway.services.events import BufferedMessage, EventBuffer
 from zmesh.messaging.protocol.frames import ReportedPublisher
 from zmesh.messaging.validation import checked_last
 from zmesh.node.network import node_of
 from zmesh.security import Unreached
+
+logger = logging.getLogger("zmesh.gateway")
+
+MAX_UNCONFIRMED: Final = 5000  # More would evict most other entries of the loss log.
+UNCONFIRMED_S: Final = 60.0  # A client that never confirms events is assumed to read each within this time.
 
 
 class TopicSource(Struct, frozen=True):
@@ -159,6 +169,63 @@ async def join_topic(
             # After an earlier join with ``last_values``, the requested messages would be dropped as repetitions.
             node_of(network).retained.unfollow(agent.agent_id, topic)
         await agent.join_group(topic, last=last, last_values=last_values, queue=queue, newest=newest)
+
+
+class TopicFeed:
+    """The agent and the buffer of a subscription that lasts as long as its client's connection.
+
+    If the client sends no acknowledgements, a durable event counts as handled once it is sent. The feed remembers such
+    events until the client confirms them, and records the rest as possibly lost when the subscription ends.
+    """
+
+    def __init__(
+        self, rights: ClientRights, overflow: Overflow, numbers: Iterator[int], *, sorts_by_priority: bool = False
+    ) -> None:
+        self.buffer = EventBuffer(overflow, numbers, sorts_by_priority=sorts_by_priority)
+        self._rights = rights
+        self._clock = asyncio.get_running_loop().time
+        self._unconfirmed: deque[tuple[float, str]] = deque(maxlen=MAX_UNCONFIRMED)
+        self._has_confirmed = False
+
+    @contextlib.asynccontextmanager
+    async def agent(
+        self, handler: Callable[[AgentMessage], Any], metadata: dict[str, str], concurrency: int | None = None
+    ) -> AsyncIterator[Agent]:
+        """Register the subscription's agent. ``handler`` must pass its messages to ``buffer``."""
+        agent = await self._rights.network.register_agent(handler=handler, metadata=metadata, concurrency=concurrency)
+        try:
+            agent.on_missed(lambda missed: self.buffer.miss(missed.count))
+            yield agent
+        finally:
+            self.buffer.close()
+            with contextlib.suppress(NetworkError):  # The network may have been left.
+                self._record_unconfirmed(agent)
+                await agent.close()
+
+    def end_unconfirmed(self, entry: BufferedMessage) -> None:
+        """Count a message as handled because it has been sent."""
+        if entry.outcome is not None and entry.message.is_durable:
+            self._unconfirmed.append((self._clock(), entry.message.message_id))
+        self.buffer.end(entry)
+
+    def confirm(self) -> None:
+        """Record that the client has read all events that were sent to it."""
+        self._has_confirmed = True
+        self._unconfirmed.clear()
+
+    def _record_unconfirmed(self, agent: Agent) -> None:
+        since = self._clock() - UNCONFIRMED_S
+        ids = [message_id for sent_at, message_id in self._unconfirmed if self._has_confirmed or sent_at >= since]
+        if ids:
+            detail = f"the gateway's client {self._rights.name!r} disconnected, and may not have read this event"
+            losses = node_of(self._rights.network).plane.runtime.losses
+            losses.record(LossCause.AGENT_CLOSED, "", 0, len(ids), detail=detail, to_agent=agent.agent_id, ids=ids)
+            logger.warning(
+                "the client %r disconnected, and may not have read its last %d durable events: 'zmesh losses' lists "
+                'them. To lose none, subscribe over the WebSocket, or over ZeroMQ with "ack": true',
+                self._rights.name,
+                len(ids),
+            )
 
 
 @contextlib.asynccontextmanager

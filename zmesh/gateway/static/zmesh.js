@@ -966,14 +966,17 @@ export class Mesh extends EventTarget {
     }
   }
 
-  /** Who listens for a queue of a group. */
+  /** Who listens for a queue of a group. If nobody does, the message is a durable one for all its listeners. */
   #memberOf(group) {
+    const found = [];
     for (const [pattern, listeners] of this.#joined) {
       for (const { listener, options } of listeners.values()) {
-        if (options.queue !== undefined && matches(pattern, group)) return listener;
+        if (!matches(pattern, group)) continue;
+        if (options.queue !== undefined) return listener;
+        found.push(listener);
       }
     }
-    return undefined;
+    return found.length ? (message) => Promise.all(found.map(async (listener) => listener(message))) : undefined;
   }
 
   /** The items of a generator: one by one, or joined for a requester that takes no stream. */

@@ -8,5 +8,6 @@ token. The frontend needs none of the HTTP libraries.
 - ``session.py``: queues and answers the requests of one connection.
 - ``messages.py``: the frames of Majordomo, and the encodings of their bodies.
 - ``operations.py``: function calls and the built-in services.
+- ``delivery.py``: subscriptions, and the acknowledgements of their events.
 - ``workers.py``: a Majordomo worker as a function of the mesh.
 """

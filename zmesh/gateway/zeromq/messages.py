@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Final, TypeVar
 
 import msgspec
+from msgspec import Raw
 
+from zmesh.base.model import Encoding
 from zmesh.errors import InvalidArguments, NetworkError, UsageError
-from zmesh.functions.encoding import UNREADABLE, is_json
+from zmesh.functions.encoding import UNREADABLE, as_json, is_json, write
 from zmesh.gateway.json_input import decode_json
 from zmesh.gateway.services.functions import problem_of
+from zmesh.gateway.services.values import MAX_VALUE_BYTES
 
 CLIENT_1: Final = b"MDPC01"
 CLIENT_2: Final = b"MDPC02"
@@ -25,6 +30,14 @@ MAX_NAME_BYTES: Final = 255  # This limits a service name, and each frame of an 
 USAGE: Final = "send the frames 'MDPC01' (6 bytes), the service name, the arguments, and optionally the options"
 
 T = TypeVar("T")
+SendPart = Callable[[bytes], Awaitable[None]]
+
+
+class SubscribeArguments(msgspec.Struct, forbid_unknown_fields=True):
+    topic: str
+    queue: str | None = None
+    last_values: bool = False
+    ack: bool = False
 
 
 class MajordomoRequest(msgspec.Struct, frozen=True, gc=False):
@@ -88,3 +101,17 @@ def decode_map(frame: bytes, kind: type[T], what: str) -> T:
     except UNREADABLE as error:
         fields = ", ".join(getattr(kind, "__struct_fields__", ())) or "none"
         raise InvalidArguments(f"{what}: {error!s:.300}; the fields are: {fields}") from None
+
+
+def content_fields(payload: bytes, source: Encoding, target: Encoding) -> dict[str, object]:
+    """A payload as a ``value`` for a reply in the target encoding, or as ``data`` if it cannot be converted."""
+    if source is Encoding.PACKED and target is Encoding.JSON and len(payload) > MAX_VALUE_BYTES:
+        return {"data": payload}
+    with suppress(*UNREADABLE):
+        if source is not Encoding.BYTES and target is Encoding.JSON:
+            return {"value": Raw(as_json(payload, is_json=source is Encoding.JSON))}
+        if source is Encoding.JSON:
+            return {"value": Raw(write(msgspec.json.decode(payload)))}
+        if source is Encoding.PACKED:
+            return {"value": msgspec.msgpack.decode(payload, type=Raw)}
+    return {"data": payload}

@@ -6,10 +6,7 @@ same encoding. ``_SERVICES`` has the services, each with the class of its argume
 
 from __future__ import annotations
 
-import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 
 import msgspec
@@ -17,7 +14,6 @@ from msgspec import Raw, Struct
 
 from zmesh import (
     Agent,
-    AgentMessage,
     Capability,
     Choice,
     ConsistencyLevel,
@@ -28,17 +24,17 @@ from zmesh import (
     UnknownFunction,
     UsageError,
 )
-from zmesh.functions.encoding import UNREADABLE, Mismatch, as_json, is_json, write
-from zmesh.gateway.errors import GONE, ClientGone, KeyNotFound
-from zmesh.gateway.limits import MIB
+from zmesh.functions.encoding import Mismatch, as_json, is_json, write
+from zmesh.gateway.errors import ClientError, KeyNotFound
 from zmesh.gateway.services import functions
+from zmesh.gateway.services.events import EventBuffer, message_numbers
 from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import ClientState
-from zmesh.gateway.services.topics import join_topic
-from zmesh.gateway.services.values import MAX_VALUE_BYTES, encoding_of
+from zmesh.gateway.services.values import encoding_of
 from zmesh.gateway.websocket.messages import agent_row
-from zmesh.gateway.zeromq.messages import MajordomoRequest, decode_map
+from zmesh.gateway.zeromq.delivery import ZeromqSubscription
+from zmesh.gateway.zeromq.messages import MajordomoRequest, SendPart, SubscribeArguments, content_fields, decode_map
 from zmesh.security import Act
 
 if TYPE_CHECKING:
@@ -48,10 +44,8 @@ if TYPE_CHECKING:
 SUBSCRIBE: Final = b"zmesh.subscribe"
 # These requests of a connection run in order, and still run after it has closed.
 WRITES: Final = frozenset({b"zmesh.publish", b"zmesh.put", b"zmesh.add", b"zmesh.delete", b"zmesh.spawn"})
-MAX_UNSENT_BYTES: Final = 8 * MIB  # Beyond this, a subscription drops events and counts them.
-EVENT_OVERHEAD_BYTES: Final = 256
-
-SendPart = Callable[[bytes], Awaitable[None]]
+# An acknowledgement also runs after its connection has closed, but must not wait behind a write that waits for it.
+SURVIVE_CLOSE: Final = WRITES | {b"zmesh.ack"}
 
 
 class _Arguments(Struct, forbid_unknown_fields=True):
@@ -81,10 +75,9 @@ class _Publish(_WithValue):
     durable: bool = False
 
 
-class _Subscribe(_Arguments):
-    topic: str
-    queue: str | None = None
-    last_values: bool = False
+class _Ack(_Arguments):
+    id: int
+    error: Annotated[str, msgspec.Meta(max_length=4096)] | None = None
 
 
 class _Key(_Arguments):
@@ -138,6 +131,10 @@ class MajordomoOperations:
         self._jobs = ClientJobs(caller)
         self._state = ClientState(caller)
         self._agent: Agent | None = None
+        self._subscriptions: dict[MajordomoRequest, ZeromqSubscription] = {}
+        # ``zmesh.ack`` finds a message in these buffers by its number.
+        self._buffers: list[EventBuffer] = []
+        self._numbers = message_numbers()
 
     async def perform(self, request: MajordomoRequest, send_part: SendPart) -> bytes:
         """Return the body of the final reply. Raises ``NetworkError``."""
@@ -153,7 +150,7 @@ class MajordomoOperations:
         if request.service == SUBSCRIBE:
             if not request.has_parts:
                 raise UsageError(f"{name} replies in parts: use a DEALER socket, and the header 'MDPC02'")
-            await self._subscribe(decode_map(request.arguments, _Subscribe, name), encoding, send_part)
+            await self._subscribe(request, encoding, send_part)
         if name not in _SERVICES:
             raise UnknownFunction(f"there is no service {name!r}: use zmesh.subscribe, {', '.join(_SERVICES)}")
         kind, perform = _SERVICES[name]
@@ -214,20 +211,31 @@ class MajordomoOperations:
         )
         return {"message_id": receipt.message_id}
 
-    async def _subscribe(self, given: _Subscribe, encoding: Encoding, send_part: SendPart) -> NoReturn:
+    async def _subscribe(self, request: MajordomoRequest, encoding: Encoding, send_part: SendPart) -> NoReturn:
+        given = decode_map(request.arguments, SubscribeArguments, SUBSCRIBE.decode())
         if not given.topic:
             raise UsageError("a topic is not a prefix, as it is for a SUB socket: subscribe to '>' for all topics")
         self._caller.check(Act.SUBSCRIBE, given.topic)
-        events = _EventBuffer()
-        agent = await self._network.register_agent(handler=events.add, metadata={"token": self._caller.name})
+        subscription = self._subscriptions[request] = ZeromqSubscription(self._caller, given, self._numbers)
+        self._buffers.append(subscription.buffer)
         try:
-            agent.on_missed(lambda missed: events.miss(missed.count))
-            await join_topic(self._network, agent, given.topic, queue=given.queue, last_values=given.last_values)
-            await send_part(write({"subscribed": given.topic}, encoding is Encoding.JSON))
-            await events.send_all(send_part, encoding)
+            await subscription.run(encoding, send_part)
         finally:
-            events.close()
-            await agent.close()
+            self._buffers.remove(subscription.buffer)
+            del self._subscriptions[request]
+
+    def repeat(self, request: MajordomoRequest) -> None:
+        """Handle a request that is identical to a running one."""
+        if request in self._subscriptions:
+            self._subscriptions[request].confirm()
+
+    async def _ack(self, given: _Ack, _: Encoding) -> bool:
+        for buffer in self._buffers:
+            entry = buffer.entries.get(given.id)
+            if entry is not None and entry.is_read:
+                buffer.end(entry, error=None if given.error is None else ClientError(given.error))
+                return True
+        return False
 
     # -- jobs ----------------------------------------------------------------------------------------------------------
 
@@ -241,7 +249,7 @@ class MajordomoOperations:
 
     async def _result(self, given: _JobResult, encoding: Encoding) -> object:
         job = await self._jobs.job(given.id, given.function)
-        return _content(await job.result_json(given.timeout_s), Encoding.JSON, encoding)
+        return content_fields(await job.result_json(given.timeout_s), Encoding.JSON, encoding)
 
     async def _cancel(self, given: _JobId, _: Encoding) -> object:
         return await (await self._jobs.job(given.id, given.function)).cancel()
@@ -254,7 +262,9 @@ class MajordomoOperations:
             raise KeyNotFound(f"the key {given.key!r} has no value with {given.consistency.value} consistency")
         # A stored value has no label. A typed key holds JSON, and other programs may have used ``zmesh.pack``.
         stored = Encoding.JSON if is_json(found.data) else Encoding.PACKED
-        return _content(found.data, Encoding.BYTES if given.raw else stored, encoding) | {"seen": found.vector_clock}
+        return content_fields(found.data, Encoding.BYTES if given.raw else stored, encoding) | {
+            "seen": found.vector_clock
+        }
 
     async def _put(self, given: _Put, encoding: Encoding) -> object:
         data, encoding = given.payload(encoding)
@@ -284,6 +294,7 @@ _SERVICES: Final[dict[str, tuple[type, Callable[[MajordomoOperations, Any, Encod
     "zmesh.functions": (_Arguments, MajordomoOperations._functions),
     "zmesh.agents": (_Arguments, MajordomoOperations._agents),
     "zmesh.publish": (_Publish, MajordomoOperations._publish),
+    "zmesh.ack": (_Ack, MajordomoOperations._ack),
     "zmesh.spawn": (_Spawn, MajordomoOperations._spawn),
     "zmesh.status": (_JobId, MajordomoOperations._status),
     "zmesh.result": (_JobResult, MajordomoOperations._result),
@@ -294,69 +305,3 @@ _SERVICES: Final[dict[str, tuple[type, Callable[[MajordomoOperations, Any, Encod
     "zmesh.delete": (_Key, MajordomoOperations._delete),
     "zmesh.keys": (_Prefix, MajordomoOperations._keys),
 }
-
-
-class _EventBuffer:
-    """The events of one subscription that wait for a slow client, so that it delays no publisher."""
-
-    def __init__(self) -> None:
-        # A number stands for that many missed events. A future is set when its event has been sent.
-        self._events: deque[tuple[AgentMessage, asyncio.Future[None] | None] | int] = deque()
-        self._size_bytes = 0
-        self._wakeup = asyncio.Event()
-
-    def add(self, message: AgentMessage) -> Awaitable[None] | None:
-        """Handle a message. That of a queue group, or a durable one, is never dropped: its sender waits."""
-        if message.group is None:
-            return None
-        sent = None if message.to_agent is None else asyncio.get_running_loop().create_future()
-        if sent is None and self._size_bytes >= MAX_UNSENT_BYTES:
-            self.miss(1)
-        else:
-            self._size_bytes += len(message.payload) + EVENT_OVERHEAD_BYTES
-            self._events.append((message, sent))
-            self._wakeup.set()
-        return sent
-
-    def miss(self, count: int) -> None:
-        if self._events and isinstance(self._events[-1], int):
-            self._events[-1] += count
-        else:
-            self._events.append(count)
-        self._wakeup.set()
-
-    async def send_all(self, send_part: SendPart, encoding: Encoding) -> NoReturn:
-        while True:
-            while not self._events:
-                self._wakeup.clear()
-                await self._wakeup.wait()
-            if isinstance(self._events[0], int):
-                await send_part(write({"missed": self._events.popleft()}, encoding is Encoding.JSON))
-                continue
-            message, sent = self._events[0]
-            event = {"topic": message.group, **_content(message.payload, message.encoding, encoding)}
-            await send_part(write(event | {"key": message.key} if message.key else event, encoding is Encoding.JSON))
-            self._events.popleft()
-            self._size_bytes -= len(message.payload) + EVENT_OVERHEAD_BYTES
-            if sent is not None and not sent.done():
-                sent.set_result(None)
-
-    def close(self) -> None:
-        """Fail the messages whose senders wait, so that a durable one is delivered again."""
-        for event in self._events:
-            if isinstance(event, tuple) and event[1] is not None and not event[1].done():
-                event[1].set_exception(ClientGone(GONE))
-
-
-def _content(payload: bytes, source: Encoding, target: Encoding) -> dict[str, object]:
-    """A payload as a ``value`` for a reply in the target encoding, or as ``data`` if it cannot be converted."""
-    if source is Encoding.PACKED and target is Encoding.JSON and len(payload) > MAX_VALUE_BYTES:
-        return {"data": payload}
-    with suppress(*UNREADABLE):
-        if source is not Encoding.BYTES and target is Encoding.JSON:
-            return {"value": Raw(as_json(payload, is_json=source is Encoding.JSON))}
-        if source is Encoding.JSON:
-            return {"value": Raw(write(msgspec.json.decode(payload)))}
-        if source is Encoding.PACKED:
-            return {"value": msgspec.msgpack.decode(payload, type=Raw)}
-    return {"data": payload}

@@ -8,13 +8,13 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from zmesh.errors import MessageTooLarge, NetworkError, NotJoined
-from zmesh.gateway.errors import Overloaded
+from zmesh.errors import MessageTooLarge, NetworkError, NotJoined, PeerLost
+from zmesh.gateway.errors import GONE, Overloaded
 from zmesh.gateway.limits import MIB
 from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
 from zmesh.gateway.zeromq import messages
 from zmesh.gateway.zeromq.messages import MajordomoRequest, error_body
-from zmesh.gateway.zeromq.operations import SUBSCRIBE, WRITES, MajordomoOperations
+from zmesh.gateway.zeromq.operations import SUBSCRIBE, SURVIVE_CLOSE, WRITES, MajordomoOperations
 from zmesh.gateway.zeromq.workers import WorkerEndpoint
 
 if TYPE_CHECKING:
@@ -82,7 +82,9 @@ class MajordomoSession:
             )
         is_subscription = request.service == SUBSCRIBE
         if is_subscription and request in self._subscriptions:
-            return  # Clients repeat their subscriptions, because ZeroMQ hides that it has reconnected.
+            # Clients repeat their subscriptions, because ZeroMQ hides that it has reconnected.
+            self._operations.repeat(request)
+            return
         if is_subscription and len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
             raise Overloaded(f"a connection can have {MAX_SUBSCRIPTIONS} subscriptions: use wildcards", 429)
         self._hold(request.size_bytes)
@@ -121,12 +123,12 @@ class MajordomoSession:
         try:
             if rejection is not None:
                 raise rejection
-            send_part = partial(self._send, request, messages.PARTIAL)
+            send_part = partial(self._send_part, request)
             with AuthorizedRequest(self._caller):
                 if request.service in WRITES:
                     async with self._writing:
                         result = await self._operations.perform(request, send_part)
-                elif self._connection.is_open:
+                elif self._connection.is_open or request.service in SURVIVE_CLOSE:
                     result = await self._operations.perform(request, send_part)
                 else:
                     return
@@ -138,6 +140,11 @@ class MajordomoSession:
             self._gateway.tasks.failed("a ZeroMQ request", error)
             body = messages.ERROR, b"InternalError", b"see the log of the gateway's node"
         await self._connection.send(request.reply(*body))
+
+    async def _send_part(self, request: MajordomoRequest, body: bytes) -> None:
+        await self._send(request, messages.PARTIAL, body)
+        if not self._connection.is_open:  # The part was dropped, so its event must not count as sent.
+            raise PeerLost(GONE)
 
     async def _send(self, request: MajordomoRequest, command: bytes, body: bytes) -> None:
         self._caller.check_valid()
@@ -167,5 +174,5 @@ class MajordomoSession:
         self._stop_listening()
         self._worker.close()
         for task, request in self._running.items():
-            if request.service not in WRITES:
+            if request.service not in SURVIVE_CLOSE:
                 task.cancel()

@@ -1,0 +1,145 @@
+"""``EventBuffer``: the messages that wait for a client. ``zmesh mcp`` imports this before the library is loaded."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections import OrderedDict
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.model import AgentMessage, MessagePriority, Overflow, now_ms
+from zmesh.gateway.errors import GONE, ClientGone
+
+MAX_EVENTS: Final = 1000  # This limits only a buffer that drops its oldest events.
+MAX_EVENT_BYTES: Final = 8 * 1024 * 1024
+EVENT_OVERHEAD_BYTES: Final = 256  # A buffer that drops new events counts this for each event instead.
+
+
+def message_numbers() -> Iterator[int]:
+    """Count up from the time in microseconds, which JavaScript's numbers still hold exactly.
+
+    A client can outlive its node's process, and its late acknowledgement must not match a new message.
+    """
+    return itertools.count(now_ms() * 1000)
+
+
+class BufferedMessage(Struct, eq=False):
+    """A message in an ``EventBuffer``. Its handler waits for ``outcome``, unless that is None."""
+
+    number: int
+    message: AgentMessage
+    outcome: asyncio.Future[AgentMessage | None] | None
+    missed_before: int = 0
+    is_read: bool = False
+
+
+class EventBuffer:
+    """The messages for one client, from their arrival until they are handled.
+
+    A published event must not delay its publisher, so a full buffer drops such events, and counts them. A message that
+    is addressed to the client's agent is never dropped: a direct one, a durable one, or that of a queue group. Its
+    handler lasts until ``end``, so the mailbox limits their number, and the mesh learns their real outcome.
+    """
+
+    def __init__(self, overflow: Overflow, numbers: Iterator[int], *, sorts_by_priority: bool = False) -> None:
+        """``overflow`` is DROP_OLDEST or DROP_NEWEST. Buffers whose messages a client names must share ``numbers``."""
+        self.entries: dict[int, BufferedMessage] = {}
+        self.is_closed = False
+        self._drops_oldest = overflow is Overflow.DROP_OLDEST
+        self._numbers = numbers
+        self._sorts_by_priority = sorts_by_priority
+        # These two have the entries that ``take`` has not returned.
+        self._ordinary: OrderedDict[BufferedMessage, None] = OrderedDict()
+        self._urgent: OrderedDict[BufferedMessage, None] = OrderedDict()
+        self._events = 0
+        self._event_bytes = 0
+        self._missed = 0
+        self._wakeup = asyncio.Event()
+
+    def add(self, message: AgentMessage, *, waits: bool = False) -> asyncio.Future[AgentMessage | None] | None:
+        """Handle a message. With ``waits``, the handler of a published event lasts until ``end`` too."""
+        outcome = None
+        if waits or message.to_agent is not None:
+            outcome = asyncio.get_running_loop().create_future()
+        elif not self._make_room(len(message.payload)):
+            self.miss(1)
+            return None
+        entry = BufferedMessage(next(self._numbers), message, outcome, 0 if self._drops_oldest else self.take_missed())
+        self.entries[entry.number] = entry
+        is_urgent = self._sorts_by_priority and message.priority >= MessagePriority.HIGH
+        (self._urgent if is_urgent else self._ordinary)[entry] = None
+        if outcome is None:
+            self._events += 1
+            self._event_bytes += len(message.payload)
+        else:
+            outcome.add_done_callback(lambda _: self.end(entry))  # The requester may give up.
+        if self.is_closed:
+            self.close()
+        self._wakeup.set()
+        return outcome
+
+    def _make_room(self, size_bytes: int) -> bool:
+        if not self._drops_oldest:
+            return self._event_bytes + self._events * EVENT_OVERHEAD_BYTES < MAX_EVENT_BYTES
+        while self._events >= MAX_EVENTS or (self._events and self._event_bytes + size_bytes > MAX_EVENT_BYTES):
+            oldest = next(each for each in itertools.chain(self._ordinary, self._urgent) if each.outcome is None)
+            self.end(oldest)
+            if not oldest.is_read:
+                self.miss(1)
+        return True
+
+    def miss(self, count: int) -> None:
+        """Count events that the client will not get."""
+        self._missed += count
+        self._wakeup.set()
+
+    def take_missed(self) -> int:
+        """The number of missed events that have not been reported yet."""
+        missed = self._missed
+        self._missed = 0
+        return missed
+
+    async def take(self) -> BufferedMessage | int:
+        """Wait for the next message, or the number of events that are missing here. Call ``end`` for each message."""
+        while not (self._urgent or self._ordinary or self._missed):
+            self._wakeup.clear()
+            await self._wakeup.wait()
+        queue = self._urgent or self._ordinary
+        if self._missed and (self._drops_oldest or not queue):
+            return self.take_missed()
+        entry = next(iter(queue))
+        if missed := entry.missed_before:
+            entry.missed_before = 0
+            return missed
+        del queue[entry]
+        entry.is_read = True
+        if entry.outcome is None:
+            self.end(entry)
+        return entry
+
+    def end(self, entry: BufferedMessage, answer: AgentMessage | None = None, error: Exception | None = None) -> None:
+        """Remove a message, and end its handler. After an error, a durable message is delivered again."""
+        if self.entries.pop(entry.number, None) is None:
+            return
+        self._ordinary.pop(entry, None)
+        self._urgent.pop(entry, None)
+        if entry.missed_before:
+            self.miss(entry.missed_before)
+        if entry.outcome is None:
+            self._events -= 1
+            self._event_bytes -= len(entry.message.payload)
+        elif entry.outcome.done():
+            return
+        elif error is None or entry.message.to_agent is None:
+            entry.outcome.set_result(answer)
+        else:
+            entry.outcome.set_exception(error)
+
+    def close(self) -> None:
+        """Fail the messages that are not handled yet, and all later ones, because the client is gone."""
+        self.is_closed = True
+        for entry in list(self.entries.values()):
+            self.end(entry, error=ClientGone(GONE))

@@ -1,0 +1,122 @@
+"""Delivers the events of a subscription to a ZeroMQ client, and learns which of them the client has handled."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from math import inf
+from typing import TYPE_CHECKING, Final, NoReturn
+
+from zmesh import AgentMessage, Encoding, Overflow
+from zmesh.errors import HandledElsewhere
+from zmesh.functions.encoding import write
+from zmesh.gateway.services.topics import TopicFeed, join_topic
+from zmesh.gateway.zeromq.messages import SendPart, SubscribeArguments, content_fields
+
+if TYPE_CHECKING:
+    from zmesh.gateway.services.authorization import Caller
+
+# A subscriber should repeat its request after a second of silence. One that has never done so gets this long for it.
+REPEAT_TIMEOUT_S: Final = 5.0
+BUSY_TIMEOUT_S: Final = 30.0  # One that has done so gets this long, because it is probably busy.
+MIN_SILENCE_S: Final = 0.5  # An earlier repetition does not show that the subscriber repeats after a silence.
+WINDOW_GROWTH: Final = 4
+WINDOW_POLL_S: Final = 0.05
+
+
+class ConfirmationWindow:
+    """Limits the durable events in flight to a member of a queue group that sends no acknowledgements.
+
+    The client's ZeroMQ buffers events without telling the node whether the program has read them. But a subscriber
+    repeats its request after a silence, so a pause in the events makes it confirm them. The window begins with one
+    event, and grows while the subscriber confirms a full one within ``REPEAT_TIMEOUT_S``. A subscriber that does not
+    repeat its request at all must not stall, so one timeout removes the limit.
+    """
+
+    def __init__(self, is_needed: Callable[[], bool]) -> None:
+        self._is_needed = is_needed
+        self._clock = asyncio.get_running_loop().time
+        self._size = 1.0
+        self._used = 0
+        self._timeout_s = REPEAT_TIMEOUT_S
+        self._first_sent_at = self._active_at = self._clock()
+
+    async def enter(self) -> None:
+        """Wait until one more event may be sent."""
+        deadline = self._clock() + self._timeout_s
+        while self._used >= self._size and self._is_needed():
+            await asyncio.sleep(WINDOW_POLL_S)
+            if self._clock() >= deadline and self._used >= self._size:
+                self._size = inf
+        self._active_at = self._clock()
+        if not self._used:
+            self._first_sent_at = self._active_at
+        self._used += 1
+
+    def confirm(self) -> None:
+        now = self._clock()
+        if MIN_SILENCE_S <= now - self._active_at < REPEAT_TIMEOUT_S:
+            self._timeout_s = BUSY_TIMEOUT_S
+        if self._used >= self._size and now - self._first_sent_at < REPEAT_TIMEOUT_S:
+            self._size *= WINDOW_GROWTH
+        self._used = 0
+        self._active_at = now
+
+
+class ZeromqSubscription:
+    """One ``zmesh.subscribe``. With ``ack``, an event that its publisher tracks lasts until ``zmesh.ack``."""
+
+    def __init__(self, caller: Caller, given: SubscribeArguments, numbers: Iterator[int]) -> None:
+        self._caller = caller
+        self._given = given
+        self._feed = TopicFeed(caller, Overflow.DROP_NEWEST, numbers)
+        self.buffer = self._feed.buffer
+        self._window = ConfirmationWindow(self._has_other_members)
+
+    async def run(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
+        given = self._given
+        as_json = encoding is Encoding.JSON
+        # With one event at a time, a busy member leaves the other events to the rest of its queue group.
+        concurrency = 1 if given.ack and given.queue is not None else None
+        async with self._feed.agent(self._handle, {"token": self._caller.name}, concurrency) as agent:
+            await join_topic(self._caller.network, agent, given.topic, queue=given.queue, last_values=given.last_values)
+            await send_part(write({"subscribed": given.topic}, as_json))
+            while True:
+                entry = await self.buffer.take()
+                if isinstance(entry, int):
+                    await send_part(write({"missed": entry}, as_json))
+                    continue
+                message = entry.message
+                event = {"topic": message.group, **content_fields(message.payload, message.encoding, encoding)}
+                if message.key:
+                    event["key"] = message.key
+                if given.ack and entry.outcome is not None:
+                    event |= {"id": entry.number, "message_id": message.message_id}
+                await send_part(write(event, as_json))
+                if not given.ack:
+                    self._feed.end_unconfirmed(entry)
+
+    def confirm(self) -> None:
+        """Handle a repetition of the request, which shows that the client has read all earlier events."""
+        self._feed.confirm()
+        self._window.confirm()
+
+    def _handle(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
+        if message.group is None:
+            if message.to_agent is not None:  # Every agent gets broadcasts.
+                raise HandledElsewhere(
+                    f"this agent only subscribes to {self._given.topic!r}: publish the message there"
+                )
+            return None
+        if self._given.queue is not None and not self._given.ack and message.is_durable:
+            return self._add_within_window(message)
+        return self.buffer.add(message)
+
+    async def _add_within_window(self, message: AgentMessage) -> None:
+        await self._window.enter()
+        if (outcome := self.buffer.add(message)) is not None:
+            await outcome
+
+    def _has_other_members(self) -> bool:
+        queue = self._given.topic, self._given.queue or ""
+        return not self.buffer.is_closed and len(self._caller.network.registry.members(queue)) > 1
