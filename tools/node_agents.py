@@ -23,7 +23,7 @@ from msgspec.structs import replace
 
 import zmesh
 from zmesh.base.config import nearest, user_path
-from zmesh.base.model import AgentMessage
+from zmesh.base.model import ECHO, AgentMessage
 from zmesh.errors import ConfigurationError
 
 if TYPE_CHECKING:
@@ -31,8 +31,6 @@ if TYPE_CHECKING:
     from zmesh.topics.handover import Handover
 
 _log = logging.getLogger("zmesh.node")
-
-ECHO = "echo"  # the capability of each node's own agent
 
 Answer = bytes | None
 Handler = Callable[[AgentMessage], "Answer | Awaitable[Answer]"]

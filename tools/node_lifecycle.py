@@ -21,7 +21,7 @@ from zmesh.base.process.tasks import is_cancelled
 from zmesh.errors import ConfigurationError, NetworkError, UsageError
 from zmesh.tools.framework.context import free_agent_id
 from zmesh.tools.framework.terminal import StopRequest
-from zmesh.tools.node_agents import ECHO, AgentDefinition, Application, Lifespan, UserCodeFailed, describe_error
+from zmesh.tools.node_agents import AgentDefinition, Application, Lifespan, UserCodeFailed, describe_error
 
 if TYPE_CHECKING:
     from zmesh import Agent, AgentNetwork
@@ -130,18 +130,11 @@ async def register(
             return await network.register_agent(
                 agent_id, definition.capabilities, definition.handler, definition.metadata, health=definition.health
             )
-        agent = await network.serve(
+        return await network.serve(
             definition.handler, agent_id=agent_id, health=definition.health, middleware=definition.middleware
         )
-        if ECHO in agent.capabilities:
-            await agent.close()
-            raise UsageError(
-                f"the name {ECHO!r} is reserved for the built-in agent of zmesh-node: rename the function, or write "
-                "@zmesh.function(name=...)"
-            )
     except UsageError as error:
         raise ConfigurationError(f"--agent {definition.name}: {error}") from error
-    return agent
 
 
 def served_names(agents: Sequence[Agent]) -> list[str]:

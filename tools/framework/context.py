@@ -10,14 +10,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import difflib
-import zlib
+import itertools
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import msgspec
 
 from zmesh.base.config import NetworkConfig
-from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus
+from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, derived_agent_id
 from zmesh.errors import UnknownAgent
 from zmesh.gateway.services.authorization import ClientRights, Frontend
 from zmesh.tools.framework.console import Report
@@ -166,18 +166,11 @@ QUIET_S = 0.6
 SILENT_WAIT_S = 1.0  # after this, users want to know what a command waits for
 UNHEARD_POLL_S = 0.05  # the registry has no event for a heartbeat
 
-# six digits are quick to type, and even a thousand nodes rarely choose the same
-FIRST_ID = 100_000
-LAST_ID = 999_999
-
 
 def free_agent_id(network: AgentNetwork, name: str) -> int:
     """An agent id derived from the names of the node and the agent, or the next one that seems unused."""
-    span = LAST_ID - FIRST_ID + 1
-    offset = zlib.crc32(f"{network.node_id}\n{name}".encode()) % span
-    while network.registry.agent(FIRST_ID + offset) is not None:
-        offset = (offset + 1) % span
-    return FIRST_ID + offset
+    candidates = (derived_agent_id(network.node_id, name, attempt) for attempt in itertools.count())
+    return next(agent_id for agent_id in candidates if network.registry.agent(agent_id) is None)
 
 
 def table_reports(

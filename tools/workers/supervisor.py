@@ -112,6 +112,7 @@ class Supervisor:
         self._settling_s = SETTLING_HEARTBEATS * network.config.effective_timings.heartbeat_interval_s
         self._temporary: TemporarySubscribers | None = None
         self._former_workers = FormerWorkers(network, settings, self._needs_name)
+        node_of(network).initial_sync.awaits_workers = True
         self._is_drained = add_drainable(network.coordinator, self)
 
     # -- status --------------------------------------------------------------------------------------------------------
@@ -376,6 +377,7 @@ class Supervisor:
         self._tried.add(worker.number)
         if len(self._tried) >= self._count:
             self._first_round.set()
+            node_of(self._network).initial_sync.awaits_workers = False
         if len(self.serving) >= self._count:
             self._all_started.set()
         self._group.create_task(self._release_callers())

@@ -9,6 +9,7 @@ import base64
 import enum
 import os
 import time
+import zlib
 from collections.abc import Callable
 from contextvars import ContextVar
 from numbers import Real
@@ -23,6 +24,7 @@ _MAX_ID_DIGITS = len(str(_MAX_U64))
 _STATE_KEY_BYTES = 500  # the Raft store allows 512, and zmesh puts a prefix before some keys
 RESERVED_KEYS = "~"  # the prefix of zmesh's own keys in the shared state
 STORE_NODE = "store"  # MACHINE/store runs no user code, so the machine's other nodes leave the Raft replica to it
+ECHO = "echo"  # the capability of the built-in agent of ``zmesh-node``
 
 
 def now_ms() -> int:
@@ -175,6 +177,11 @@ class Capability(msgspec.Struct, frozen=True, cache_hash=True):
     """The load-balancing strategy that selects one of the agents."""
     key: str = ""
     """The routing key for ``Choice.RENDEZVOUS`` and ``Choice.STICKY``."""
+
+
+def derived_agent_id(node_id: str, name: str, attempt: int = 0) -> int:
+    """An id of six digits, which are quick to type. Even a thousand nodes rarely derive the same one."""
+    return 100_000 + (zlib.crc32(f"{node_id}\n{name}".encode()) + attempt) % 900_000
 
 
 def destination(word: str) -> int | Capability:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 from math import inf
 from typing import Final
@@ -18,6 +19,8 @@ POLL_INTERVAL_S: Final = 0.05  # between two checks of who has answered
 POLL_SHARE: Final = 0.1  # of the time since the start, if that is longer: the machine may be starting many nodes
 MAX_POLL_INTERVAL_S: Final = 0.5
 MAX_RELOAD_S: Final = 30.0  # of one wait for a reload, whose startup code may hang
+# For so long, a starting node holds published events for its own subscribers. Startup code may itself be the publisher.
+SUBSCRIBERS_STARTUP_S: Final = 5.0
 
 
 class InitialSync:
@@ -59,11 +62,14 @@ class InitialSync:
         self._unreported: set[str] | None = None  # the nodes that those that were met have named
         self._was_complete = False  # at the last ``wait_for_agent``
         self._reloads = registry.table.index.reloads
+        self._subscribers_due = self._began_at + max(SUBSCRIBERS_STARTUP_S, least_wait_s)
+        self._publishing = asyncio.Lock()  # Publishers stop waiting in the order in which they began.
+        self.awaits_workers = False  # True while this node is a supervisor whose first workers are starting
 
     @property
     def is_synced(self) -> bool:
         """Whether a hot path can skip ``wait_for_agent``."""
-        return self._was_complete and not self._reloads
+        return self._was_complete and not self._reloads and not self.awaits_workers
 
     def are_met(self) -> bool:
         """Whether the expected nodes have been met, or have had enough time."""
@@ -137,8 +143,18 @@ class InitialSync:
         await self.wait_for_reload(to, ends_at - self._clock())
 
     async def wait_for_reload(self, to: int | Capability, timeout_s: float = inf) -> None:
-        """While a supervisor replaces all its workers, wait until the agent is known: a new worker may serve it."""
+        """While a supervisor starts or replaces all its workers, wait until the agent is known: they may serve it."""
+        if self.awaits_workers and isinstance(to, Capability):
+            ends_at = self._clock() + timeout_s
+            limit_s = MAX_RELOAD_S if timeout_s == inf else timeout_s
+            await self._wait(lambda: not self.awaits_workers or self._is_known(to), limit_s)
+            timeout_s = ends_at - self._clock()
         await self._wait(lambda: not self._is_reloading() or self._is_known(to), min(timeout_s, MAX_RELOAD_S))
+
+    async def wait_for_subscribers(self) -> None:
+        """Wait until this node's first workers have subscribed, or have had their time for that."""
+        async with self._publishing:
+            await self._wait(lambda: not self.awaits_workers, self._subscribers_due - self._clock())
 
     def _is_reloading(self) -> bool:
         """The workers themselves must not wait, because the reload waits for them."""

@@ -18,7 +18,8 @@ import zmq
 from zmesh.base.backoff import Backoff
 from zmesh.base.process.forks import listening_ports
 from zmesh.base.process.port_conflicts import has_hidden_conflict
-from zmesh.base.process.portability import tcp_counters
+from zmesh.base.process.portability import TcpCounters, tcp_counters
+from zmesh.base.routing_ids import IgnoredPeers, is_chosen
 from zmesh.errors import AddressInUse, NetworkError, Refused
 from zmesh.security.crypto.keys import z85_encode
 from zmesh.transport import zeromq
@@ -60,6 +61,9 @@ class ConnectionListener(Protocol):
     def message_too_long(self, address: str) -> None:
         """Report a client that was disconnected because its unfinished message exceeded ``MAX_FRAME_BYTES``."""
 
+    def ignored(self, address: str) -> None:
+        """Report a client whose messages are not read, because its routing id is in use. This is repeated."""
+
     def receive(self, connection: CurveConnection, frames: list[bytes]) -> None:
         """Handle a message from a client. The connection may already be closed."""
 
@@ -80,7 +84,7 @@ class CurveConnection:
         self.was_cut = False
         self.descriptor = int(first.get(zmq.SRCFD))
         self._router = router
-        self._routing_id = routing_id
+        self.routing_id = routing_id
         self._accepted = AcceptedConnection.of(first, router.port)
         self._large_message: zmq.MessageTracker | None = None
         self._waiting = asyncio.Lock()
@@ -92,7 +96,7 @@ class CurveConnection:
         if self._large_message is not None and not self._large_message.done:
             return False
         try:
-            self._large_message = self._router.send(self._routing_id, frames)
+            self._large_message = self._router.send(self.routing_id, frames)
         except zmq.Again:
             return False
         except zmq.ZMQError:  # The client has disconnected.
@@ -142,6 +146,9 @@ class CurveRouter:
         # For each descriptor, this is the kernel's count of received bytes when the current message began to arrive.
         self._message_starts: dict[int, int] = {}
         self._size_check: asyncio.Handle | None = None
+        self._ignored = IgnoredPeers(uses_curve=True)
+        # A routing id has become free since these connections were accepted. They had not delivered a message then.
+        self._may_retry: set[int] = set()
         self._ended: list[CurveConnection] = []
         self._next_read: asyncio.Handle | None = None
         self._context: zmq.Context[zmq.Socket[bytes]] = zeromq.new_context()
@@ -220,6 +227,8 @@ class CurveRouter:
     def report_end(self, connection: CurveConnection) -> None:
         """Schedule a call of ``listener.disconnected``. Messages that have already arrived are delivered first."""
         self._ended.append(connection)
+        if is_chosen(connection.routing_id):
+            self._may_retry.update(descriptor for descriptor, owner in self._descriptors.items() if owner is None)
         self._read_soon()
 
     def _authenticate(self) -> None:
@@ -241,11 +250,14 @@ class CurveRouter:
                 self._listener.handshake_failed()
                 continue
             self._message_starts.pop(event.value, None)
+            self._may_retry.discard(event.value)
+            self._ignored.closed(event.value)
             connection = self._descriptors.pop(event.value, None)
             if connection is not None:
                 connection.end()
             if event.event == zmq.EVENT_ACCEPTED:
                 self._descriptors[event.value] = None
+                self._ignored.accepted(event.value)
         if self._descriptors and self._size_check is None:
             interval_s = SIZE_CHECK_S + SIZE_CHECK_S_PER_CONNECTION * len(self._descriptors)
             self._size_check = self._loop.call_later(interval_s, self._read_and_check_sizes)
@@ -266,12 +278,9 @@ class CurveRouter:
         """
         self._size_check = None
         self._track()
+        self._check_ignored()
         for descriptor in self._descriptors:
-            duplicate = zeromq.own_connection(descriptor)
-            if duplicate is None:
-                continue
-            with duplicate:
-                counters = tcp_counters(duplicate)
+            counters = _counters_of(descriptor)
             received = 0 if counters is None else counters.received_bytes
             start = self._message_starts.get(descriptor, received)
             self._message_starts[descriptor] = min(received, start + HEARTBEAT_BYTES)
@@ -279,6 +288,14 @@ class CurveRouter:
                 address = zeromq.peer_address(descriptor, self.port)
                 if zeromq.shut_down(descriptor, address):
                     self._listener.message_too_long(address)
+
+    def _check_ignored(self) -> None:
+        """libzmq ignores a connection for good, so make its client reconnect once its routing id may be free."""
+        for descriptor in self._ignored.find(self._loop.time(), _counters_of):
+            address = zeromq.peer_address(descriptor, self.port)
+            self._listener.ignored(address)
+            if descriptor in self._may_retry:
+                zeromq.shut_down(descriptor, address)
 
     def _read_soon(self) -> None:
         if self._next_read is None:
@@ -324,6 +341,7 @@ class CurveRouter:
             connection.end()
         else:
             self._descriptors[descriptor] = connection
+            self._ignored.heard(descriptor, routing_id)
             if owner is not None:
                 owner.end()
         return connection
@@ -331,3 +349,11 @@ class CurveRouter:
     def _release_ended(self) -> None:
         while self._ended:
             self._listener.disconnected(self._connections.pop(self._ended.pop().user_id))
+
+
+def _counters_of(descriptor: int) -> TcpCounters | None:
+    duplicate = zeromq.own_connection(descriptor)
+    if duplicate is None:
+        return None
+    with duplicate:
+        return tcp_counters(duplicate)

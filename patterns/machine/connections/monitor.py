@@ -57,6 +57,7 @@ _OUTLASTS_HANDSHAKE: Final = (ConnectionFault.LOST, ConnectionFault.MESSAGES)
 
 EVENTS: Final = int(
     zmq.Event.CONNECTED
+    | zmq.Event.ACCEPTED
     | zmq.Event.CONNECT_RETRIED
     | zmq.Event.DISCONNECTED
     | zmq.Event.HANDSHAKE_SUCCEEDED

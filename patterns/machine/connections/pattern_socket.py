@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
 
 import zmq
 
+from zmesh.base.routing_ids import ADVICE, IgnoredPeers
 from zmesh.patterns.machine.connections.backlog import Backlog
-from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, status_of
-from zmesh.patterns.machine.connections.traffic import PeerMeters
+from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, logger, status_of
+from zmesh.patterns.machine.connections.traffic import PeerMeters, TrafficMeter
 from zmesh.patterns.machine.frames import EVENTS, MAX_FRAME_BYTES, POLLIN, receiver_of, sender_of
 from zmesh.patterns.machine.protocol import Frames, PatternMachine, Progress
 from zmesh.patterns.machine.settings import endpoints_of
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfig
+
+WARNING_INTERVAL_S: Final = 60.0
 
 
 class PatternSocket:
@@ -44,6 +48,10 @@ class PatternSocket:
         self._peer_meters: PeerMeters | None = None
         self._has_message_since_sample = False
         self._backlog: Backlog | None = None
+        self._ignored: IgnoredPeers | None = None
+        self._warn_at = 0.0
+        if config.bind and machine.metered_peers(name) is not None and zmq.PLAIN_SERVER not in options:
+            self._ignored = IgnoredPeers(uses_curve=zmq.CURVE_SECRETKEY in options)
 
     @property
     def is_sampled(self) -> bool:
@@ -86,6 +94,10 @@ class PatternSocket:
         if self._monitor is None:
             return
         for address, event, value in self._monitor.events():
+            if self._ignored is not None and event == zmq.Event.ACCEPTED:
+                self._ignored.accepted(value)
+            elif self._ignored is not None and event == zmq.Event.DISCONNECTED:
+                self._ignored.closed(value)
             status = status_of(self._statuses, address)
             if status is not None:
                 status.receive_event(event, value)
@@ -114,7 +126,7 @@ class PatternSocket:
                 yield f"{status.endpoint}: {status.fault.value}"
 
     def _attach_monitor(self, socket: Socket) -> None:
-        if any(not status.endpoint.startswith("inproc:") for status in self._statuses):
+        if self._ignored is not None or any(not status.endpoint.startswith("inproc:") for status in self._statuses):
             self._monitor = SocketMonitor.attach(socket)
 
     def _close_monitor(self) -> None:
@@ -122,11 +134,22 @@ class PatternSocket:
             self._monitor.close()
             self._monitor = None
 
+    def _warn_of_ignored(self, ignored: IgnoredPeers, heard: dict[bytes, int]) -> None:
+        self.read_events()
+        for routing_id, descriptor in heard.items():
+            ignored.heard(descriptor, routing_id)
+        now = time.monotonic()
+        if now >= self._warn_at and ignored.find(now, lambda descriptor: TrafficMeter(descriptor).read()):
+            self._warn_at = now + WARNING_INTERVAL_S
+            logger.warning("a peer of %s gets no replies, %s", ", ".join(endpoints_of(self.config.bind)), ADVICE)
+
     # -- messages in transit -------------------------------------------------------------------------------------------
 
     def sample(self) -> list[Progress]:
         """Return how many bytes of large, incomplete messages have been transferred since the last call."""
         if self._peer_meters is not None:
+            if self._ignored is not None:
+                self._warn_of_ignored(self._ignored, self._peer_meters.seen)
             return list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
         self.read_events()
         samples = [status.meter.sample() for status in self._statuses if status.meter is not None]

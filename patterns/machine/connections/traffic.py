@@ -35,7 +35,7 @@ class TrafficMeter:
 
     def sample(self) -> tuple[int, int]:
         """Return the bytes received and sent since the last sample, counting only large messages."""
-        counters = self._read()
+        counters = self.read()
         if counters is None:
             return 0, 0
         last = self._last
@@ -46,7 +46,7 @@ class TrafficMeter:
         sent = counters.sent_bytes - last.sent_bytes if counters.has_send_queue or last.has_send_queue else 0
         return (received if received >= MIN_PROGRESS_BYTES else 0, sent if sent >= MIN_PROGRESS_BYTES else 0)
 
-    def _read(self) -> TcpCounters | None:
+    def read(self) -> TcpCounters | None:
         try:
             borrowed = socket.SocketType(fileno=self._descriptor)
         except (OSError, ValueError):
@@ -67,7 +67,7 @@ class PeerMeters:
 
     def __init__(self) -> None:
         # This maps routing ids to file descriptors, for the peers that have sent a message since the last sample.
-        self._seen: dict[bytes, int] = {}
+        self.seen: dict[bytes, int] = {}
         # This maps each file descriptor to its peer's routing id and its meter.
         self._meters: dict[int, tuple[bytes, TrafficMeter]] = {}
 
@@ -77,7 +77,7 @@ class PeerMeters:
         The function reads the routing id itself, and calls ``rest`` to read the remaining frames.
         """
         receive = super(zmq.Socket, router).recv
-        seen = self._seen
+        seen = self.seen
 
         def receive_message(flags: int) -> list[bytes]:
             frame = receive(flags, False)
@@ -96,11 +96,11 @@ class PeerMeters:
         ``peers`` maps each routing id to whether that peer should be measured now. The meters of peers that are missing
         from ``peers`` are discarded.
         """
-        for routing_id, descriptor in self._seen.items():
+        for routing_id, descriptor in self.seen.items():
             known = self._meters.get(descriptor)
             if descriptor >= 0 and (known is None or known[0] != routing_id):
                 self._meters[descriptor] = (routing_id, TrafficMeter(descriptor))
-        self._seen.clear()
+        self.seen.clear()
         self._meters = {descriptor: entry for descriptor, entry in self._meters.items() if entry[0] in peers}
         for routing_id, meter in self._meters.values():
             if peers[routing_id]:

@@ -375,6 +375,32 @@ async def test_a_gateway_is_found_below_a_path_and_at_a_path_of_a_proxy(tmp_path
 
 
 @in_loop
+async def test_a_durable_event_is_handled_when_all_listeners_outside_a_queue_have_finished(tmp_path: Path) -> None:
+    program = """
+        import { connect } from PATH;
+        const mesh = await connect(WHERE);
+        const heard = [];
+        await mesh.join("orders", (message) => { heard.push(message.text); });
+        await mesh.join("orders", async () => { heard.push((await mesh.request("7", "second")).text); });
+        await mesh.request("7", "publish");
+        console.log(JSON.stringify(heard));
+        mesh.close();
+    """.replace("PATH", json.dumps(str(LIBRARY)))
+
+    async def publish(message: AgentMessage) -> bytes:
+        if message.payload == b"publish":
+            await (await agent.publish("orders", b"first", durable=True)).handled(PATIENCE_S)
+        return message.payload
+
+    async with Mesh(tmp_path) as mesh:
+        network = await mesh.node("desk")
+        agent = await network.register_agent(7, handler=publish)
+        async with serving(network, ServerSettings()) as url:
+            printed = await node(program.replace("WHERE", json.dumps({"url": url, "token": new_token(network)})))
+    assert printed == ["first", "second"]
+
+
+@in_loop
 async def test_functions_that_javascript_serves_are_called_from_python(tmp_path: Path) -> None:
     program = """
         import { connect } from PATH;

@@ -4,6 +4,7 @@ import asyncio
 import functools
 import inspect
 import json
+import math
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
@@ -16,6 +17,7 @@ import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh import Encoding
 from zmesh.base.model import now_ms
+from zmesh.functions.encoding import PACKED_MARK
 from zmesh.gateway.limits import MIB, Limits
 from zmesh.gateway.zeromq import session, workers
 from zmesh.gateway.zeromq.server import serving_zeromq
@@ -242,6 +244,43 @@ async def test_state_has_the_same_values_as_in_python(front):
     seen = await program.ask("zmesh.put", strong)
     assert "seen" in await program.ask("zmesh.put", strong | seen)
     assert (await program.ask("zmesh.put", strong | seen)).startswith("ValueChanged")
+
+
+@with_frontend
+async def test_a_messagepack_value_is_stored_unchanged_or_refused(front):
+    program = front.program()
+
+    async def ask(service, **arguments):
+        await program.send(b"MDPC01", service.encode(), msgpack.packb({"key": "k", **arguments}))
+        frames = await program.receive()
+        return frames[-1].decode() if ERROR in frames else msgpack.unpackb(frames[-1], strict_map_key=False)
+
+    for value, in_json in [({7: "a"}, {"7": "a"}), ([math.inf], [None]), (b"\xff", "/w=="), ([1.0], [1.0])]:
+        await ask("zmesh.put", value=value)
+        assert repr((await ask("zmesh.get"))["value"]) == repr(value)
+        assert zmesh.unpack((await front.network.state.get("k")).data) == value
+        assert (await program.ask("zmesh.get", {"key": "k"}))["value"] == in_json
+    assert (await front.network.state.get("k")).data == b"[1.0]"
+    for value in msgpack.ExtType(9, b""), {"$zmesh_class": ["shop.Order"], "total": 1}:
+        assert "cannot be stored unchanged" in await ask("zmesh.put", value=value)
+    named = msgpack.packb({"$zmesh_class": ["shop.Order"], "total": 1})
+    await front.network.state.put("k", PACKED_MARK + named)
+    assert (await ask("zmesh.get"))["value"] == {"total": 1}
+
+
+@with_frontend
+async def test_a_program_with_a_routing_id_in_use_is_logged_and_served_once_the_id_is_free(front, caplog):
+    first = front.program(front.keys() | {zmq.ROUTING_ID: b"sensor"})
+    assert await first.ask("zmesh.keys") == []
+    second = front.program(front.keys() | {zmq.ROUTING_ID: b"sensor"})
+    await second.send(b"MDPC01", b"zmesh.keys")
+    await until(lambda: "at 127.0.0.1 gets no replies, probably because" in caplog.text, "the cause is logged")
+    assert await first.ask("zmesh.keys") == []
+    with second.socket.get_monitor_socket(zmq.EVENT_HANDSHAKE_SUCCEEDED) as monitor:
+        first.socket.close(0)
+        await monitor.recv_multipart()
+        second.socket.disable_monitor()
+    assert await second.ask("zmesh.keys") == []
 
 
 @with_frontend

@@ -9,9 +9,12 @@ import sys
 from contextlib import ExitStack
 
 import pytest
+import zmq
 
 from perf.harness.servers import free_port
+from tests.patterns.peers import raw_socket
 from tests.tools.programs import PATIENCE_S, ROOT, UNBUFFERED, Program, environment, run_here, soon, start_node
+from tests.tools.workers.applications import notes, supervisor, write_app
 
 BUILT = ROOT / "build/examples"
 GUIDE = (ROOT / "docs/guides/other-languages.md").read_text()
@@ -82,6 +85,37 @@ def test_the_examples_work_across_two_restarts_of_their_node(tmp_path):
 
         service.signal(signal.SIGKILL)
         soon(lambda: "no node serves" in run(BUILT / "call", endpoint, "add", "{}", keys=admin), "add is still served")
+
+
+def test_a_call_and_an_event_wait_for_a_worker_that_is_starting(tmp_path):
+    app = """
+        @zmesh.lifespan
+        async def lifespan(network):
+            note("starting")
+            await until("go")
+            yield
+
+        @zmesh.subscriber("news")
+        async def listen(value: int) -> None:
+            note(value)
+    """
+    write_app(tmp_path, app)
+    port = free_port()
+    with supervisor(tmp_path, 1, "--zmq", str(port)), raw_socket(zmq.DEALER) as client:
+        soon(lambda: notes(tmp_path), "the worker does not start")
+        for name, key in new_keys(tmp_path, "--curve").items():
+            client.set(getattr(zmq, name), key.encode())
+        client.connect(f"tcp://127.0.0.1:{port}")
+        client.send_multipart([b"MDPC01", b"whoami"])
+        client.send_multipart([b"MDPC01", b"missing"])
+        client.send_multipart([b"MDPC01", b"zmesh.publish", b'{"topic": "news", "value": 7}'])
+        client.send_multipart([b"MDPC01", b"zmesh.functions"])
+        assert client.recv_multipart()[1] == b"zmesh.functions"
+        (tmp_path / "go").touch()
+        replies = {frames[1]: frames[-1] for frames in (client.recv_multipart() for _ in range(3))}
+        assert b"desk/" in replies[b"whoami"]
+        assert b"no active agent" in replies[b"missing"]
+        soon(lambda: "7" in notes(tmp_path), "the event is lost")
 
 
 def test_each_example_has_fewer_than_100_lines():

@@ -108,10 +108,10 @@ def test_functions_are_served_beside_the_running_node_and_called_without_its_com
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("forgetting_imports")
-def test_function_with_the_name_of_the_nodes_own_agent_is_refused(tmp_path):
-    (tmp_path / "users_echo.py").write_text("import zmesh\n@zmesh.function\ndef echo(text: str): ...")
-    done = run_here("zmesh-node", "--agent", "users_echo", home=tmp_path)
-    assert (done.returncode, b"'echo' is reserved for the built-in agent" in done.stderr) == (2, True)
+def test_function_with_the_name_of_the_nodes_own_agent_gets_all_calls(tmp_path):
+    (tmp_path / "users_echo.py").write_text("import zmesh\n@zmesh.function\ndef echo(times: int): return 2 * times")
+    with node_here(tmp_path), node_here(tmp_path, "--agent", "users_echo"):
+        assert [run_here("zmesh", "call", "echo", "times=2", home=tmp_path).stdout for _ in range(3)] == [b"4\n"] * 3
 
 
 # -- what a module offers ----------------------------------------------------------------------------------------------

@@ -58,7 +58,7 @@ from zmesh.gateway.services.functions import (
 )
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import STRONG, ClientState
-from zmesh.gateway.services.topics import TopicFeed, join_topic
+from zmesh.gateway.services.topics import TopicFeed, join_topic, prepare_publish
 from zmesh.gateway.services.values import MEDIA_TYPES, Format, encoding_of, json_of, value_fields
 from zmesh.node.network import node_of
 from zmesh.security import Act
@@ -410,7 +410,7 @@ class Missed(msgspec.Struct, frozen=True):
 async def publish(request: Request, params: PublishParams) -> Response:
     """Publish a message to a group."""
     group = request.path_params["group"]
-    caller_of(request).check(Act.PUBLISH, group)
+    await prepare_publish(caller_of(request), group)
     payload = for_message(await read_body(request))
     agent = await gateway_of(request).agent_of(caller_of(request))
     priority = MessagePriority[params.priority.upper()]

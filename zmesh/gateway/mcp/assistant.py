@@ -631,8 +631,10 @@ class Assistant:
     @tool
     async def publish(self, group: str, text: str) -> object:
         """Send a message to all agents of a group. Typed subscribers need JSON."""
+        from zmesh.gateway.services.topics import prepare_publish  # 'zmesh --help' does not import the library
+
         _, own = self._network_and_agent
-        self._rights.check("publish to", group)
+        await prepare_publish(self._rights, group)
         receipt = await own.publish(group, text.encode(), encoding=encoding_of(text.encode()))
         with contextlib.suppress(MessageFailed):
             await receipt.delivered(timeout_s=DEFAULT_TIMEOUT_S)

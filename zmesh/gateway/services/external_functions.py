@@ -76,9 +76,9 @@ class ExternalFunction:
         self._invoke = invoke
         self._tasks = tasks
         self._uses_json = declared.encoding == "json"
+        self._description = _describe(name, declared)  # This checks the size, before the validators take their time.
         self._arguments = SchemaValidator({"type": "object"} | declared.arguments, f"'arguments' of {name}")
         self._result = SchemaValidator(declared.result, f"'result' of {name}")
-        self._description = _describe(name, declared)
         node = node_of(rights.network)
         self._clock = node.plane.runtime.clock
         self._max_bytes = node.config.max_message_bytes
@@ -92,6 +92,11 @@ class ExternalFunction:
         node.agent_manager.slot_server.add(self._agent.agent_id, self._slots)
         self._history = node.plane.runtime.history.series(name, "calls")
         self._offer = ClientSubscriptions(rights, self._agent, tasks, on_pause)
+
+    @property
+    def has_waiting_calls(self) -> bool:
+        """Whether a call waits for a concurrency slot."""
+        return self._slots.has_waiting_calls
 
     def set_away(self, *, is_away: bool) -> None:
         """Pause or resume serving. While ``is_away`` is true, the function is unlisted and gets no calls."""

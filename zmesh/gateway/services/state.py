@@ -41,8 +41,12 @@ class ClientState:
     instead.
     """
 
-    def __init__(self, rights: ClientRights, timeout_s: float | None = None) -> None:
-        """``timeout_s`` limits the waits for the Raft store. Raises ``NotJoined``."""
+    def __init__(self, rights: ClientRights, timeout_s: float | None = None, *, keeps_packed: bool = False) -> None:
+        """``timeout_s`` limits the waits for the Raft store. Raises ``NotJoined``.
+
+        A ``DistributedState`` has JSON in place of a packed value, unless ``keeps_packed`` is set.
+        """
+        self._keeps_packed = keeps_packed
         self._rights = rights
         self._state = rights.network.state
         self._limit = {} if timeout_s is None else {"timeout_s": timeout_s}
@@ -71,7 +75,7 @@ class ClientState:
         """See ``State.get``."""
         self._rights.check(READ, key)
         found = await self._state.get(key, consistency=consistency, **self._limit)
-        return found and _readable(found)
+        return found and self._readable(found)
 
     async def get_strong(self, key: str) -> tuple[bytes, int] | None:
         """The value of a strong key and its revision, or None."""
@@ -82,7 +86,7 @@ class ClientState:
     async def siblings(self, key: str) -> list[DistributedState]:
         """See ``State.siblings``."""
         self._rights.check(READ, key)
-        return [_readable(each) for each in await self._state.siblings(key)]
+        return [self._readable(each) for each in await self._state.siblings(key)]
 
     async def count(self, key: str) -> int:
         """The value of a counter."""
@@ -102,6 +106,9 @@ class ClientState:
             keys = filter(self.may_read, await self._state.keys(prefix))
             found = [(key, kind, value) for key in keys for kind, value in (await self._contents(key)).items()]
         return [item for item in found if self._shows(item[0])]
+
+    def _readable(self, state: DistributedState) -> DistributedState:
+        return state if self._keeps_packed else msgspec.structs.replace(state, data=readable_bytes(state.data))
 
     # -- watching ------------------------------------------------------------------------------------------------------
 
@@ -147,7 +154,7 @@ class ClientState:
         found = await self._state.get(key)
         if not self.may_read(key):
             raise Refused(f"this client no longer has permission to read the key {key!r}")
-        return found and _readable(found)
+        return found and self._readable(found)
 
     async def watch_strong(self, key: str) -> AsyncGenerator[bytes | None]:
         """Yield the value of a strong key, and then each new one; None while it has none."""
@@ -254,7 +261,3 @@ class ClientState:
         await self._state.flushed()
         value = await counter.value() if self.may_read(key) else None
         return value if self.may_read(key) else None
-
-
-def _readable(state: DistributedState) -> DistributedState:
-    return msgspec.structs.replace(state, data=readable_bytes(state.data))

@@ -24,6 +24,7 @@ from zmesh.security import Unreached
 
 logger = logging.getLogger("zmesh.gateway")
 
+PUBLISH: Final = "publish to"
 MAX_UNCONFIRMED: Final = 5000  # More would evict most other entries of the loss log.
 UNCONFIRMED_S: Final = 60.0  # A client that never confirms events is assumed to read each within this time.
 
@@ -148,6 +149,12 @@ def _agent_name(network: AgentNetwork, agent_id: int) -> str:
     agent = network.registry.agent(agent_id)
     names = (agent.metadata.get("name"), agent.metadata.get("token"), *agent.capabilities) if agent else ()
     return next(filter(None, names), f"agent {agent_id}")
+
+
+async def prepare_publish(rights: ClientRights, topic: str) -> None:
+    """Check the right to publish, and give the workers of a starting node time to subscribe. Raises ``Refused``."""
+    rights.check(PUBLISH, topic)
+    await node_of(rights.network).initial_sync.wait_for_subscribers()
 
 
 async def join_topic(

@@ -51,6 +51,7 @@ from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.services.payloads import expects_packed, for_message, for_request, pack_text
 from zmesh.gateway.services.state import ClientState
 from zmesh.gateway.services.subscriptions import ClientSubscriptions, GroupPaused
+from zmesh.gateway.services.topics import prepare_publish
 from zmesh.gateway.websocket import messages as op
 from zmesh.gateway.websocket.flow_control import (
     BUFFER_BYTES,
@@ -435,7 +436,7 @@ class ClientSession:
         return op.DoneOp(request.id, receipt.message_id)
 
     async def _publish(self, request: op.PublishOp) -> Reply:
-        self.caller.check(Act.PUBLISH, request.group)
+        await prepare_publish(self.caller, request.group)
         payload = for_message(check_content(request.text, request.data))
         sender = await self._current_sender()
         receipt = await sender.publish(

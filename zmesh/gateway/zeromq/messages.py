@@ -14,7 +14,7 @@ from zmesh.errors import InvalidArguments, NetworkError, UsageError
 from zmesh.functions.encoding import UNREADABLE, as_json, is_json, write
 from zmesh.gateway.json_input import decode_json
 from zmesh.gateway.services.functions import problem_of
-from zmesh.gateway.services.values import MAX_VALUE_BYTES
+from zmesh.gateway.services.values import MAX_VALUE_BYTES, value_to_send
 
 CLIENT_1: Final = b"MDPC01"
 CLIENT_2: Final = b"MDPC02"
@@ -115,3 +115,9 @@ def content_fields(payload: bytes, source: Encoding, target: Encoding) -> dict[s
         if source is Encoding.PACKED:
             return {"value": msgspec.msgpack.decode(payload, type=Raw)}
     return {"data": payload}
+
+
+def stored_fields(data: bytes, target: Encoding, *, is_raw: bool = False) -> dict[str, object]:
+    """Like ``content_fields``, for the bytes of a shared value."""
+    data, source = value_to_send(data, reads_packed=target is Encoding.PACKED and not is_raw)
+    return content_fields(data, Encoding.BYTES if is_raw else source, target)

@@ -24,17 +24,25 @@ from zmesh import (
     UnknownFunction,
     UsageError,
 )
-from zmesh.functions.encoding import Mismatch, as_json, is_json, write
+from zmesh.functions.encoding import is_json, write
 from zmesh.gateway.errors import ClientError, KeyNotFound
 from zmesh.gateway.services import functions
 from zmesh.gateway.services.events import EventBuffer, message_numbers
 from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import ClientState
-from zmesh.gateway.services.values import encoding_of
+from zmesh.gateway.services.topics import prepare_publish
+from zmesh.gateway.services.values import encoding_of, value_to_store
 from zmesh.gateway.websocket.messages import agent_row
 from zmesh.gateway.zeromq.delivery import ZeromqSubscription
-from zmesh.gateway.zeromq.messages import MajordomoRequest, SendPart, SubscribeArguments, content_fields, decode_map
+from zmesh.gateway.zeromq.messages import (
+    MajordomoRequest,
+    SendPart,
+    SubscribeArguments,
+    content_fields,
+    decode_map,
+    stored_fields,
+)
 from zmesh.security import Act
 
 if TYPE_CHECKING:
@@ -129,7 +137,7 @@ class MajordomoOperations:
         self._network = gateway.network
         self._caller = caller
         self._jobs = ClientJobs(caller)
-        self._state = ClientState(caller)
+        self._state = ClientState(caller, keeps_packed=True)
         self._agent: Agent | None = None
         self._subscriptions: dict[MajordomoRequest, ZeromqSubscription] = {}
         # ``zmesh.ack`` finds a message in these buffers by its number.
@@ -201,7 +209,7 @@ class MajordomoOperations:
     # -- topics --------------------------------------------------------------------------------------------------------
 
     async def _publish(self, given: _Publish, encoding: Encoding) -> object:
-        self._caller.check(Act.PUBLISH, given.topic)
+        await prepare_publish(self._caller, given.topic)
         payload, encoding = given.payload(encoding)
         if encoding is Encoding.PACKED:
             encoding = encoding_of(payload, "packed")
@@ -260,20 +268,10 @@ class MajordomoOperations:
         found = await self._state.get(given.key, given.consistency)
         if found is None:
             raise KeyNotFound(f"the key {given.key!r} has no value with {given.consistency.value} consistency")
-        # A stored value has no label. A typed key holds JSON, and other programs may have used ``zmesh.pack``.
-        stored = Encoding.JSON if is_json(found.data) else Encoding.PACKED
-        return content_fields(found.data, Encoding.BYTES if given.raw else stored, encoding) | {
-            "seen": found.vector_clock
-        }
+        return stored_fields(found.data, encoding, is_raw=given.raw) | {"seen": found.vector_clock}
 
     async def _put(self, given: _Put, encoding: Encoding) -> object:
-        data, encoding = given.payload(encoding)
-        if encoding is not Encoding.BYTES:
-            try:
-                # ``zmesh.unpack`` would take a single digit for MessagePack, so a space follows it.
-                data = as_json(data, is_json=encoding is Encoding.JSON).ljust(2)
-            except Mismatch as error:
-                raise InvalidArguments(f"the value cannot be stored as JSON: {error}; pass it as 'data'") from None
+        data = value_to_store(*given.payload(encoding))
         if given.seen is None and given.consistency is ConsistencyLevel.EVENTUAL:
             written = await self._state.replace(given.key, data, ttl_s=given.ttl_s)
         else:

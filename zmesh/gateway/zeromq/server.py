@@ -7,9 +7,11 @@ import contextlib
 import logging
 import socket
 from collections.abc import AsyncIterator
+from functools import partial
 from typing import Final
 
 from zmesh import AgentNetwork, ConfigurationError, NetworkError
+from zmesh.base.routing_ids import ADVICE
 from zmesh.gateway.errors import Overloaded
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.services.gateway import Gateway
@@ -20,6 +22,7 @@ from zmesh.transport.curve_router import CurveConnection, CurveRouter
 logger = logging.getLogger("zmesh.gateway")
 
 WARNING_INTERVAL_S: Final = 10.0  # Anybody can try a key, so rejections must not flood the log.
+RETRY_WARNING_INTERVAL_S: Final = 60.0  # A refused or ignored program keeps trying.
 HANDSHAKE_WARNING_INTERVAL_S: Final = 300.0  # A TCP health check also fails the handshake.
 
 
@@ -51,7 +54,7 @@ class ZeromqFrontend:
         self.gateway = Gateway(network, limits)
         self._max_sessions = limits.open
         self._sessions: dict[CurveConnection, MajordomoSession] = {}
-        self._next_warnings: dict[str, float] = {}
+        self._next_warnings: dict[tuple[str, str], float] = {}
 
     def admit(self, key: bytes, address: str) -> None:
         try:
@@ -73,11 +76,17 @@ class ZeromqFrontend:
         text = "disconnected the ZeroMQ client at %s, whose message did not end: send its last frame without SNDMORE"
         self._warn(WARNING_INTERVAL_S, text, address)
 
-    def _warn(self, interval_s: float, template: str, *arguments: object) -> None:
+    def ignored(self, address: str) -> None:
+        self._warn(RETRY_WARNING_INTERVAL_S, "the ZeroMQ client at %s gets no replies, %s", address, ADVICE)
+
+    def _warn_of_worker(self, token: str, reason: str) -> None:
+        self._warn(RETRY_WARNING_INTERVAL_S, "the ZeroMQ worker %r gets no calls: %s", token, reason, token=token)
+
+    def _warn(self, interval_s: float, template: str, *arguments: object, token: str = "") -> None:
         """Log why a client cannot connect, because its own program only sees a timeout."""
         now = asyncio.get_running_loop().time()
-        if now >= self._next_warnings.get(template, 0.0):
-            self._next_warnings[template] = now + interval_s
+        if now >= self._next_warnings.get((template, token), 0.0):
+            self._next_warnings[template, token] = now + interval_s
             logger.warning(template, *arguments)
 
     def receive(self, connection: CurveConnection, frames: list[bytes]) -> None:
@@ -88,7 +97,8 @@ class ZeromqFrontend:
             except NetworkError:  # The key was revoked after the handshake.
                 connection.cut()
                 return
-            session = self._sessions[connection] = MajordomoSession(self.gateway, caller, connection)
+            warn = partial(self._warn_of_worker, caller.name)
+            session = self._sessions[connection] = MajordomoSession(self.gateway, caller, connection, warn)
         session.receive(frames)
 
     def disconnected(self, connection: CurveConnection) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -38,12 +39,15 @@ class MajordomoSession:
     each runs as a task that lasts until its reply is sent. A client that does not read stalls only itself.
     """
 
-    def __init__(self, gateway: Gateway, caller: Caller, connection: CurveConnection) -> None:
+    def __init__(
+        self, gateway: Gateway, caller: Caller, connection: CurveConnection, warn: Callable[[str], None]
+    ) -> None:
+        """``warn`` logs why the connection's worker gets no calls."""
         self._gateway = gateway
         self._caller = caller
         self._connection = connection
         self._operations = MajordomoOperations(gateway, caller)
-        self._worker = WorkerEndpoint(caller, connection, gateway.tasks)
+        self._worker = WorkerEndpoint(caller, connection, gateway.tasks, warn)
         # A request that was rejected on arrival waits with its error, and without its body.
         self._queue: deque[tuple[MajordomoRequest, NetworkError | None]] = deque()
         self._running: dict[asyncio.Task[None], MajordomoRequest] = {}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets
 from collections.abc import AsyncGenerator, Callable
 from typing import TYPE_CHECKING, Final
@@ -22,10 +21,11 @@ if TYPE_CHECKING:
     from zmesh.gateway.services.authorization import Caller
     from zmesh.transport.curve_router import CurveConnection
 
-logger = logging.getLogger("zmesh.gateway")
-
 HEARTBEAT_S: Final = 1.0
 MAX_MISSED_HEARTBEATS: Final = 10  # The ZeroMQ Guide's workers send one only every 2.5 to 5 s.
+MAX_ABANDONED_HEARTBEATS: Final = 300  # This applies instead while a worker is busy with a call that nobody waits for.
+REFUSAL_DELAY_S: Final = 0.25  # A worker reconnects at once after DISCONNECT, so a refused one would spin.
+MAX_DECLARATION_BYTES: Final = 4 * MIB  # A larger one is not even parsed. The limit without whitespace is lower.
 MAX_UNREAD_BYTES: Final = 16 * MIB  # Majordomo has no flow control, so a call fails if its caller is this far behind.
 ITEM_OVERHEAD_BYTES: Final = 64
 MAX_ERROR_CHARS: Final = 4096
@@ -70,7 +70,8 @@ class _WorkerCall:
 class WorkerEndpoint:
     """The broker's side of the worker protocol, for one connection. It serves a function after the worker's READY."""
 
-    def __init__(self, caller: Caller, connection: CurveConnection, tasks: Tasks) -> None:
+    def __init__(self, caller: Caller, connection: CurveConnection, tasks: Tasks, warn: Callable[[str], None]) -> None:
+        """``warn`` logs why the worker gets no calls."""
         self._caller = caller
         self._connection = connection
         self._tasks = tasks
@@ -81,7 +82,7 @@ class WorkerEndpoint:
         self._heartbeats: asyncio.TimerHandle | None = None
         self._missed_heartbeats = 0
         self._calls: dict[bytes, _WorkerCall] = {}
-        self._has_warned = False
+        self._warn = warn
         self._disconnecting: asyncio.Task[None] | None = None
 
     def receive(self, head: tuple[bytes, ...], frames: list[bytes]) -> None:
@@ -120,18 +121,18 @@ class WorkerEndpoint:
             self._calls.popitem()[1].end(ExternalWorkerLost())
 
     def _disconnect(self, *error: bytes) -> None:
-        """Send DISCONNECT. If the connection's queue is full, one such message waits for room."""
-        message = self._message("DISCONNECT", *error)
-        if not self._connection.try_send(message) and (self._disconnecting is None or self._disconnecting.done()):
-            self._disconnecting = self._tasks.spawn(self._connection.send(message), "a ZeroMQ DISCONNECT")
+        """Send DISCONNECT, unless one still waits for its delay or for room in the connection's queue."""
+        if self._disconnecting is None or self._disconnecting.done():
+            message = self._message("DISCONNECT", *error)
+            if error or not self._connection.try_send(message):
+                self._disconnecting = self._tasks.spawn(self._send_later(message), "a ZeroMQ DISCONNECT")
+
+    async def _send_later(self, message: list[bytes]) -> None:
+        await asyncio.sleep(REFUSAL_DELAY_S)
+        await self._connection.send(message)
 
     def _message(self, command: str, *frames: bytes) -> list[bytes]:
         return [*self._head, bytes([_COMMANDS[self._head[-1]].index(command) + 1]), *frames]
-
-    def _warn(self, reason: str) -> None:
-        if not self._has_warned:
-            self._has_warned = True
-            logger.warning("the ZeroMQ worker %r gets no calls: %s", self._caller.name, reason)
 
     def _register(self, frames: list[bytes]) -> None:
         if self._function is not None:
@@ -143,6 +144,8 @@ class WorkerEndpoint:
         name = frames[0].decode(errors="replace")
         if name.startswith(("zmesh.", "mmi.")):
             raise UsageError("names that begin with 'zmesh.' or 'mmi.' are reserved: choose another name")
+        if len(frames[-1]) > MAX_DECLARATION_BYTES:
+            raise UsageError(f"the declaration of {name:.200} has {len(frames[-1])} bytes: shorten its schemas")
         declared = decode_map(b"".join(frames[1:]), FunctionDeclaration, f"the declaration of {name:.200}")
         if declared.stream and self._head[-1] == WORKER_1:
             raise UsageError("a stream needs version 2 of Majordomo: use the header 'MDPW02'")
@@ -153,12 +156,13 @@ class WorkerEndpoint:
         self._send_heartbeat()
 
     def _send_heartbeat(self) -> None:
-        """Also detect a frozen or unreachable worker. One that is busy for a waiting caller may be silent."""
-        if not any(call.is_awaited for call in self._calls.values()):
+        """Also detect a frozen or unreachable worker. One that is busy may be silent."""
+        is_awaited = any(call.is_awaited for call in self._calls.values())
+        if not (is_awaited or (self._calls and self._function is not None and self._function.has_waiting_calls)):
             self._missed_heartbeats += 1
         if not self._connection.is_open:  # A busy socket reports this late.
             self.close()
-        elif self._missed_heartbeats > MAX_MISSED_HEARTBEATS:
+        elif self._missed_heartbeats > (MAX_ABANDONED_HEARTBEATS if self._calls else MAX_MISSED_HEARTBEATS):
             self._warn("it has stopped sending heartbeats")
             self.close()
             self._disconnect()

@@ -48,6 +48,7 @@ from zmesh.node.clients.messages import (
 from zmesh.node.clients.operations import Operations
 from zmesh.node.context import Context
 from zmesh.node.network import AgentNetwork
+from zmesh.registry.initial_sync import SUBSCRIBERS_STARTUP_S
 from zmesh.transport.acceptor import Acceptor
 
 logger = logging.getLogger("zmesh.clients")
@@ -64,8 +65,6 @@ REPLY_OVERHEAD_BYTES: Final = 128  # the memory of a waiting reply, beyond its b
 CANCELLED_S: Final = 1.0  # for cancelled requests to end, before the node leaves without them
 STARTUP_POLL_S: Final = 0.1  # between two checks whether a starting node is ready
 DRAIN_POLL_S: Final = 0.02  # between two checks whether a stopping node still has calls
-# For so long, a starting node holds published events for its own subscribers. Startup code may itself be the publisher.
-SUBSCRIBERS_STARTUP_S: Final = 5.0
 _HELLOS: Final = msgspec.msgpack.Decoder(ClientHello)
 _MESSAGES: Final = msgspec.msgpack.Decoder(Request | ClientCredit | Cancel)
 
