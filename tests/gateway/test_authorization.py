@@ -178,7 +178,7 @@ COMMAND = {
 OTHER_COMMANDS = {
     "need only this machine's files": "init, completion, certificate, encrypt, token, tokens, revoke-token, revoked, "
     "state backup, state restore, dead-letters list, dead-letters replay, dead-letters purge, policy check, "
-    "backup, restore, audit follow, audit export, authority recovery, authority restore",
+    "renew-token, backup, restore, audit follow, audit export, authority recovery, authority restore",
     "concern only this node": "leave, dead-letters, replay, purge, maintenance, ready, help, quit",
     "show the mesh": "functions, members, machines, agents, topics, jobs schedules, "
     "events, ping, authority list, raft status, policy show, policy explain, "

@@ -7,7 +7,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
+import zmq
 
 from zmesh import KeystoreError, UsageError
 from zmesh.security import Token, Tokens
@@ -124,3 +126,94 @@ def test_bad_terms_are_refused(tmp_path: Path, terms: dict[str, Any], complaint:
     with pytest.raises(UsageError, match=complaint):
         tokens.make(**{"now_ms": 0, "valid_s": 5.0, **terms})
     assert len(tokens.all(0)) == 1
+
+
+HOUR_MS = 3_600_000
+DAY_MS = 24 * HOUR_MS
+
+
+def test_a_renewed_token_keeps_its_rights_and_lifetime_and_both_secrets_work(tmp_path):
+    tokens = Tokens(tmp_path)
+    first, made = tokens.make("anna", 0, 10.0, roles=["guest"], may=["ask map"])
+    second, _ = tokens.renew("anna", 4000)
+    third, renewed = tokens.renew("anna", 5000)
+    assert (renewed.identity, renewed.roles, renewed.may) == (made.identity, made.roles, made.may)
+    assert [tokens.find(each, 5000).expires_ms for each in (first, second, third)] == [10_000, 14_000, 15_000]
+    tokens.revoke("anna", 5000)
+    assert not tokens.known()
+
+
+def test_the_overlap_sets_the_end_of_the_previous_secret_and_extends_no_older_one(tmp_path):
+    tokens = Tokens(tmp_path)
+    tokens.make("bert", 0, 100.0)
+    tokens.make("anna", 0, 10.0)
+
+    def ends_s():
+        return [each.expires_ms / 1000 for each in tokens.known().values()]
+
+    tokens.renew("anna", 0, 50.0, overlap_s=20.0)
+    assert ends_s() == [100, 20, 50]
+    tokens.renew("anna", 0, overlap_s=30.0)
+    assert ends_s() == [100, 20, 30, 50]
+    tokens.renew("anna", 0, overlap_s=5.0)
+    assert ends_s() == [100, 5, 5, 5, 50]
+    tokens.renew("anna", 60_000, overlap_s=5.0)
+    assert ends_s() == [100, 5, 5, 5, 50, 110]
+
+
+@pytest.mark.parametrize(("valid_ms", "kept_ms"), [(1000, HOUR_MS), (30 * DAY_MS, 30 * DAY_MS)])
+def test_an_expired_token_is_kept_for_its_lifetime_and_at_least_an_hour(tmp_path, valid_ms, kept_ms):
+    tokens = Tokens(tmp_path)
+    _, made = tokens.make("anna", 0, valid_ms / 1000)
+    for at_ms, is_kept in ((valid_ms + kept_ms - 1, True), (valid_ms + kept_ms, False)):
+        tokens.make(None, at_ms, 1.0)
+        assert (made.digest in tokens.known(), made in tokens.all(at_ms)) == (is_kept, False)
+
+
+def test_many_expired_tokens_neither_block_new_ones_nor_displace_a_long_lived_one(tmp_path):
+    service = Token("service", b"s", -DAY_MS, 0)
+    pages = (Token(f"t{number}", b"%d" % number, 0, 1000) for number in range(MAX_TOKENS))
+    save(tmp_path / "tokens.msgpack", TokenFile((service, *pages)))
+    tokens = Tokens(tmp_path)
+    tokens.make("new", 1000, 5.0)
+    assert (len(tokens.known()), b"s" in tokens.known()) == (MAX_TOKENS + 1, True)
+
+
+def test_a_new_token_with_the_name_of_an_expired_one_replaces_it(tmp_path):
+    tokens = Tokens(tmp_path)
+    tokens.make("anna", 0, 1.0)
+    _, made = tokens.make("anna", 1000, 1.0)
+    assert list(tokens.known().values()) == [made]
+
+
+def test_a_registered_key_is_extended_or_replaced_and_has_one_name(tmp_path):
+    tokens = Tokens(tmp_path)
+    first, second = (zmq.curve_keypair()[0].decode() for _ in range(2))
+    tokens.register_key(first, "lab", 0, 10.0)
+    assert tokens.renew("lab", 5000)[0] == ""
+    tokens.renew("lab", 6000, public_key=second)
+    tokens.renew("lab", 7000)
+    assert [(each.digest.decode(), each.expires_ms) for each in tokens.all(0)] == [(first, 15_000), (second, 17_000)]
+    with pytest.raises(UsageError, match="already registered as 'lab'"):
+        tokens.register_key(first, "other", 0, 10.0)
+    with pytest.raises(UsageError, match="there is no overlap"):
+        tokens.renew("lab", 0, overlap_s=1.0)
+    tokens.make("web", 0, 1.0)
+    with pytest.raises(UsageError, match="is a bearer token"):
+        tokens.renew("web", 0, public_key=first)
+
+
+def test_earlier_versions_read_a_renewed_token_and_this_version_reads_theirs(tmp_path):
+    class ReleasedToken(msgspec.Struct, array_like=True):
+        name: str
+        digest: bytes
+        made_ms: int
+        expires_ms: int
+        roles: tuple[str, ...] = ()
+        may: tuple[str, ...] = ()
+
+    Tokens(tmp_path).make("anna", 0, 5.0, may=["ask map"])
+    _, renewed = Tokens(tmp_path).renew("anna", 0)
+    released = msgspec.msgpack.decode(msgspec.msgpack.encode(renewed), type=ReleasedToken)
+    found = msgspec.msgpack.decode(msgspec.msgpack.encode(released), type=Token)
+    assert (found.digest, found.may) == (renewed.digest, ("ask map",))

@@ -8,7 +8,7 @@ if some have not. ``audit.py`` records these commands in the audit log.
 - ``invitations.py``: ``invite``.
 - ``authority.py``: ``authority``, which manages the mesh's certificate authority.
 - ``policy.py``: ``policy``, which manages the access policy.
-- ``token.py``: ``token``, ``tokens``, ``revoke-token`` and ``certificate``, for the gateway.
+- ``token.py``: ``token``, ``tokens``, ``renew-token``, ``revoke-token`` and ``certificate``, for the gateway.
 - ``audit.py``: ``audit``, and the recording of commands.
 - ``raft.py``: ``raft``, which manages the voters of the Raft store.
 - ``backup.py``: ``backup`` and ``restore`` of a whole machine.

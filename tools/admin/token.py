@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import re
+import socket
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import zmesh.security
-from zmesh.base.config import NetworkConfig
+from zmesh.base.config import NetworkConfig, user_path
 from zmesh.base.model import now_ms
-from zmesh.errors import ConfigurationError, KeystoreError
+from zmesh.errors import ConfigurationError, KeystoreError, UsageError
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
@@ -28,6 +31,28 @@ if TYPE_CHECKING:
 
 VALID_S: Final = 30 * 24 * 3600.0
 REPEATED: Final = {"action": "append", "default": []}
+MAX_CERTIFICATE_BYTES: Final = 64 * 1024
+# The certificates of czmq, pyzmq and JeroMQ have this line (ZeroMQ RFC 4).
+PUBLIC_KEY_LINE: Final = re.compile(r"""^\s*public-key\s*=\s*["']?([^\s"']+)""", re.MULTILINE)
+SECRET_KEY_LINE: Final = re.compile(r"^\s*(secret-key|(export )?CURVE_SECRETKEY)\s*=", re.MULTILINE)
+SHELL_SYNTAX: Final = re.compile(r"[$&<>()]")
+
+NAME: Final = Argument("name", "the token's name, as listed by 'zmesh tokens'", "NAME")
+OWN_KEY: Final = (
+    Argument("--public-key", "register this CURVE public key (Z85) of a program that has its own key pair", "KEY"),
+    Argument(
+        "--public-key-file",
+        "register the key in this public certificate of czmq or pyzmq",
+        "FILE",
+        user_path,
+        {"dest": "public_key"},
+    ),
+)
+KEY_FORMAT: Final = Argument(
+    "--format",
+    "how to print CURVE keys: 'shell' (default), or 'env' for systemd's EnvironmentFile and 'docker run --env-file'",
+    options={"choices": ("shell", "env"), "dest": "key_format"},
+)
 
 
 def make_on_disk(
@@ -37,9 +62,12 @@ def make_on_disk(
     role: Sequence[str],
     may: Sequence[str],
     curve: bool = False,
+    public_key: str | Path | None = None,
+    key_format: str | None = None,
 ) -> list[Report]:
     """Create a token. Only the token goes to standard output, for scripts; its usage goes to standard error."""
-    return _make(settings.network_config(), name, valid, role, may, curve=curve)
+    key = _public_key(public_key)
+    return _make(settings.network_config(), name, valid, role, may, curve=curve, public_key=key, key_format=key_format)
 
 
 def _make(
@@ -50,30 +78,76 @@ def _make(
     may: Sequence[str] = (),
     *,
     curve: bool = False,
+    public_key: str | None = None,
+    key_format: str | None = None,
 ) -> list[Report]:
     tokens = _tokens(config)
     keystore = keystore_of(config)
     warnings = warning_reports(keystore.inventory().warnings_of(list(dict.fromkeys(role))) if keystore.policy() else ())
-    server_key = tokens.server_keys()[0].decode() if curve else ""
-    text, token = (tokens.make_key if curve else tokens.make)(name, now_ms(), valid, role, may)
-    lines = [f"the token {token.name!r} is valid until {clock_time(token.expires_ms)}, and will not be shown again"]
-    if role and not keystore_of(config).policy():
-        lines.append("the mesh has no access policy, so this token is allowed to do everything: restrict it with --may")
-    if curve:
-        keys = {"server_key": server_key, "public_key": token.digest.decode(), "secret_key": text}
-        exports = [f"export CURVE_{field.replace('_', '').upper()}='{key}'" for field, key in keys.items()]
-        return [Report("token", exports, keys | _fields(token)), Report("", lines, beside_output=True), *warnings]
-    url = next(iter(keystore_of(config).gateways()), None)
-    if url is not None:
-        lines += [
-            f"in a browser:  {url}/#{text}",
-            f"in a shell:    curl -H 'Authorization: Bearer {text}' {url}/v1/nodes",
-        ]
-    return [
-        Report("token", [text], {"token": text, **_fields(token)}),
-        Report("", lines, beside_output=True),
-        *warnings,
-    ]
+    server_key = _server_key(tokens, key_format, is_key=curve or public_key is not None)
+    if public_key is not None:
+        secret, token = "", tokens.register_key(public_key, name, now_ms(), valid, role, may)
+    else:
+        secret, token = (tokens.make_key if curve else tokens.make)(name, now_ms(), valid, role, may)
+    notes = []
+    if role and not keystore.policy():
+        notes.append("the mesh has no access policy, so this token is allowed to do everything: restrict it with --may")
+    return [*_show(config, token, secret, server_key, key_format, notes), *warnings]
+
+
+def _public_key(given: str | Path | None) -> str | None:
+    """Return the key that the user has passed, or that is in the certificate file."""
+    if not isinstance(given, Path):
+        return given
+    try:
+        # A running node may execute the command, and must not wait for a pipe.
+        if not given.is_file() or given.stat().st_size > MAX_CERTIFICATE_BYTES:
+            raise UsageError(f"there is no certificate file {given}")
+        text = given.read_text("utf-8-sig", "replace")
+    except OSError as error:
+        raise UsageError(f"cannot read {given}: {error.strerror}") from None
+    if SECRET_KEY_LINE.search(text):
+        raise UsageError(
+            f"{given} contains a secret key, which only the program should have: pass the public certificate, whose "
+            "name does not end in _secret, or the public key with --public-key"
+        )
+    keys: list[str] = PUBLIC_KEY_LINE.findall(text)
+    if len(keys) != 1:
+        raise UsageError(f"{given} is not a public certificate of czmq or pyzmq, which has one line 'public-key = ...'")
+    return keys[0]
+
+
+def _server_key(tokens: Tokens, key_format: str | None, *, is_key: bool) -> str:
+    """Call this before the token is stored, because its secret would be lost if this failed afterwards."""
+    if key_format is not None and not is_key:
+        raise UsageError("--format applies only to CURVE keys, and this is a bearer token")
+    return tokens.server_keys()[0].decode() if is_key else ""
+
+
+def _show(
+    config: NetworkConfig, token: Token, secret: str, server_key: str, key_format: str | None, notes: Sequence[str]
+) -> list[Report]:
+    """Report a new or renewed token. A registered key has no ``secret``."""
+    once = ", and will not be shown again" if secret else ""
+    lines = [f"the token {token.name!r} is valid until {clock_time(token.expires_ms)}{once}", *notes]
+    if not token.is_key:
+        url = next(iter(keystore_of(config).gateways()), None)
+        if url is not None:
+            lines += [
+                f"in a browser:  {url}/#{secret}",
+                f"in a shell:    curl -H 'Authorization: Bearer {secret}' {url}/v1/nodes",
+            ]
+        return [Report("token", [secret], {"token": secret, **_fields(token)}), Report("", lines, beside_output=True)]
+    keys = {"server_key": server_key, "public_key": token.digest.decode()} | ({"secret_key": secret} if secret else {})
+    # Docker would take quotes as part of the value, and neither Docker nor systemd knows ``export``.
+    form = "CURVE_{}={}" if key_format == "env" else "export CURVE_{}='{}'"
+    variables = [form.format(field.replace("_", "").upper(), key) for field, key in keys.items()]
+    reports = [Report("token", variables, keys | _fields(token)), Report("", lines, beside_output=True)]
+    if key_format == "env" and SHELL_SYNTAX.search("".join(keys.values())):
+        reports += warning_reports(
+            ["a key contains one of $&<>(): a shell or Docker Compose needs it in single quotes"]
+        )
+    return reports
 
 
 @network_command(
@@ -103,6 +177,8 @@ def _make(
         "create CURVE keys for a client of 'zmesh-node --zmq', and print them as shell variables",
         options={"action": "store_true"},
     ),
+    OWN_KEY,
+    KEY_FORMAT,
     on_disk=make_on_disk,
 )
 async def make_token(context: CommandContext, name: str | None = None) -> Reports:
@@ -111,15 +187,60 @@ async def make_token(context: CommandContext, name: str | None = None) -> Report
         yield report
 
 
+@disk_command(
+    "renew-token",
+    "give an API token a new secret; it keeps its name, permissions and jobs",
+    NAME,
+    Argument("--valid", "how long the new secret is valid (default: as long as the previous one)", "SECONDS", seconds),
+    Argument("--overlap", "how long the previous secret stays valid (default: until it expires)", "SECONDS", seconds),
+    OWN_KEY,
+    KEY_FORMAT,
+)
+def renew_token(
+    settings: ClientSettings,
+    name: str,
+    valid: float | None,
+    overlap: float | None,
+    public_key: str | Path | None,
+    key_format: str | None,
+) -> list[Report]:
+    config = settings.network_config()
+    tokens = _tokens(config)
+    is_bearer = any(each.name == name and not each.is_key for each in tokens.known().values())
+    server_key = _server_key(tokens, key_format, is_key=not is_bearer)
+    secret, token = tokens.renew(name, now_ms(), valid, overlap_s=overlap, public_key=_public_key(public_key))
+    notes = [
+        f"its previous secret stays valid until {clock_time(each.expires_ms)}"
+        for each in tokens.all(now_ms())
+        if each.name == name and each != token
+    ]
+    return _show(config, token, secret, server_key, key_format, notes)
+
+
 def list_on_disk(settings: ClientSettings) -> list[Report]:
     return _list(settings.network_config())
 
 
 def _list(config: NetworkConfig) -> list[Report]:
-    found = _tokens(config).all(now_ms())
-    rows = table([[token.name, f"until {clock_time(token.expires_ms)}", _rights(token)] for token in found])
-    none = [Report("", ["no tokens: create one with 'zmesh token'"])]
-    return [Report("token", [row], _fields(token)) for row, token in zip(rows, found, strict=True)] or none
+    known = _tokens(config).known().values()
+    latest = {token.name: token for token in known}
+    now = now_ms()
+    found = [token for token in known if now < token.expires_ms or token is latest[token.name]]
+    rows = table(
+        [
+            [
+                token.name,
+                f"{'until' if now < token.expires_ms else 'expired'} {clock_time(token.expires_ms)}",
+                _rights(token) if token is latest[token.name] else "its secret before a renewal",
+            ]
+            for token in found
+        ]
+    )
+    # Expired tokens have an event of their own, because scripts take every "token" to be valid.
+    return [
+        Report("token" if now < token.expires_ms else "token_expired", [row], _fields(token))
+        for row, token in zip(rows, found, strict=True)
+    ] or [Report("", ["no tokens: create one with 'zmesh token'"])]
 
 
 @network_command("tokens", "list the API tokens for this machine's gateways", on_disk=list_on_disk, listed_as="tokens")
@@ -134,18 +255,22 @@ def revoke_on_disk(settings: ClientSettings, name: str) -> list[Report]:
 
 def _revoke(config: NetworkConfig, name: str) -> list[Report]:
     tokens = _tokens(config)
+    machine = ", ".join(each for each in keystore_of(config).names() if "/" not in each) or socket.gethostname()
     try:
+        is_key = any(each.name == name and each.is_key for each in tokens.known().values())
         tokens.revoke(name, now_ms())
     except KeystoreError as error:
         raise KeystoreError(f"the token {name!r} was not revoked: {error}") from None
     line = f"the token {name!r} is revoked (it was only ever valid for this machine's gateways)"
-    return [Report("token_revoked", [line], {"name": name})]
+    if is_key:
+        line = f"the token {name!r} is revoked on {machine} only: revoke it on each machine where its key is registered"
+    return [Report("token_revoked", [line], {"name": name, "machine": machine})]
 
 
 @network_command(
     "revoke-token",
     "revoke an API token",
-    Argument("name", "the token's name, as listed by 'zmesh tokens'", "NAME"),
+    NAME,
     on_disk=revoke_on_disk,
 )
 async def revoke_token(context: CommandContext, name: str) -> Reports:
@@ -168,7 +293,7 @@ def _fields(token: Token) -> dict[str, object]:
         "expires_ms": token.expires_ms,
         "roles": list(token.roles),
         "may": list(token.may),
-    }
+    } | ({"public_key": token.digest.decode()} if token.is_key else {})
 
 
 def _tokens(config: NetworkConfig) -> Tokens:

@@ -206,6 +206,7 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
         *dialled,
         *discovered,
         *local_findings(str(network.config.home)),
+        *short_lived_tokens(network),
     ):
         yield finding
     is_absent = store.advice == WITHOUT_STORE
@@ -544,6 +545,13 @@ async def unserved_groups(network: AgentNetwork) -> list[Finding]:
     if len(groups) > NAMED_GROUPS:
         findings.append(Finding(None, f"{len(groups):,} durable queue groups have no subscriber", "see 'zmesh topics'"))
     return findings
+
+
+def short_lived_tokens(network: AgentNetwork) -> list[Finding]:
+    """Name this node's short-lived tokens that are in use and expire soon. The others are among its problems."""
+    from zmesh.gateway.token_expiry import expiring_tokens  # It imports the node.
+
+    return [Finding(None, each.reason) for each in expiring_tokens(network) if each.is_short_lived][:MAX_LISTED]
 
 
 async def discovery(network: AgentNetwork) -> list[Finding]:

@@ -530,7 +530,7 @@ TOPICS = {
         "authority",
         "init",
     ),
-    "access control": ("policy", "token", "tokens", "revoke-token", "certificate", "audit"),
+    "access control": ("policy", "token", "tokens", "renew-token", "revoke-token", "certificate", "audit"),
     "stored data": ("backup", "restore", "encrypt"),
     "monitoring": ("top", "events", "losses", "ping", "bench", "ready", "report"),
     "other": ("mcp", "completion", "help", "quit"),
@@ -576,7 +576,9 @@ def network_command(
     return add
 
 
-def disk_command(name: str, text: str, *arguments: Argument, **more: Any) -> Callable[[OnDiskT], OnDiskT]:
+def disk_command(
+    name: str, text: str, *arguments: Argument | tuple[Argument, ...], **more: Any
+) -> Callable[[OnDiskT], OnDiskT]:
     """Register the decorated function as a command that never joins the mesh."""
 
     def add(on_disk: OnDiskT) -> OnDiskT:

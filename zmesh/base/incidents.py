@@ -120,6 +120,8 @@ class IncidentKind(enum.StrEnum):
     """A machine tried to join the mesh with an invitation, but could not be admitted."""
     CERTIFICATE_EXPIRES = "certificate_expires"
     """This machine's certificate expires soon, or has expired."""
+    TOKEN_EXPIRES = "token_expires"
+    """A token or ZeroMQ key that clients of this node's gateways use expires soon, or has expired."""
     EXPIRED_CERTIFICATE = "expired_certificate"
     """A peer's certificate has expired, so the peer is refused."""
     RENEWAL_FAILED = "renewal_failed"

@@ -16,6 +16,7 @@ so it is the same for all frontends. ``app(network)`` returns an ASGI applicatio
 - ``validation.py``: validates values against the JSON schemas that clients declare.
 - ``coercion.py``: typed values from the free text that language models write.
 - ``metrics.py``: the node's Prometheus metrics.
+- ``token_expiry.py``: reports the tokens that are in use and about to expire.
 - ``services/``: authorization, and the operations that all frontends share.
 - ``http/``, ``websocket/``, ``zeromq/``, ``mcp/``, ``a2a/``: the frontends.
 - ``static/``: the dashboard, the JavaScript client ``zmesh.js``, a Grafana dashboard and Prometheus alerts.

@@ -26,6 +26,7 @@ from zmesh.base.records import NodeRecord
 from zmesh.base.statistics import Counters, Durations, NodeActivity, Statistics
 from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError, KeystoreError, NetworkError
+from zmesh.gateway.token_expiry import expiring_tokens
 from zmesh.node.network import node_of
 from zmesh.security import Keystore
 
@@ -215,6 +216,7 @@ def _metrics(network: AgentNetwork, jobs: Sequence[JobCounts]) -> list[Metric]:
         *_counters(statistics, node),
         *(_gauge(_gauge_name(name), text, getattr(statistics, name), node) for name, text in GAUGES.items()),
         *(_histogram(*about, getattr(statistics, name), node) for name, about in HISTOGRAMS.items()),
+        _tokens(network, node),  # This also updates the problems.
         *_problems(network, store, node),
         *_refusals(network, statistics, node),
         *_audit(network, node),
@@ -334,6 +336,14 @@ def _certificates(network: AgentNetwork, node: Mapping[str, str]) -> Iterator[Me
     for machine, end_ms in _expiring(network.config.home, info.mesh, now - now % INVENTORY_CACHE_MS).items():
         family.add_metric([*node.values(), machine], (end_ms - now) / 1000)
     yield family
+
+
+def _tokens(network: AgentNetwork, node: Mapping[str, str]) -> Metric:
+    text = "Time until a token or ZeroMQ key that is in use expires, if that is soon."
+    family = GaugeMetricFamily("zmesh_token_left_seconds", text, labels=[*node, "token", "lifetime"])
+    for each in expiring_tokens(network)[:MAX_EXPIRING]:
+        family.add_metric([*node.values(), each.name, "short" if each.is_short_lived else "long"], each.left_ms / 1000)
+    return family
 
 
 @lru_cache(maxsize=8)

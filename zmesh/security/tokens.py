@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
@@ -28,21 +29,27 @@ from zmesh.security.crypto.keys import (
     curve_public_of,
     explained,
     load,
-    new_curve_secret,
     save,
+    z85_decode,
+    z85_encode,
 )
 from zmesh.security.policy.rules import EVERYONE, Grant, Policy
 from zmesh.security.policy.sentences import SENTENCE_FORM, parse_sentence
+from zmesh.security.protocol.chains import KEY_BYTES
 
 PREFIX: Final = "zmt_"  # The prefix lets secret scanners recognize tokens.
 SECRET_BYTES: Final = 24
 MAX_TOKENS: Final = 10_000
 MAX_VALID_S: Final = 10 * 366 * 86_400.0
+# An expired token stays in the file for as long as it was valid, and at least this long, so that it can be renewed.
+MIN_RETENTION_MS: Final = 3_600_000
 LOCK_TIMEOUT_S: Final = 10.0
 # Readers cache the token file for this long. A writer sleeps equally long after saving, so that every reader sees the
 # change by the time the writer returns.
 FRESH_S: Final = 0.002
 NAME_FORM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
+# A key of this form needs no quotes in a shell, in Docker Compose or as the value of an option.
+PLAIN_KEY: Final = re.compile(rb"(?!-)[^$&<>()=]*")
 
 
 @exported_from("zmesh.security")
@@ -61,6 +68,20 @@ class Token(HoldsSecrets, msgspec.Struct, frozen=True, array_like=True):
     """The token's roles in the mesh's policy. Without roles, it has the permissions of the gateway's machine."""
     may: tuple[str, ...] = ()
     """If not empty, the token is limited to these permissions, such as ``ask summarize`` (call that function)."""
+    first_digest: bytes = b""
+    """If the token was renewed, the ``digest`` that it had at first."""
+    is_registered: bool = False
+    """Whether the token is a CURVE public key whose key pair was created elsewhere."""
+
+    @property
+    def is_key(self) -> bool:
+        """Whether the token is a CURVE key, and not a bearer token."""
+        return len(self.digest) != hashlib.sha256().digest_size
+
+    @property
+    def identity(self) -> tuple[str, bytes]:
+        """A value that renewals keep. It differs for a new token that only has the same name."""
+        return self.name, self.first_digest or self.digest
 
     def limits(self) -> Policy | None:
         """Return the restrictions in ``may`` as a ``Policy``, or None if there are none."""
@@ -97,6 +118,58 @@ def limits_of(may: Sequence[str]) -> Policy:
 
 # The parsed restrictions are cached, because every request with a token needs them.
 _remembered_limits: Final = lru_cache(maxsize=1000)(limits_of)
+
+
+def _new_secret(*, is_key: bool) -> tuple[str, bytes]:
+    """Return the secret and the digest of a new token."""
+    if not is_key:
+        text = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
+        return text, hashlib.sha256(text.encode()).digest()
+    # About one key pair in a thousand is plain, so this choice costs 10 of the key's 256 bits.
+    while True:
+        secret = z85_encode(secrets.token_bytes(KEY_BYTES))
+        if PLAIN_KEY.fullmatch(secret) and PLAIN_KEY.fullmatch(public := curve_public_of(secret)):
+            return secret.decode(), public
+
+
+def _digest_of_key(public_key: str) -> bytes:
+    digest = public_key.encode(errors="replace")
+    try:
+        z85_decode(digest)
+    except ValueError:
+        # The message omits the value, which may be a secret.
+        raise UsageError("that is not a CURVE public key, which has 40 Z85 characters: check your quoting") from None
+    return digest
+
+
+def _span_ms(span_s: float) -> int:
+    if not 0 <= span_s <= MAX_VALID_S:
+        raise UsageError(f"a token can be valid for at most 10 years ({MAX_VALID_S:.0f} s), not {span_s:g} s")
+    return int(span_s * 1000)
+
+
+def _retained_until_ms(token: Token) -> int:
+    return token.expires_ms + max(MIN_RETENTION_MS, token.expires_ms - token.made_ms)
+
+
+def _named(tokens: Sequence[Token], name: str) -> list[Token]:
+    """Return the records of a token, the latest renewal last. Raises ``UsageError`` if there are none."""
+    found = [token for token in tokens if token.name == name]
+    if not found:
+        names = ", ".join(dict.fromkeys(token.name for token in tokens[:20]))
+        raise UsageError(f"there is no token {name!r}" + (f"; existing tokens: {names}" if names else ""))
+    return found
+
+
+def _append(tokens: list[Token], token: Token) -> None:
+    """Add a new record. It replaces an earlier record of the same key."""
+    others = [each for each in tokens if token.made_ms < each.expires_ms and each.name != token.name]
+    for other in others:
+        if other.digest == token.digest:
+            raise UsageError(f"that key is already registered as {other.name!r}: renew or revoke that token")
+    if len(others) >= MAX_TOKENS:
+        raise UsageError(f"there are already {MAX_TOKENS} tokens, which is the limit: revoke some first")
+    tokens[:] = [*(each for each in tokens if each.digest != token.digest), token]
 
 
 @exported_from("zmesh.security")
@@ -148,7 +221,7 @@ class Tokens:
         return self._known
 
     def all(self, now_ms: int) -> list[Token]:
-        """Return all tokens that have not expired, the oldest first."""
+        """Return all tokens that have not expired, the oldest first. A renewed token has a record for each secret."""
         return [token for token in self._load() if now_ms < token.expires_ms]
 
     def make(
@@ -158,8 +231,8 @@ class Tokens:
 
         Raises ``UsageError`` if the name is taken, or if an argument is invalid.
         """
-        text = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
-        return text, self._add(hashlib.sha256(text.encode()).digest(), name, now_ms, valid_s, roles, may)
+        text, digest = _new_secret(is_key=False)
+        return text, self._add(digest, name, now_ms, valid_s, roles, may)
 
     def make_key(
         self, name: str | None, now_ms: int, valid_s: float, roles: Sequence[str] = (), may: Sequence[str] = ()
@@ -179,8 +252,78 @@ class Tokens:
         Raises:
             UsageError: The name is taken, or an argument is invalid.
         """
-        secret = new_curve_secret()
-        return secret.decode(), self._add(curve_public_of(secret), name, now_ms, valid_s, roles, may)
+        secret, digest = _new_secret(is_key=True)
+        return secret, self._add(digest, name, now_ms, valid_s, roles, may)
+
+    def register_key(
+        self,
+        public_key: str,
+        name: str | None,
+        now_ms: int,
+        valid_s: float,
+        roles: Sequence[str] = (),
+        may: Sequence[str] = (),
+    ) -> Token:
+        """Like ``make_key``, for a program that has its own key pair. ``public_key`` is in Z85."""
+        return self._add(_digest_of_key(public_key), name, now_ms, valid_s, roles, may, is_registered=True)
+
+    def renew(
+        self,
+        name: str,
+        now_ms: int,
+        valid_s: float | None = None,
+        *,
+        overlap_s: float | None = None,
+        public_key: str | None = None,
+    ) -> tuple[str, Token]:
+        """Give a token a new secret, even if it has expired. It keeps its name, its permissions and its jobs.
+
+        Args:
+            name: The token's name.
+            now_ms: The current time, in milliseconds since the epoch.
+            valid_s: How long the new secret is valid. The default is the token's previous lifetime.
+            overlap_s: How long the previous secret stays valid, unless it has expired. By default, it keeps its expiry.
+            public_key: The new public key of a CURVE token. Without it, a registered key stays the same.
+
+        Returns:
+            ``(secret, token)``. The secret is empty for a registered key.
+
+        Raises:
+            UsageError: There is no such token, or an argument is invalid.
+        """
+        with self._changing(now_ms) as tokens:
+            previous = _named(tokens, name)[-1]
+            if public_key is not None and not previous.is_key:
+                raise UsageError(f"{name!r} is a bearer token, which has no public key: renew it without one")
+            if public_key is not None:
+                secret, digest = "", _digest_of_key(public_key)
+            elif previous.is_registered:
+                secret, digest = "", previous.digest
+            else:
+                secret, digest = _new_secret(is_key=previous.is_key)
+            if overlap_s is not None:
+                if digest == previous.digest:
+                    raise UsageError(
+                        f"the key of {name!r} stays the same, so there is no overlap: pass a new public key"
+                    )
+                end_ms = now_ms + _span_ms(overlap_s)
+                for index, each in enumerate(tokens):
+                    if (
+                        each.name == name
+                        and now_ms < each.expires_ms
+                        and (each is previous or end_ms < each.expires_ms)
+                    ):
+                        tokens[index] = replace(each, expires_ms=end_ms)
+            token = replace(
+                previous,
+                digest=digest,
+                made_ms=now_ms,
+                expires_ms=now_ms + (previous.expires_ms - previous.made_ms if valid_s is None else _span_ms(valid_s)),
+                first_digest=previous.first_digest or previous.digest,
+                is_registered=not secret,
+            )
+            _append(tokens, token)
+        return secret, token
 
     def server_keys(self) -> tuple[bytes, bytes]:
         """Return the public and the secret CURVE key of this machine's ZeroMQ frontends, in Z85.
@@ -192,49 +335,48 @@ class Tokens:
         try:
             file = load(path, GatewayKeyFile)
             if file is None:
-                file = GatewayKeyFile(new_curve_secret())
+                file = GatewayKeyFile(_new_secret(is_key=True)[0].encode())
                 save(path, file)
         finally:
             self._lock.release()
         return curve_public_of(file.curve_secret), file.curve_secret
 
     def _add(
-        self, digest: bytes, name: str | None, now_ms: int, valid_s: float, roles: Sequence[str], may: Sequence[str]
+        self,
+        digest: bytes,
+        name: str | None,
+        now_ms: int,
+        valid_s: float,
+        roles: Sequence[str],
+        may: Sequence[str],
+        *,
+        is_registered: bool = False,
     ) -> Token:
         limits_of(may)
         check_roles(roles)
-        if not 0 <= valid_s <= MAX_VALID_S:
-            raise UsageError(f"a token can be valid for at most 10 years ({MAX_VALID_S:.0f} s), not {valid_s:g} s")
+        expires_ms = now_ms + _span_ms(valid_s)
         with self._changing(now_ms) as tokens:
-            names = {token.name for token in tokens}
+            names = {token.name for token in tokens if now_ms < token.expires_ms}
             if name is None:
                 candidates = (f"token-{number}" for number in range(1, MAX_TOKENS + 2))
                 name = next(each for each in candidates if each not in names)
             elif not NAME_FORM.fullmatch(name):
                 raise UsageError(f"a token name can have up to 63 letters, digits, '.', '_' and '-', not {name!r:.80}")
             elif name in names:
-                raise UsageError(f"the token {name!r} already exists: revoke it first, or choose another name")
-            if len(tokens) >= MAX_TOKENS:
-                raise UsageError(f"there are already {MAX_TOKENS} tokens, which is the limit: revoke some first")
-            token = Token(
-                name,
-                digest,
-                now_ms,
-                now_ms + int(valid_s * 1000),
-                tuple(roles),
-                tuple(may),
-            )
-            tokens.append(token)
+                raise UsageError(
+                    f"the token {name!r} already exists: renew it with 'zmesh renew-token {name}', revoke it first, or "
+                    "choose another name"
+                )
+            tokens[:] = [each for each in tokens if each.name != name]
+            token = Token(name, digest, now_ms, expires_ms, tuple(roles), tuple(may), is_registered=is_registered)
+            _append(tokens, token)
         return token
 
     def revoke(self, name: str, now_ms: int) -> None:
-        """Revoke a token. Raises ``UsageError`` if there is none with this name."""
+        """Revoke a token with all of its secrets. Raises ``UsageError`` if there is none with this name."""
         with self._changing(now_ms) as tokens:
-            left = [token for token in tokens if token.name != name]
-            if len(left) == len(tokens):
-                names = ", ".join(token.name for token in tokens[:20])
-                raise UsageError(f"there is no token {name!r}" + (f"; existing tokens: {names}" if names else ""))
-            tokens[:] = left
+            for token in _named(tokens, name):
+                tokens.remove(token)
 
     def _load(self) -> tuple[Token, ...]:
         file = load(self._path, TokenFile)
@@ -244,7 +386,10 @@ class Tokens:
     def _changing(self, now_ms: int) -> Iterator[list[Token]]:
         self._lock.acquire(LOCK_TIMEOUT_S)
         try:
-            tokens = self.all(now_ms)
+            tokens = [token for token in self._load() if now_ms < _retained_until_ms(token)]
+            expired = sorted((token for token in tokens if token.expires_ms <= now_ms), key=_retained_until_ms)
+            surplus = set(expired[:-MAX_TOKENS])
+            tokens = [token for token in tokens if token not in surplus]
             yield tokens
             save(self._path, TokenFile(tuple(tokens)))
         finally:

@@ -149,6 +149,8 @@ GUARDS: Final = {  # by node: its alert, if any, and its series
     "ending": ("CertificateEnds", "certificate_left_seconds", "", "86400+0x40"),
     "failing": ("JobsFailed", "jobs_failed_total", "", "0+0x9 1+0x30"),
     "renewed": ("", "certificate_left_seconds", "", "20000000+0x40"),
+    "service": ("TokenEnds", "token_left_seconds", ',token="billing",lifetime="long"', "0-15x40"),
+    "page": ("", "token_left_seconds", ',token="token-1",lifetime="short"', "600-15x40"),
     "authority": ("CertificateEnds", "machine_certificate_left_seconds", ',machine="attic"', "86400+0x40"),
 }
 

@@ -4,14 +4,26 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shlex
 import ssl
+import subprocess
+import threading
 import urllib.error
 import urllib.request
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+import zmq
+import zmq.auth
+from msgspec.structs import replace
 
-from tests.tools.programs import node_here, run_here, run_via_node
+from tests.tools.programs import node_here, run_here, run_via_node, soon
+from zmesh.base.model import now_ms
+from zmesh.security import Tokens
+from zmesh.security.crypto.keys import save
+from zmesh.security.tokens import TokenFile
 from zmesh.tools.admin.token import make_on_disk
 from zmesh.tools.framework.options import ClientSettings
 
@@ -102,3 +114,132 @@ def test_a_role_that_the_policy_does_not_name_is_warned_of(tmp_path: Path) -> No
     assert (slip.returncode, slip.stdout[:4]) == (0, b"zmt_")
     assert b"grants nothing to the role 'geust'; did you mean 'guest'?" in slip.stderr
     assert run_here("zmesh", "token", "--role", "guest", home=tmp_path).stderr == b""
+
+
+def events(command: str, home: Path) -> list[dict[str, object]]:
+    ended = run_via_node(*shlex.split(command), "--json", home=home)
+    return [json.loads(line) for line in ended.stdout.splitlines()]
+
+
+def test_a_token_is_replaced_under_load_without_a_failed_request(tmp_path):
+    answers, is_over = Counter(), threading.Event()
+
+    def work(replica):
+        while not is_over.wait(0.005):
+            token = secrets[replica]
+            answers[replica, token, ask(url, token)[0]] += 1
+
+    def wait_for_traffic():
+        wanted = {(replica, token, 200): answers[replica, token, 200] + 10 for replica, token in enumerate(secrets)}
+        soon(lambda: all(answers[key] >= count for key, count in wanted.items()), "the replicas get no answers")
+
+    with node_here(tmp_path, "--name", "desk", "--http", "127.0.0.1:0") as node, ThreadPoolExecutor(3) as pool:
+        url = node.event("http")["url"]
+        old, _ = Tokens(tmp_path / "default").make("billing", now_ms() - 28 * 86_400_000, 30 * 86_400, may=["ask echo"])
+        secrets = [old] * 3
+        replicas = [pool.submit(work, replica) for replica in range(3)]
+        try:
+            wait_for_traffic()
+            (finding,) = [each for each in events("doctor", tmp_path) if "billing" in each.get("text", "")]
+            assert (finding["ok"], "zmesh renew-token billing" in finding["text"]) == (False, True)
+            new = run_via_node("renew-token", "billing", "--overlap", "1h", home=tmp_path).stdout.decode().strip()
+            for replica in range(3):
+                secrets[replica] = new
+                wait_for_traffic()
+            assert run_via_node("tokens", home=tmp_path).stdout.count(b"its secret before a renewal") == 1
+            # The overlap ends while the replicas keep working.
+            path = tmp_path / "default/tokens.msgpack"
+            previous, latest = Tokens(path.parent).all(now_ms())
+            assert round((previous.expires_ms - now_ms()) / 600_000) == 6
+            save(path, TokenFile((replace(previous, expires_ms=now_ms()), latest)))
+            soon(lambda: ask(url, old)[0] == 401, "the previous secret still works")
+            wait_for_traffic()
+        finally:
+            is_over.set()
+        for each in replicas:
+            each.result()
+        assert {status for _, _, status in answers} == {200}
+        assert [(each["name"], each["may"]) for each in events("tokens", tmp_path)] == [("billing", ["ask echo"])]
+
+
+def test_an_expired_token_stays_listed(tmp_path):
+    run_here("zmesh", "init", home=tmp_path)
+    Tokens(tmp_path / "default").make("billing", now_ms() - 2000, 1.0)
+    run_here("zmesh", "token", "other", home=tmp_path)
+    assert run_here("zmesh", "tokens", home=tmp_path).stdout.split()[:2] == [b"billing", b"expired"]
+    listed = run_here("zmesh", "tokens", "--json", home=tmp_path).stdout.splitlines()
+    assert [json.loads(line)["event"] for line in listed] == ["token_expired", "token"]
+
+
+def zeromq_answers(endpoint, server_key, certificate):
+    with zmq.Context() as context, context.socket(zmq.REQ) as client:
+        client.linger, client.rcvtimeo = 0, 60_000
+        client.curve_serverkey = server_key.encode()
+        client.curve_publickey, client.curve_secretkey = zmq.auth.load_certificate(certificate)
+        client.connect(endpoint)
+        client.send_multipart([b"MDPC01", b"mmi.service", b"missing"])
+        return client.recv_multipart()[-1] == b"404"
+
+
+def test_one_certificate_works_on_two_machines_and_is_revoked_on_one(tmp_path):
+    public, secret = zmq.auth.create_certificates(tmp_path, "lab")
+    for name in "desk", "attic":
+        home = tmp_path / name
+        with node_here(home, "--name", name, "--zmq", "127.0.0.1:0") as node:
+            endpoint = node.event("zmq")["endpoint"]
+            (made,) = events(f"token lab --public-key-file {public}", home)
+            (renewed,) = events("renew-token lab --valid 90d", home)
+            assert (renewed["public_key"], "secret_key" in made | renewed) == (made["public_key"], False)
+            assert zeromq_answers(endpoint, made["server_key"], secret)
+            assert f"is revoked on {name} only".encode() in run_via_node("revoke-token", "lab", home=home).stdout
+
+
+KEY = "0#$b&c<d>e(f)g=h*i?j[k]l{m}n!o^p/q%r@s:t"
+# czmq 4.2 writes this layout.
+CZMQ_CERTIFICATE = f'#   a comment\n\nmetadata\n    name = "lab"\ncurve\n    public-key = "{KEY}"\n'
+
+
+@pytest.mark.parametrize("content", [CZMQ_CERTIFICATE, "\ufeff" + CZMQ_CERTIFICATE.replace("\n", "\r\n"), None])
+def test_a_key_with_awkward_characters_is_registered_unchanged(tmp_path, content):
+    run_here("zmesh", "init", home=tmp_path)
+    (tmp_path / "lab.cert").write_text(content or "")
+    option = ("--public-key-file", str(tmp_path / "lab.cert")) if content else ("--public-key", KEY)
+    made = run_here("zmesh", "token", "lab", *option, home=tmp_path)
+    assert made.stdout.decode().splitlines()[1:] == [f"export CURVE_PUBLICKEY='{KEY}'"]
+    renewed = run_here("zmesh", "renew-token", "lab", "--format", "env", home=tmp_path)
+    assert renewed.stdout.decode().splitlines()[1:] == [f"CURVE_PUBLICKEY={KEY}"]
+    assert b"needs it in single quotes" in renewed.stderr
+
+
+@pytest.mark.parametrize(
+    ("arguments", "complaint"),
+    [
+        ("--public-key-file {}/lab.key_secret", "contains a secret key"),
+        ("--public-key-file {}/lab.env", "contains a secret key"),
+        ("--public-key-file {}/empty", "is not a public certificate"),
+        ("--public-key-file {}/missing", "there is no certificate file"),
+        ("--public-key-file {}", "there is no certificate file"),
+        ("--public-key=", "40 Z85 characters"),
+        (f"--public-key {'#' * 40}", "40 Z85 characters"),
+        ("--format env", "only to CURVE keys"),
+    ],
+)
+def test_what_is_no_public_key_is_refused_and_nothing_is_stored(tmp_path, arguments, complaint):
+    run_here("zmesh", "init", home=tmp_path)
+    secret = zmq.auth.load_certificate(zmq.auth.create_certificates(tmp_path, "lab")[1])[1]
+    (tmp_path / "lab.env").write_bytes(b"export CURVE_SECRETKEY='%s'\n" % secret)
+    (tmp_path / "empty").touch()
+    ended = run_here("zmesh", "token", "lab", *arguments.format(tmp_path).split(), home=tmp_path)
+    assert (ended.returncode, complaint in ended.stderr.decode(), secret in ended.stderr) == (2, True, False)
+    assert not Tokens(tmp_path / "default").known()
+
+
+def test_a_shell_reads_the_same_keys_from_an_env_file_as_a_reader_without_quoting(tmp_path):
+    run_here("zmesh", "init", home=tmp_path)
+    for command in ("token", "lab", "--curve"), ("renew-token", "lab"):
+        made = run_here("zmesh", *command, "--format", "env", home=tmp_path)
+        (tmp_path / "lab.env").write_bytes(made.stdout)
+        literal = dict(line.split(b"=") for line in made.stdout.splitlines())
+        assert (made.stderr, zmq.curve_public(literal[b"CURVE_SECRETKEY"])) == (b"", literal[b"CURVE_PUBLICKEY"])
+        read = subprocess.run(["sh", "-c", "set -a; . ./lab.env; env"], cwd=tmp_path, capture_output=True, check=True)
+        assert set(made.stdout.splitlines()) <= set(read.stdout.splitlines())

@@ -78,7 +78,8 @@ class AssistantTable:
                 known[1].close()
                 await known[2].close()
         assistant = Assistant(caller.name)
-        agent = await assistant.register(caller.network, caller.copy())
+        caller = caller.across_renewals()
+        agent = await assistant.register(caller.network, caller)
         self._known[caller.name] = caller, assistant, agent
         self._gateway.close_when_token_ends(caller, agent, assistant.close)
         return assistant

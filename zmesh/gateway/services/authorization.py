@@ -31,6 +31,7 @@ from zmesh.gateway.errors import Unauthenticated
 if TYPE_CHECKING:
     from zmesh import AgentNetwork
     from zmesh.base.process.tasks import Tasks
+    from zmesh.gateway.token_expiry import ExpiryMonitor
     from zmesh.security import Token, Tokens
 
 # The tokens of clients with open requests or subscriptions are checked again at this interval.
@@ -188,6 +189,7 @@ class Caller(ClientRights):
         # This caches the result of the last token check.
         self._is_valid = True
         self._limits = token.limits()
+        self.follows_renewals = False
 
     @property
     def name(self) -> str:
@@ -198,9 +200,15 @@ class Caller(ClientRights):
         """The owner of the caller's jobs. It is the token's name, so that a renewed token keeps its jobs.
 
         A generated name such as "token-1" may later be given to another user, who must not inherit the jobs. So part of
-        the token's digest is appended to generated names.
+        the token's first digest is appended to generated names.
         """
-        return f"{self.name}~{self._token.digest.hex()[:12]}" if GENERATED_NAME.fullmatch(self.name) else self.name
+        name, first_digest = self._token.identity
+        return f"{name}~{first_digest.hex()[:12]}" if GENERATED_NAME.fullmatch(self.name) else name
+
+    @property
+    def digest(self) -> bytes:
+        """The digest of the caller's secret."""
+        return self._token.digest
 
     @property
     def expires_ms(self) -> int:
@@ -211,9 +219,18 @@ class Caller(ClientRights):
         """Return a caller with the same token, for work that outlasts the request."""
         return Caller(self.network, self.frontend, self._tokens, self._token)
 
+    def across_renewals(self) -> Caller:
+        """Return a caller that stays valid while any secret of this token does, for an agent that its clients share.
+
+        Never authorize a client with the result, because that client's own secret may have expired.
+        """
+        caller = self.copy()
+        caller.follows_renewals = True
+        return caller
+
     def has_same_token(self, other: Caller) -> bool:
-        """Whether both callers use the same token. This compares digests, because two tokens can share a name."""
-        return self._token.digest == other._token.digest
+        """Whether both callers use the same token, before or after a renewal. Different tokens can share a name."""
+        return self._token.identity == other._token.identity
 
     def renew(self, other: Caller) -> None:
         """Switch to the token of ``other``. All open requests are checked again."""
@@ -279,6 +296,9 @@ class Caller(ClientRights):
     def refresh(self, known: Mapping[bytes, Token], at_ms: int) -> None:
         """Reload the caller's token from ``known``. Notify the listeners if the token has changed or become invalid."""
         token = known.get(self._token.digest)
+        if self.follows_renewals and (token is None or at_ms >= token.expires_ms):
+            valid = (each for each in known.values() if at_ms < each.expires_ms)
+            token = next((each for each in valid if each.identity == self._token.identity), None)
         if token is None or at_ms >= token.expires_ms:
             self._set_token(None)
         elif token is not self._token or not self._is_valid:
@@ -430,8 +450,9 @@ class TokenValidator:
     check the file before each action. A waiting subscriber performs no actions, so this class also polls the file.
     """
 
-    def __init__(self, network: AgentNetwork, tokens: Tokens, tasks: Tasks) -> None:
+    def __init__(self, network: AgentNetwork, tokens: Tokens, tasks: Tasks, expiry: ExpiryMonitor) -> None:
         self._network = network
+        self._expiry = expiry
         self._tokens = tokens
         self._tasks = tasks
         self._known: Mapping[bytes, Token] = {}
@@ -461,9 +482,16 @@ class TokenValidator:
 
     def _owner(self, digest: bytes, frontend: Frontend, address: str) -> Caller:
         token = self.known().get(digest)
-        if token is not None and now_ms() < token.expires_ms:
-            return Caller(self._network, frontend, self, token)
         address = address or "an unknown address"
+        problem = "this token is not valid: it is unknown, expired or revoked" if digest else "a token is required"
+        advice = _advice(frontend)
+        if token is not None:
+            self._expiry.note_use(digest)
+            if now_ms() < token.expires_ms:
+                return Caller(self._network, frontend, self, token)
+            problem = f"this token is not valid: {token.name!r} has expired"
+            advice = f"use its latest secret, or run 'zmesh renew-token {token.name}' on the gateway's machine"
+            self._expiry.log_refusal(token, address, advice)
         token = token or self._revoked.get(digest)
         if token is not None:
             who = f"token {token.name}"
@@ -475,8 +503,7 @@ class TokenValidator:
             rule = "the token is wrong" if digest else "there is no token"
         with suppress(NetworkError):  # The node may have left the mesh.
             self._network.note_refusal(frontend, "token", who, what, rule)
-        problem = "this token is not valid: it is unknown, expired or revoked" if digest else "a token is required"
-        error = Unauthenticated(f"{problem}: {_advice(frontend)}")
+        error = Unauthenticated(f"{problem}: {advice}")
         _recorded.add(error)
         raise error
 
@@ -503,8 +530,11 @@ class TokenValidator:
         at_ms = now_ms()
         for caller in list(self._watched):
             caller.refresh(known, at_ms)
+            if not caller.follows_renewals and at_ms < caller.expires_ms:
+                self._expiry.note_use(caller.digest)
 
     def close(self) -> None:
         """Stop polling the token file."""
+        self._expiry.close()
         if self._poll_timer is not None:
             self._poll_timer.cancel()

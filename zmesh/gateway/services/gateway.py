@@ -15,6 +15,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.gateway.limits import Limits, LoadLimiter
 from zmesh.gateway.services.authorization import Caller, Frontend, TokenValidator
 from zmesh.gateway.services.mesh_view import MeshSampler
+from zmesh.gateway.token_expiry import ExpiryMonitor
 from zmesh.security import Tokens
 
 MAX_SENDER_AGENTS: Final = 1000  # callers with an agent of their own; all others share one
@@ -55,8 +56,8 @@ class Gateway:
 
     @cached_property
     def _tokens(self) -> TokenValidator:
-        directory = self.network.config.home / self.network.info().mesh  # known after joining
-        return TokenValidator(self.network, Tokens(directory), self.tasks)
+        tokens = Tokens(self.network.config.home / self.network.info().mesh)  # known after joining
+        return TokenValidator(self.network, tokens, self.tasks, ExpiryMonitor(self.network, tokens))
 
     def close(self) -> None:
         """End all streams and WebSockets."""
@@ -72,6 +73,7 @@ class Gateway:
                 return known[1]
             metadata = {"kind": "gateway"} | ({"token": name} if name else {})
             agent = await self.network.register_agent(handler=_refuse, metadata=metadata)
+            caller = caller.across_renewals()
             self._senders[name] = caller, agent
         if name:
             self.close_when_token_ends(caller, agent)

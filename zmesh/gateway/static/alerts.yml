@@ -39,7 +39,7 @@ groups:
         annotations:
           summary: "Messages between {{ $labels.node_id }} and a live node are not getting through: see 'zmesh doctor'"
       - alert: ZmeshProblem
-        expr: zmesh_problems{kind!~"agent_failing|link_stalled|groups_stalled|blocked|audit_changed|audit_failed|audit_rewound|store_full|queue_full"} > 0
+        expr: zmesh_problems{kind!~"agent_failing|link_stalled|groups_stalled|blocked|audit_changed|audit_failed|audit_rewound|store_full|queue_full|token_expires"} > 0
         for: 1m
         annotations:
           summary: "{{ $labels.node_id }} has the problem {{ $labels.kind }}: 'zmesh doctor' says what to do"
@@ -105,3 +105,9 @@ groups:
         for: 5m
         annotations:
           summary: "The certificate of {{ or $labels.machine $labels.node_id }} expires in less than 30 days: connect it to a CA machine, or revoke it"
+      # The metric lists only tokens that are in use and about to expire. Short-lived tokens are meant to expire.
+      - alert: ZmeshTokenEnds
+        expr: zmesh_token_left_seconds{lifetime="long"}
+        for: 5m
+        annotations:
+          summary: "The token {{ $labels.token }} on {{ $labels.node_id }} is in use, and expires soon or has expired: see 'zmesh renew-token'"

@@ -199,7 +199,7 @@ def _repair(new: Path, directory: Path, header: BackupHeader, source: Path) -> R
         nodes=keystore.names(),
         key_file=str(key_file(directory)) if header.key_id else "",
         withdrawn=withdrawn,
-        tokens=[token.name for token in Tokens(new).all(now)],
+        tokens=list(dict.fromkeys(token.name for token in Tokens(new).all(now))),
         is_alone=keystore.is_alone(),
         has_authority=(new / "authority").is_dir(),
         shares_strong_store=is_shared,
