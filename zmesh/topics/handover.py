@@ -228,6 +228,7 @@ class Handover:
 
     def _set_leaving(self, *, is_on: bool) -> None:
         if self.subscription.queue is not None:
+            self._mailbox.is_handing_over = is_on
             self._node.agent_manager.health.set_leaving(self._agent.agent_id, is_on=is_on)
             self._node.agent_manager.announce(self._agent.agent_id)
 

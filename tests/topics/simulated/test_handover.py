@@ -10,6 +10,7 @@ import zmesh
 from tests.support.meshes import simulated
 from zmesh.gateway.services.durable_groups import list_durable_groups
 from zmesh.node.network import serve_subscriber
+from zmesh.testing import Delay, Rule
 from zmesh.tools.workers.handover import TemporarySubscribers, former_patterns, hand_over, hand_over_state, perform
 from zmesh.topics.backend import SubscribeOptions
 from zmesh.topics.decorator import subscriber_options_of
@@ -218,6 +219,23 @@ async def test_subscriber_that_follows_state_stops_before_its_successor_starts(m
     await asyncio.sleep(MAX_PAUSE_S + 5)
     assert numbers(handled) == ([0, 19, 20] if option == "newest" else list(range(21)))
     assert {name for name, _ in handled[2:]} == {"new"}
+
+
+@simulated
+async def test_successor_gets_the_newest_event_that_was_still_at_a_distant_publisher(mesh):
+    sensor, first = await mesh.pair()
+    handled = []
+    old = await Worker().start(first, handled, has_predecessor=False, newest=True)
+    second = await mesh.node("new")
+    await asyncio.sleep(1)
+    with mesh.simulation.rules(Rule((sensor.node_id,), (first.node_id,), delay=Delay.uniform(0.08, 0.08))):
+        for number in range(2):
+            await sensor.topic("numbers", int).publish(number)
+            await asyncio.sleep(0.1)
+        new = await Worker().start(second, handled, has_predecessor=True, newest=True)
+        await hand_over_state(old, new, GRACE_S)
+    await asyncio.sleep(1)
+    assert handled == [(first.node_id, 0), ("new", 1)]
 
 
 @simulated

@@ -130,6 +130,8 @@ class Mailbox:
         # The subscribers of typed topics describe themselves here, for the incident that reports them as stuck.
         self.subscriber = ""
         self.stuck_after_s = STUCK_S
+        # The backlog is about to move to a successor. Returning a part of it to its publishers would change the order.
+        self.is_handing_over = False
         self._is_saturated = False
         self._is_multiplexed = False
         self._paused_at: float | None = None
@@ -701,7 +703,7 @@ class Mailbox:
 
         No loss is recorded, because the publisher has asked for them, and gives them to another member.
         """
-        if not self._concurrency:
+        if not self._concurrency or self.is_handing_over:
             return
         for batch in [each for each in self.backlog if each.origin is origin and each.end > first]:
             rest = list(batch.messages)
