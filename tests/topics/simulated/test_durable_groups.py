@@ -1,4 +1,4 @@
-"""Durable queue groups, one rule at a time. ``test_durable_model.py`` combines them."""
+"""Durable queue groups, one rule at a time. ``test_topics_model.py`` combines them."""
 
 from __future__ import annotations
 
@@ -91,6 +91,7 @@ async def test_new_publisher_keeps_events_for_a_stopped_subscriber_after_a_power
     c = await mesh.node("c")
     await open_page(c)
     await publish(c, 1, 2)
+    await mesh.until(lambda: all(each.has_durable_groups for each in a.network.registry.records_up()), 1)
     assert await groups(a) == [("orders.*", False, 2)]
     await b.start()
     await serve(b, got, name="renamed")
@@ -232,6 +233,40 @@ async def test_machines_that_restart_without_the_keepers_keep_events_for_their_g
         await node.start()
     await serve(subscriber, got)
     await mesh.until(lambda: got == [1, 2] and not holds_events(publisher), 15)
+
+
+@pytest.mark.parametrize("restarts", [1, 2])
+@directed
+async def test_machines_that_stopped_before_the_first_group_keep_events_for_it(mesh, restarts):
+    *others, d, e = await nodes(mesh, "abcde")
+    mesh.power_off("d", "e")
+    await serve(others[0], got := [])
+    mesh.power_off(*"abc")
+    for node in [d, e] * restarts:
+        await node.start()
+        await asyncio.sleep(3)
+    await open_page(e)
+    await publish(e, 1)
+    for node in others:
+        await node.start()
+    await serve(others[0], got)
+    await mesh.until(lambda: got == [1] and not holds_events(e), 15)
+
+
+@directed
+async def test_machine_that_joined_a_minority_does_not_take_it_for_the_mesh_after_a_restart(mesh):
+    started = await nodes(mesh, "abcdefg")
+    mesh.power_off("f", "g")
+    await serve(started[0], [])
+    mesh.power_off(*"abcde")
+    mesh.nodes[:] = started[5:]
+    for node in mesh.nodes:
+        await node.start()
+    (new,) = await nodes(mesh, "n")
+    await new.start()
+    await open_page(new)
+    await publish(new, 1)
+    assert holds_events(new)
 
 
 @directed

@@ -46,6 +46,8 @@ KEEPERS_PER_MACHINE: Final = 2  # With a second one, the machine has a copy whil
 FORWARD_S: Final = 2.0  # how long a keeper waits for its followers to receive a change
 ANSWER_S: Final = 2 * FORWARD_S  # how long a node waits for a keeper that is up
 CHECK_S: Final = 0.25  # the minimum interval between checks of the keepers, and of this node's own groups
+# Without a directory, a node counts the machines at most once per this time per member, because that scans them all.
+COUNT_S_PER_MEMBER: Final = 0.05
 RETRY_S: Final = 5.0  # the interval between attempts to store records
 POLL_S: Final = 2.0  # the interval at which a node that is cut off asks the keepers whether they have a quorum
 # A group that is presumed replaced gets this long to start again. Subscribers of one program start within that time.
@@ -88,9 +90,10 @@ class GroupDirectory:
         self._is_loaded = False
         self._is_announced = False
         self._is_checking = False
+        self._is_count_due = False
         self._knows_mesh = False
-        # A new node cannot tell whether the mesh that it sees is whole, until it has asked the keepers.
-        self._is_informed = self._quorum.is_remembered
+        # A node that knows no keepers cannot tell whether the mesh that it sees is whole, until it has asked some.
+        self._is_informed = self._quorum.was_informed
         self._keepers: list[str] = []
         self._chosen_at = -1  # the version of the member table from which the keepers were chosen
         # Maps each followed node to its incarnation, and to the task of the first exchange with it.
@@ -107,14 +110,26 @@ class GroupDirectory:
         plane.dispatcher.on_session_lost.append(lambda node_id, *_: self._follow_again([node_id]))
         self._runtime.access.on_policy.append(lambda: self._follow_again(list(self._followed)))
         if announce_copy is not None:
-            registry.table.on_change.append(self._notice_copy)
+            registry.table.on_change.append(self._notice_change)
 
-    def _notice_copy(self, node_id: str) -> None:
-        """Once the mesh has a directory, each node tracks its quorum, since it may publish after a restart."""
+    def _notice_change(self, node_id: str) -> None:
+        """Each node tracks its quorum, since it may publish after a restart, and a group may begin while it is down."""
         node = self._registry.table.nodes.get(node_id)
-        if not self._is_checking and node is not None and node.record.has_durable_groups:
+        if self._is_checking or (node is not None and node.record.client):
+            return
+        if node is not None and node.record.has_durable_groups:
             self._is_checking = True
             self._runtime.timers.add(self._check, CHECK_S)
+        elif not self._is_count_due and machine_of(node_id) != machine_of(self._own):
+            self._is_count_due = True
+            self._runtime.tasks.spawn(self._count_machines())
+
+    async def _count_machines(self) -> None:
+        await asyncio.sleep(COUNT_S_PER_MEMBER * self._registry.table.count())
+        self._is_count_due = False
+        if not self._is_checking:
+            self._quorum.update((), is_confirmed=False)
+            self._quorum.save_soon(is_doubted=False)
 
     async def load(self) -> None:
         """Open the journal, and read the records in it. Raises ``JournalError``."""
@@ -176,7 +191,7 @@ class GroupDirectory:
 
     @property
     def _is_doubted(self) -> bool:
-        """Whether this node is new, and a keeper lacks a quorum."""
+        """Whether this node has yet to confirm its mesh, and a keeper lacks a quorum."""
         return not self._is_informed and False in map(self._answers.get, self._keepers)
 
     @property

@@ -60,8 +60,9 @@ class GroupQuorum:
             self._known = json.decode(home.load_quorum(), type=KnownMesh)
         self._saved = self._known
         self._saving = asyncio.Lock()
-        self.is_remembered = self._known != KnownMesh()
-        if self.is_remembered:
+        # Without keepers, the stored size is only a lower bound, because no other node has confirmed it.
+        self.was_informed = bool(self._known.keepers) or self._known.is_abandoned
+        if self._known != KnownMesh():
             self._lose()
 
     @property
@@ -115,8 +116,8 @@ class GroupQuorum:
             self._known = KnownMesh(machines, kept, is_abandoned=known.is_abandoned and len(up) == 1)
 
     def save_soon(self, *, is_doubted: bool) -> None:
-        """Store what this node knows. A new node that has joined a minority must not remember that as its mesh."""
-        known = KnownMesh() if is_doubted else self._known
+        """Store what this node knows. A new node that has joined a minority must not rely on its keepers."""
+        known = replace(self._known, keepers=()) if is_doubted else self._known
         if self._saved != known:
             self._saved = known
             self._runtime.tasks.spawn(self._save())
