@@ -369,7 +369,7 @@ class Recipients:
         served = [key for key in keys if key[1] and self._members_to_serve(key)]
         for queue in self._directory.table.targets(group, served, self._runtime.wall_ms()):
             target = encode_target(queue)
-            if receivers := self._available(queue, from_agent) or self._stand_ins(queue, from_agent, target):
+            if receivers := self._available(queue, from_agent) or self._fallbacks(queue, from_agent, target):
                 yield [MemberCopy(agent_id, target=target) for agent_id in receivers]
 
     def _has_leaving_member(self, copy: MemberCopy) -> bool:
@@ -387,7 +387,7 @@ class Recipients:
         node_id = self.home_of(agent_id)
         return node_id is None or self._runtime.access.may(node_id, Act.SUBSCRIBE, group, agent_id) is not False
 
-    def _stand_ins(self, queue: GroupQueue, from_agent: int, target: str) -> list[int]:
+    def _fallbacks(self, queue: GroupQueue, from_agent: int, target: str) -> list[int]:
         """The ids for a queue that has no available member: a durable group's address, or members that may return."""
         key = queue.pattern, queue.name
         if key not in self._directory.table.records:
