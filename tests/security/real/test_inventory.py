@@ -131,6 +131,24 @@ async def test_a_holder_learns_of_an_admission_without_asking(tmp_path: Path) ->
 
 
 @in_loop
+async def test_a_listing_asks_another_holder_only_while_that_runs(tmp_path: Path) -> None:
+    async def reach() -> tuple[tuple[str, ...], dict[str, str]]:
+        listing = await mesh["desk"].inventory(timeout_s=PATIENCE_S)
+        return listing.reach.reached, unreached(listing)
+
+    async with machines(tmp_path, "desk", "server") as mesh:
+        assert await reach() == ((), {})
+        await give_share(mesh, "server")
+        assert await reach() == (("server",), {})
+        await mesh.stop("server")
+        await until(lambda: not sees(mesh["desk"], "server"), "it has left")
+        assert await reach() == ((), {"server": "off"})
+        await mesh.start("server")
+        await until(lambda: sees(mesh["desk"], "server"), "it is back")
+        assert await reach() == (("server",), {})
+
+
+@in_loop
 async def test_a_member_that_may_not_administer_gets_no_inventory(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "lamp") as mesh:
         await admit(mesh["desk"].invite(), "boxed")
