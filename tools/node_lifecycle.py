@@ -78,6 +78,7 @@ async def _start(
     watchdog: HangWatchdog | None,
 ) -> list[Agent]:
     from zmesh.node.network import node_of
+    from zmesh.topics.decorator import subscriber_options_of
 
     manager = node_of(network).agent_manager
     for lifespan in application.lifespans:
@@ -99,12 +100,14 @@ async def _start(
     # Start watching for hangs only now. Startup and shutdown code is allowed to block, for example to load a model.
     if watchdog is not None:
         stack.enter_context(watchdog.watching())
-    agents = [
-        started.get(position) or await register(network, definition)
-        for position, definition in enumerate(application.definitions)
-    ]
-    for agent in started.values():
-        manager.end_startup(agent.agent_id)
+    agents = []
+    for position, definition in enumerate(application.definitions):
+        # Members of queue groups are announced together, so that they wait for their publishers only once.
+        options = subscriber_options_of(definition.handler)
+        if position not in started and options is not None and options.subscription.queue is not None:
+            started[position] = await register(network, definition, before=manager.begin_startup)
+        agents.append(started.get(position) or await register(network, definition))
+    await manager.end_startup(started.values())
     return agents
 
 

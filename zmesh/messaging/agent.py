@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from asyncio import CancelledError
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from math import inf
 from random import Random
@@ -490,8 +490,8 @@ class Agent:
                 ``message.group`` is the topic that a message was published to.
             last: First receive this many of the latest retained messages per topic and publisher.
             last_values: First receive all retained messages.
-            queue: The name of a queue group, of which exactly one member gets each message. Publishers learn of a new
-                member with the next heartbeats. Queue groups get no retained messages.
+            queue: The name of a queue group, of which exactly one member gets each message. A node's first member
+                waits a few heartbeats, until the publishers know it. Queue groups get no retained messages.
             newest: Receive one message at a time, and only the newest per topic, publisher, key and priority.
                 Older messages are dropped, and counted as ``lost_superseded``. Publishers never wait for this agent.
 
@@ -501,6 +501,8 @@ class Agent:
         self._manager.check_open(self)
         await self._groups.join(self, group, checked_last(last, last_values), queue, is_conflated=newest)
         await self._manager.recipients.announce_membership(self, group, queue, is_present=True)
+        if queue is not None and not self._manager.health.is_starting(self.agent_id):
+            await self._groups.wait_until_queue_is_known(self.agent_id, group)
 
     def on_missed(self, callback: Callable[[MissedMessages], object] | None) -> None:
         """Call ``callback(missed)`` when group messages or broadcasts for this agent are permanently lost.
@@ -792,11 +794,15 @@ class AgentManager:
         """
         self.health.begin_startup(agent_id)
 
-    def end_startup(self, agent_id: int) -> None:
-        self.health.end_startup(agent_id)
-        if agent_id in self._agents:
-            self.announce(agent_id)
-            self.durable.serve(agent_id, is_present=True)
+    async def end_startup(self, agents: Collection[Agent]) -> None:
+        """Announce agents that were starting, and wait until the publishers know their queue groups."""
+        for agent in agents:
+            self.health.end_startup(agent.agent_id)
+            if agent.agent_id in self._agents:
+                self.announce(agent.agent_id)
+                self.durable.serve(agent.agent_id, is_present=True)
+        wait = self.groups.wait_until_queue_is_known
+        await asyncio.gather(*(wait(agent.agent_id, group) for agent in agents for group in agent.queues))
 
     async def unregister(self, agent_id: int) -> None:
         """Close an agent, and announce its removal to the mesh. Raises ``UnknownAgent``."""

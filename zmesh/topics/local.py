@@ -115,8 +115,6 @@ class LocalTopics:
             agent.on_missed(reader.record_gap)
             node.agent_manager.groups.never_stall_for(agent.agent_id)
             await join(node, agent, options)
-            if options.queue is not None:
-                await node.agent_manager.groups.wait_until_queue_is_known(agent.agent_id, options.topic, options.queue)
             yield EventBatch(is_first=True, is_on_own_node=node.config.client, agent_id=agent.agent_id)
             while True:
                 if is_on_demand:

@@ -1,16 +1,18 @@
-"""A new queue group gets every event that is published after ``subscribe`` has returned."""
+"""A queue group gets every event that is published after the call that joins it has returned."""
 
 from __future__ import annotations
 
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
+import zmesh
 from tests.support.meshes import simulated
 from tests.support.real_meshes import near_size, node_of
 from zmesh.messaging.protocol.topic_codec import QueueQuery
-from zmesh.node import own_record
+from zmesh.tools.framework.terminal import StopRequest
+from zmesh.tools.node_agents import AgentDefinition, Application
+from zmesh.tools.node_lifecycle import running
 
 
 @pytest.fixture(params=["small", "wide"])
@@ -23,68 +25,148 @@ def size(request, monkeypatch):
 async def three_nodes(mesh):
     networks = [await mesh.node(name) for name in ("seed", "shop", "packer")]
     await asyncio.sleep(3)
+    await networks[1].topic("orders", int).publish(-1)
     return networks
 
 
-async def seconds_to_subscribe(network, *topics):
-    loop = asyncio.get_running_loop()
-    began = loop.time()
-    await asyncio.gather(*(network.topic(topic, int).subscribe(queue="packers") for topic in topics))
-    return loop.time() - began
+def subscriber(got, topic="orders"):
+    @zmesh.subscriber(topic, queue="packers")
+    async def pack(number: int) -> None:
+        got.append(number)
+
+    return pack
 
 
-async def assert_gets_first_event(publisher, subscriber, number):
-    async with subscriber.topic("orders", int).subscribe(queue="packers") as events:
-        await publisher.topic("orders", int).publish(number)
-        assert (await events.receive(5)).value == number
+async def serve(network, got):
+    return await network.serve(subscriber(got))
+
+
+async def join_group(network, got, topic="orders"):
+    agent = await network.register_agent(handler=lambda message: got.append(zmesh.unpack(message.payload, int)))
+    await agent.join_group(topic, queue="packers")
+    return agent
+
+
+async def assert_arrives_once(publisher, got, number=1, topic="orders"):
+    got.clear()
+    await publisher.topic(topic, int).publish(number)
+    await asyncio.sleep(0.2)
+    assert got == [number]
+
+
+async def seconds_of(mesh, *calls):
+    began = mesh.now
+    await asyncio.gather(*calls)
+    return mesh.now - began
 
 
 @simulated
-async def test_a_new_queue_group_gets_the_first_event_each_time_it_begins(mesh, size):
+async def test_a_loop_gets_the_first_event_each_time_it_begins(mesh, size):
     _, shop, packer = await three_nodes(mesh)
-    await shop.topic("orders", int).publish(-1)
     for number, pause_s in enumerate((0, 0.1, 0.3, 3, 0)):
-        await assert_gets_first_event(shop, packer, number)
+        async with packer.topic("orders", int).subscribe(queue="packers") as events:
+            await shop.topic("orders", int).publish(number)
+            assert (await events.receive(5)).value == number
         await asyncio.sleep(pause_s)
+
+
+@pytest.mark.parametrize("begin", [serve, join_group])
+@simulated
+async def test_members_that_begin_together_share_the_first_event(mesh, size, begin):
+    seed, shop, packer = await three_nodes(mesh)
+    got = []
+    calls = [asyncio.create_task(begin(network, got)) for network in (packer, packer, seed)]
+    await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
+    await assert_arrives_once(shop, got)
+    await asyncio.gather(*calls)
+
+
+@pytest.mark.parametrize("pause_s", [0, 0.03, 0.1, 0.2])
+@simulated
+async def test_an_agent_that_leaves_and_joins_again_misses_nothing_afterwards(mesh, pause_s):
+    _, shop, packer = await three_nodes(mesh)
+    agent = await join_group(packer, got := [])
+    await asyncio.sleep(3)
+    await agent.leave_group("orders")
+    await asyncio.sleep(pause_s)
+    await agent.join_group("orders", queue="packers")
+    for number in range(100):
+        await shop.topic("orders", int).publish(number)
+        await asyncio.sleep(0.01)
+    assert got == list(range(100))
+
+
+@simulated
+async def test_the_only_member_may_close_as_soon_as_its_successor_has_joined(mesh, size):
+    seed, shop, packer = await three_nodes(mesh)
+    old = await serve(shop, got := [])
+    await asyncio.sleep(3)
+    await serve(packer, got)
+    await old.close()
+    await assert_arrives_once(shop, got)
+    await assert_arrives_once(seed, got)
 
 
 @simulated
 async def test_a_queue_group_of_a_node_that_has_just_started_gets_the_first_event(mesh, size):
     _, shop, _ = await three_nodes(mesh)
-    await shop.topic("orders", int).publish(-1)
-    await assert_gets_first_event(shop, await mesh.node("newcomer"), 1)
+    await serve(await mesh.node("newcomer"), got := [])
+    await assert_arrives_once(shop, got)
 
 
 @simulated
-async def test_a_new_queue_group_gets_the_first_event_of_an_older_publisher(mesh, monkeypatch):
+async def test_a_new_queue_group_gets_the_first_event_of_a_node_that_has_never_published(mesh):
+    shop, *_ = [await mesh.node(f"node{number}") for number in range(10)]
+    late = await mesh.node("late")
+    await asyncio.sleep(12)
+    await serve(late, got := [])
+    await assert_arrives_once(shop, got)
+
+
+@simulated
+async def test_a_new_queue_group_gets_the_first_event_of_an_older_publisher(mesh):
     packer = await mesh.node("packer")
-    with monkeypatch.context() as patch:
-        patch.setattr(own_record, "replace", lambda record, **new: replace(record, **new | {"protocol_revision": 0}))
-        shop = await mesh.node("shop")
+    shop = await mesh.older_node("shop")
     node_of(shop).agent_manager.groups.unicast.register(QueueQuery, lambda *_: pytest.fail("it cannot decode this"))
     await asyncio.sleep(3)
-    await assert_gets_first_event(shop, packer, 1)
+    await shop.topic("orders", int).publish(-1)
+    await serve(packer, got := [])
+    await assert_arrives_once(shop, got)
 
 
 @simulated
-async def test_new_queue_groups_wait_together_and_later_members_do_not_wait(mesh, size):
-    seed, _, packer = await three_nodes(mesh)
-    topics = [f"orders.{number}" for number in range(10)]
-    async with asyncio.timeout(1.1 if size == "wide" else 0.9):
-        subscriptions = await asyncio.gather(*(packer.topic(topic, int).subscribe(queue="packers") for topic in topics))
-    await asyncio.sleep(2)
-    assert await seconds_to_subscribe(seed, *topics) < 0.001
-    for subscription in subscriptions:
-        await subscription.close()
+async def test_new_queue_groups_wait_together_and_further_members_of_the_node_do_not_wait(mesh, size):
+    _, _, packer = await three_nodes(mesh)
+    for limit_s in (1.1 if size == "wide" else 0.6, 0.001):
+        assert await seconds_of(mesh, *(join_group(packer, [], f"orders.{n}") for n in range(10))) < limit_s
+
+
+@simulated
+async def test_zmesh_node_waits_once_for_all_its_queue_groups(mesh, size):
+    _, shop, packer = await three_nodes(mesh)
+    got = []
+    subscribers = [AgentDefinition(f"pack{n}", subscriber(got, f"orders.{n}"), is_function=True) for n in range(10)]
+    by_hook = AgentDefinition(
+        "bytes",
+        lambda message: got.append(zmesh.unpack(message.payload, int)),
+        start=lambda agent: agent.join_group("orders", queue="packers"),
+    )
+    began = mesh.now
+    async with running(packer, Application((*subscribers, by_hook)), StopRequest(())):
+        assert mesh.now - began < 1.2
+        await assert_arrives_once(shop, got)
+        await assert_arrives_once(shop, got, topic="orders.9")
 
 
 @simulated
 async def test_a_node_that_is_alone_does_not_wait(mesh):
-    assert await seconds_to_subscribe(await mesh.node("packer"), "orders") < 0.001
+    assert await seconds_of(mesh, serve(await mesh.node("packer"), [])) < 0.001
 
 
 @simulated
-async def test_a_publisher_that_does_not_confirm_delays_the_subscription_by_two_seconds(mesh):
+async def test_a_publisher_that_does_not_confirm_is_named_after_two_seconds(mesh, caplog):
     _, shop, packer = await three_nodes(mesh)
     node_of(shop).agent_manager.groups.unicast.register(QueueQuery, lambda *_: None)
-    assert await seconds_to_subscribe(packer, "orders") == pytest.approx(2, abs=0.1)
+    assert await seconds_of(mesh, serve(packer, [])) == pytest.approx(2, abs=0.1)
+    assert await seconds_of(mesh, serve(packer, [])) < 0.001
+    assert caplog.text.count("the publisher on shop did not confirm the subscription within 2 s") == 1

@@ -14,13 +14,17 @@ def stuck(network):
     return [problem.reason for problem in network.problems() if problem.kind == "handlers_stuck"]
 
 
-async def member(network, handled, seconds=0.0):
+async def member(network, seconds=0.0):
+    """Serve a member whose function takes this long. Returns the list of the numbers that it has handled."""
+    handled = []
+
     @zmesh.subscriber("readings", queue="archive")
     async def archive(number: int) -> None:
         await asyncio.sleep(seconds)
         handled.append(number)
 
-    return await network.serve(archive)
+    await network.serve(archive)
+    return handled
 
 
 async def publish(network, numbers):
@@ -35,13 +39,11 @@ async def publish(network, numbers):
 async def test_new_member_gets_the_events_of_a_loop_that_has_stopped_reading(mesh, is_local):
     sensor, office = await mesh.pair()
     home = sensor if is_local else office
-    handled = []
     async with home.topic("readings", int).subscribe(queue="archive") as hung:
-        await asyncio.sleep(2)
         publishing = asyncio.create_task(publish(sensor, range(1200)))
         await asyncio.sleep(10)
         assert not publishing.done()
-        await member(office, handled)
+        handled = await member(office)
         await asyncio.sleep(20)
         assert publishing.done()
         assert sorted(handled) == list(range(1200))
@@ -57,15 +59,13 @@ async def test_new_member_gets_the_events_of_a_loop_that_has_stopped_reading(mes
 async def test_publisher_leaves_a_member_that_another_publisher_has_filled(mesh):
     sensor, office = await mesh.pair()
     other = await mesh.node("other")
-    handled = []
-    await member(office, [], 1e6)
-    await asyncio.sleep(2)
+    await member(office, 1e6)
     await publish(other, range(1, 1002))
     await other.leave_network()
     publishing = asyncio.create_task(publish(sensor, range(100)))
     await asyncio.sleep(5)
     assert not publishing.done()
-    await member(office, handled)
+    handled = await member(office)
     await asyncio.sleep(15)
     assert sorted(handled) == list(range(100))
 
@@ -73,12 +73,9 @@ async def test_publisher_leaves_a_member_that_another_publisher_has_filled(mesh)
 @simulated
 async def test_hung_function_keeps_only_its_event_and_is_named_after_the_hang_timeout(mesh):
     sensor, office = await mesh.pair()
-    slow = []
-    handled = []
-    await member(office, slow, 40)
-    await asyncio.sleep(2)
+    slow = await member(office, 40)
     await publish(sensor, range(10))
-    await member(sensor, handled)
+    handled = await member(sensor)
     await asyncio.sleep(23)
     assert sorted(handled) == list(range(1, 10))
     assert not stuck(office)
@@ -92,12 +89,9 @@ async def test_hung_function_keeps_only_its_event_and_is_named_after_the_hang_ti
 @simulated
 async def test_slow_members_stay_busy_and_handle_each_event_once(mesh):
     sensor, office = await mesh.pair()
-    first = []
-    second = []
-    await member(office, first, 5)
-    await asyncio.sleep(2)
+    first = await member(office, 5)
     await publish(sensor, range(40))
-    await member(sensor, second, 5)
+    second = await member(sensor, 5)
     await asyncio.sleep(108)
     assert sorted(first + second) == list(range(40))
 
@@ -105,9 +99,7 @@ async def test_slow_members_stay_busy_and_handle_each_event_once(mesh):
 @simulated
 async def test_only_member_keeps_its_events_in_order(mesh):
     sensor, office = await mesh.pair()
-    handled = []
-    await member(office, handled, 3)
-    await asyncio.sleep(2)
+    handled = await member(office, 3)
     await publish(sensor, range(5))
     await asyncio.sleep(16)
     assert handled == list(range(5))

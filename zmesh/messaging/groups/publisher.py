@@ -151,6 +151,12 @@ def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> Non
         )
 
 
+def _warn_unconfirmed(group: str | None, node_ids: Sequence[str], wait_s: float, consequence: str) -> None:
+    if node_ids:
+        text = "publish/subscribe group %r: the publisher on %s did not confirm the subscription within %g s; %s"
+        logger.warning(text, group, ", ".join(dict.fromkeys(node_ids)), wait_s, consequence)
+
+
 class Groups:
     """Publish/subscribe for one node: what its agents publish, and what they have joined.
 
@@ -470,6 +476,9 @@ class Groups:
             self._pauses.begin(group, f"membership in the group {group}", access.explain(own, Act.SUBSCRIBE, group))
 
     def _record_queues(self, agent_id: int, queues: dict[str, str]) -> None:
+        for group, queue in self._in_queues.get(agent_id, {}).items():
+            if queues.get(group) != queue:
+                self._new_queues.left(agent_id, (group, queue))
         self._in_queues[agent_id] = queues
         if not queues:
             del self._in_queues[agent_id]
@@ -602,13 +611,14 @@ class Groups:
         finally:
             self._connections.joined(topic)
 
-    async def wait_until_queue_is_known(self, agent_id: int, group: str, queue: str) -> None:
-        """Wait until the publishers know the queue group that an agent has just joined.
-
-        ``join`` does not include this wait, because a program that starts many members would wait for each in turn.
-        """
+    async def wait_until_queue_is_known(self, agent_id: int, group: str) -> None:
+        """Wait until the publishers know an agent's queue group. The agent must be in this node's announced record."""
         await self._wait_for_peers()
-        await self._new_queues.wait(agent_id, group, queue, is_wide=self._is_wide)
+        queue = self._in_queues.get(agent_id, {}).get(group)
+        if queue is not None:
+            wait_s = self._runtime.with_min_wait(GROUP_TIMEOUT_S * self._runtime.timeout_scale)
+            late = await self._new_queues.wait(agent_id, (group, queue), wait_s, is_wide=self._is_wide)
+            _warn_unconfirmed(group, late, wait_s, "the queue group may miss its first messages")
 
     async def _wait_for_peers(self) -> None:
         wait_s = self._started_at + STARTUP_WAIT_S - self._runtime.clock()
@@ -641,14 +651,7 @@ class Groups:
             waited_for += [replay.node_id for replay in replays.of(agent_id)]
             # Warn only if a confirmation is really missing. After a stall of the event loop, the timeout can fire
             # although all confirmations have arrived.
-            if late := ", ".join(dict.fromkeys(waited_for)):
-                logger.warning(
-                    "publish/subscribe group %r: the publisher on %s did not confirm the subscription within %g s; "
-                    "still retrying",
-                    group,
-                    late,
-                    wait_s,
-                )
+            _warn_unconfirmed(group, waited_for, wait_s, "still retrying")
 
     async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> None:
         """Subscribe to a group, without waiting for the publishers.

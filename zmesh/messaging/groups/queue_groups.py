@@ -84,10 +84,10 @@ class Queues:
     def exist_for(self, group: str) -> bool:
         return bool(self._registry.queues_of(group))
 
-    def members_since_ms(self, group: str, queue: str) -> dict[int, int]:
-        """Map the members that get a queue group's messages to when they were registered, by their own wall clocks."""
-        members = self._registry.members((group, queue))
-        return {agent_id: self._registry.agents_of(node_id)[agent_id].since_ms for agent_id, node_id, _ in members}
+    def has_member_on(self, queue: tuple[str, str], node_id: str, incarnation: int) -> bool:
+        """Whether the registry lists a member of a queue group in this process of a node, healthy or not."""
+        members = self._registry.table.index.all_members(queue)
+        return any(self._registry.is_there(agent_id, node_id, incarnation) for agent_id in members)
 
     async def publish(
         self, from_agent: int, group: str, payload: bytes, key: str, priority: int, encoding: Encoding, classes: str

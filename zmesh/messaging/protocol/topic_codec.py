@@ -154,19 +154,18 @@ class Withdrawal(Struct, array_like=True, frozen=True, gc=False, tag=9):
 
 
 class QueueQuery(Struct, array_like=True, frozen=True, gc=False, tag=10):
-    """Asks whether a publisher lists a member of a queue group that was registered at ``since_ms`` or later."""
+    """Asks whether a publisher lists a member of a queue group on this incarnation of the sender."""
 
     group: _Group
     queue: _Group
-    since_ms: _Timestamp
+    incarnation: _Number
 
 
 class QueueConfirmation(Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """Repeats a ``QueueQuery`` whose answer is yes. Other queries get no answer."""
+    """Answers a ``QueueQuery`` with yes. Other queries get no answer."""
 
     group: _Group
     queue: _Group
-    since_ms: _Timestamp
 
 
 def decode_retained_record(data: bytes) -> RetainedRecord:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from msgspec.structs import replace
 
 from tests.messaging.groups.simulated.test_observers import Watcher
 from tests.subjects.subscriptions import SubscriptionsSubject
@@ -15,11 +14,10 @@ from zmesh import Timings
 from zmesh.base.records import MAX_LISTED_GROUPS
 from zmesh.messaging.groups.interests.connections import TIDY_INTERVAL_S
 from zmesh.messaging.groups.interests.history import SEGMENT_S
-from zmesh.node import own_record
 from zmesh.testing import Delay, Rule, assert_holds, inspect_node
 
 MIB = 1024 * 1024
-SLOW_HEARTBEATS = Timings(heartbeat_interval_s=10.0, suspect_after_s=30.0, dead_after_s=60.0)
+SLOW_HEARTBEATS = {"timings": Timings(heartbeat_interval_s=10.0, suspect_after_s=30.0, dead_after_s=60.0)}
 
 
 @pytest.fixture(autouse=True)
@@ -158,15 +156,6 @@ async def test_a_burst_beyond_the_history_waits_for_a_subscription_that_is_on_it
 
 
 @simulated
-async def test_a_publisher_that_leaves_at_once_still_reaches_a_new_subscription(mesh):
-    speaker, depot, robot, _ = await fleet(mesh, "depot", "robot", "other")
-    member = await Member.join(robot, "orders")
-    await speaker.publish("orders", b"last")
-    await depot.leave_network()
-    assert member.payloads == [b"last"]
-
-
-@simulated
 async def test_a_receipt_waits_for_an_invited_node_that_is_slow_to_connect(mesh):
     speaker, depot, robot = await fleet(mesh, "depot", "robot")
     member = await Member.join(robot, "orders")
@@ -209,17 +198,6 @@ async def test_joining_returns_with_the_retained_messages_of_a_silent_publisher(
 
 
 @simulated
-async def test_a_node_that_has_just_started_gets_what_follows_its_subscription(mesh):
-    speaker, depot, _ = await fleet(mesh, "depot", "other")
-    robot = mesh.network("robot")
-    with mesh.simulation.partition("robot"):
-        await robot.join_network(depot.info().addresses)
-        member = await Member.join(robot, "orders")
-        await speaker.publish("orders", b"stop")
-    await soon(mesh, lambda: member.payloads == [b"stop"])
-
-
-@simulated
 async def test_messages_that_the_history_has_dropped_are_counted_and_the_retained_one_arrives(mesh):
     speaker, depot, _ = await fleet(mesh, "depot", "other")
     depot.retain("orders")
@@ -237,28 +215,30 @@ async def test_messages_that_the_history_has_dropped_are_counted_and_the_retaine
     assert (loss.cause, loss.detail) == ("topic_gap", "the publisher learned of the subscription too late")
 
 
+@pytest.mark.parametrize(("settings", "outage_s"), [({}, 0), (SLOW_HEARTBEATS, 3 * SEGMENT_S)], ids=["lan", "slow"])
 @simulated
-async def test_the_history_lasts_longer_when_heartbeats_are_slow(mesh):
-    speaker, depot, _ = await fleet(mesh, "depot", "other", timings=SLOW_HEARTBEATS)
-    robot = mesh.network("robot", timings=SLOW_HEARTBEATS)
+async def test_a_node_that_starts_in_an_outage_gets_what_follows_its_subscription(mesh, settings, outage_s):
+    speaker, depot, _ = await fleet(mesh, "depot", "other", **settings)
+    robot = mesh.network("robot", **settings)
     with mesh.simulation.partition("robot"):
         await robot.join_network(depot.info().addresses)
         member = await Member.join(robot, "orders")
         await speaker.publish("orders", b"stop")
-        await asyncio.sleep(3 * SEGMENT_S)
-    await soon(mesh, lambda: member.payloads or member.missed, 100)
+        await asyncio.sleep(outage_s)
+    await soon(mesh, lambda: member.payloads or member.missed, 10 + outage_s)
     assert (member.payloads, member.missed) == ([b"stop"], [])
 
 
+@pytest.mark.parametrize(("settings", "delay_s"), [({}, 0), (SLOW_HEARTBEATS, 3)], ids=["lan", "slow"])
 @simulated
-async def test_a_leaving_publisher_waits_longer_for_subscriptions_when_heartbeats_are_slow(mesh):
-    speaker, depot, robot, _ = await fleet(mesh, "depot", "robot", "other", timings=SLOW_HEARTBEATS)
-    await asyncio.sleep(30)
+async def test_a_publisher_that_leaves_at_once_still_reaches_a_new_subscription(mesh, settings, delay_s):
+    speaker, depot, robot, _ = await fleet(mesh, "depot", "robot", "other", **settings)
+    await asyncio.sleep(10 * delay_s)
     with mesh.simulation.rules(Rule(("robot",), clog=True)):
         member = await Member.join(robot, "orders")
         await speaker.publish("orders", b"last")
         leaving = asyncio.create_task(depot.leave_network())
-        await asyncio.sleep(3)
+        await asyncio.sleep(delay_s)
     await leaving
     assert member.payloads == [b"last"]
 
@@ -309,17 +289,10 @@ def test_subscriptions_get_every_message_while_the_mesh_grows_and_shrinks(monkey
 # -- older nodes, which list no subscriptions. tests/released has real ones. -------------------------------------------
 
 
-async def older_node(mesh, monkeypatch, name):
-    """Start a node whose record has no protocol revision, so that others serve it in the old way."""
-    with monkeypatch.context() as patch:
-        patch.setattr(own_record, "replace", lambda record, **new: replace(record, **new | {"protocol_revision": 0}))
-        return await mesh.node(name)
-
-
 @simulated
-async def test_the_first_publication_waits_for_an_older_node_that_declined_when_the_mesh_became_wide(mesh, monkeypatch):
+async def test_the_first_publication_waits_for_an_older_node_that_declined_when_the_mesh_became_wide(mesh):
     depot = await mesh.node("depot")
-    await older_node(mesh, monkeypatch, "old")
+    await mesh.older_node("old")
     await asyncio.sleep(1)
     await mesh.node("third")
     await asyncio.sleep(1)

@@ -1,10 +1,11 @@
-"""Lets the first member of a queue group wait until the publishers know the group."""
+"""Lets a member of a queue group wait until the publishers know that its node serves the group."""
 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
 from typing import Final
+
+from msgspec import Struct
 
 from zmesh.messaging.groups.interests.connections import PublisherConnections
 from zmesh.messaging.groups.queue_groups import Queues
@@ -12,18 +13,30 @@ from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.protocol.topic_codec import QueueConfirmation, QueueQuery
 from zmesh.messaging.runtime import NodeRuntime
 
-# A publisher that does not list the queue group yet is asked again at this interval, so it needs to keep no state.
+# A publisher that does not list the member yet is asked again at this interval, so it needs to keep no state.
 QUERY_INTERVAL_S: Final = 0.05
-# The member stops waiting for a publisher that has not confirmed within this time.
-CONFIRM_TIMEOUT_S: Final = 2.0
+
+Key = tuple[str, str]  # a group or pattern, and a queue name
+
+
+class _ServedQueue(Struct):
+    """A queue group that has had a member on this node without interruption."""
+
+    since: float
+    # This is true if publishers may still list an earlier member of this node, so that their answers prove nothing.
+    is_rejoined: bool
+    members: set[int] = set()
+    confirmed_by: set[str] = set()
 
 
 class NewQueues:
-    """Waits until the record of a new queue group's member has reached the publishers.
+    """Waits until a node's record, with its first member of a queue group, has reached the publishers.
 
-    A publisher learns of a queue group only from the records of its members, and the history does not serve queue
-    groups. In a small mesh, the member asks each publisher. A member of a wide mesh does not know the publishers, and
-    older nodes cannot be asked, so it then waits for the time in which a record spreads.
+    A publisher learns of a queue group only from the records of its members. Members on other nodes do not shorten the
+    wait, because a deploy may close them right afterwards. Further members on this node share the first one's wait.
+
+    In a small mesh, the node asks each publisher. In a wide mesh it does not know the publishers, and older nodes
+    cannot be asked, so it then waits for ``spread_s``, the time in which a record spreads.
     """
 
     def __init__(
@@ -34,53 +47,53 @@ class NewQueues:
         self._unicast = unicast
         self._queues = queues
         self._connections = connections
-        # For each open wait, this has the expected confirmation, and the publishers that have yet to send it.
-        self._waits: dict[asyncio.Event, tuple[QueueConfirmation, dict[str, None]]] = {}
+        self._served: dict[Key, _ServedQueue] = {}
+        # These queue groups have recently lost their last member on this node, oldest first.
+        self._left_at: dict[Key, float] = {}
         unicast.register(QueueQuery, self._receive_query)
         unicast.register(QueueConfirmation, self._receive_confirmation)
 
-    async def wait(self, agent_id: int, group: str, queue: str, *, is_wide: bool) -> None:
-        """Wait until the publishers know the queue group that a local agent has joined, or until time runs out."""
-        members = self._queues.members_since_ms(group, queue)
-        now_ms = self._runtime.wall_ms()
-        # Another member's time is by its own wall clock. A skew changes only how long this later member waits.
-        oldest_ms = min([now_ms, *(since_ms for member, since_ms in members.items() if member != agent_id)])
-        left_s = self.spread_s - (now_ms - oldest_ms) / 1000
-        if left_s <= 0 or not members:
-            return
-        publishers = self._connections.live_publishers()
-        if is_wide or not all(record.is_revision_7 for record in publishers):
-            await asyncio.sleep(left_s)
-        else:
-            query = QueueQuery(group, queue, min(members.values()))
-            await self._ask(query, dict.fromkeys(record.node_id for record in publishers))
+    async def wait(self, agent_id: int, key: Key, timeout_s: float, *, is_wide: bool) -> list[str]:
+        """Wait for the publishers of a local agent's queue group. Returns those that have not confirmed in time."""
+        clock = self._runtime.clock
+        if key not in self._served:
+            is_rejoined = key in self._left_at and clock() < self._left_at.pop(key) + self.spread_s
+            self._served[key] = _ServedQueue(clock(), is_rejoined)
+        queue = self._served[key]
+        queue.members.add(agent_id)
+        publishers = self._connections.live_publishers
+        if is_wide or any(queue.is_rejoined or not record.is_revision_7 for record in publishers()):
+            await asyncio.sleep(queue.since + self.spread_s - clock())
+            return []
+        missing: list[str] = []
+        while clock() < queue.since + timeout_s:
+            for node_id in missing:
+                self._unicast.send_control(node_id, QueueQuery(*key, self._runtime.incarnation))
+            if missing:
+                await asyncio.sleep(QUERY_INTERVAL_S)
+            asked = (record.node_id for record in publishers() if record.is_revision_7 and queue.members)
+            missing = [node_id for node_id in asked if node_id not in queue.confirmed_by]
+            if not missing:
+                break
+        return missing
 
-    async def _ask(self, query: QueueQuery, missing: dict[str, None]) -> None:
-        confirmed = asyncio.Event()
-        self._waits[confirmed] = QueueConfirmation(query.group, query.queue, query.since_ms), missing
-        deadline = self._runtime.clock() + self._runtime.with_min_wait(CONFIRM_TIMEOUT_S)
-        try:
-            while self._runtime.clock() < deadline:
-                node_ids = [each.node_id for each in self._connections.live_publishers() if each.node_id in missing]
-                if not node_ids:
-                    return
-                for node_id in node_ids:
-                    self._unicast.send_control(node_id, query)
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(QUERY_INTERVAL_S):
-                        await confirmed.wait()
-        finally:
-            del self._waits[confirmed]
+    def left(self, agent_id: int, key: Key) -> None:
+        """Note that a local agent has left a queue group."""
+        queue = self._served.get(key)
+        if queue is None:
+            return
+        queue.members.discard(agent_id)
+        if not queue.members:
+            del self._served[key]
+            now = self._left_at[key] = self._runtime.clock()
+            while next(iter(self._left_at.values())) < now - self.spread_s:
+                del self._left_at[next(iter(self._left_at))]
 
     def _receive_query(self, node_id: str, query: QueueQuery, _body: bytes | None) -> None:
-        # An earlier member may still be listed although it has left, and the next record may have no member at all.
-        members = self._queues.members_since_ms(query.group, query.queue)
-        if any(since_ms >= query.since_ms for since_ms in members.values()):
-            self._unicast.send_control(node_id, QueueConfirmation(query.group, query.queue, query.since_ms))
+        if self._queues.has_member_on((query.group, query.queue), node_id, query.incarnation):
+            self._unicast.send_control(node_id, QueueConfirmation(query.group, query.queue))
 
     def _receive_confirmation(self, node_id: str, confirmation: QueueConfirmation, _body: bytes | None) -> None:
-        for confirmed, (expected, missing) in self._waits.items():
-            if confirmation == expected:
-                missing.pop(node_id, None)
-                if not missing:
-                    confirmed.set()
+        queue = self._served.get((confirmation.group, confirmation.queue))
+        if queue is not None:
+            queue.confirmed_by.add(node_id)
