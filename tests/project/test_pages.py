@@ -114,6 +114,7 @@ OPTIONS_OF_OTHERS = {
         "--stop-timeout",
         "--volume",
         "--env",
+        "--env-file",
         "--publish",
         "--replicas",
     ),
