@@ -35,6 +35,7 @@ from zmesh.security import (
 )
 from zmesh.security.ca.authority import DELEGATION_LIFE_MS
 from zmesh.security.policy.signed import PolicyOrder, sign_policy
+from zmesh.security.policy.terms import TERM_SIZE
 from zmesh.security.protocol.rulings import Standing
 from zmesh.security.rulings_file import MAX_REFUSED, Rulings, encode_ruling, read_ruling, signed_part
 
@@ -341,7 +342,8 @@ def test_ending_one_delegation_keeps_the_decisions_of_another_delegate(machines,
     machines.tell(machines.laptop)
     outcome = machines.desk.administration().take_authority("vault", there, NOW)
     assert ([ruling.name for ruling in outcome.rulings], outcome.must_join_again) == (["vault"], ())
-    assert machines.desk.rulings().policy.order == replace(order, number=order.number + 1)
+    assert outcome.policy == order
+    assert machines.desk.rulings().policy.order == replace(order, number=TERM_SIZE + order.number, by="desk")
 
 
 def test_revoking_a_machine_twice_revokes_no_other_that_was_reinstated(machines):
@@ -602,7 +604,9 @@ def test_ending_one_delegation_does_not_undo_the_newer_policy_of_another_delegat
     miss_delegates_policy(machines)
     desk.take_authority("laptop", machines.certificates(), NOW + DAY_MS)
     machines.tell(machines.desk, machines.vault)
-    assert machines.vault.open_rulings().policy.order.text == STRICT
+    machines.vault.administration().carry_over_policy()  # as its node does
+    machines.tell(machines.vault, machines.desk)
+    assert machines.desk.open_rulings().policy.order.text == STRICT
 
 
 def test_a_root_that_has_lost_its_rulings_confirms_the_policy_of_a_delegate_that_it_revokes(machines):
@@ -624,7 +628,7 @@ def test_revoking_an_ordinary_machine_does_not_sign_the_policy_again(machines):
     assert machines.desk.open_rulings().policy.order == applied
 
 
-@pytest.mark.parametrize("number", [2**62, 2**62 + 1, 2**63 - 2, 2**63 - 1])
+@pytest.mark.parametrize("number", [TERM_SIZE - 1, TERM_SIZE, 2**62, 2**62 + 1, 2**63 - 2, 2**63 - 1])
 @pytest.mark.parametrize("kind", ["policy", "ruling"])
 def test_a_delegate_cannot_prevent_its_revocation_by_using_up_the_numbers(machines, kind, number):
     machines.share()
@@ -645,7 +649,7 @@ def test_a_delegate_cannot_prevent_its_revocation_by_using_up_the_numbers(machin
     machines.tell(machines.desk, machines.laptop)
     assert accepts(machines.laptop, identity_of(machines.vault)) == "revoked"
     assert machines.laptop.policy() == STRICT
-    assert bool(accepted) == (number <= 2**62)
+    assert bool(accepted) == (number < TERM_SIZE if kind == "policy" else number <= 2**62)
 
 
 def test_machines_are_remembered_by_all_processes_of_a_home(machines):

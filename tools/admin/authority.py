@@ -6,6 +6,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from zmesh.base.model import now_ms
+from zmesh.tools.admin.policy import signed_again
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext, table_reports
 from zmesh.tools.framework.options import (
@@ -56,7 +57,8 @@ async def authority_list(context: CommandContext) -> Reports:
 async def authority_give(context: CommandContext, node: str) -> Reports:
     await context.wait_for_sync()
     outcome = await context.network.give_authority(node, timeout_s=context.timeout_s)
-    given = Report("authority_given", [f"{node} is now a delegated CA, for five years"], {"node_id": node})
+    lines = [f"{node} is now a delegated CA, for five years", *signed_again(outcome, node)]
+    given = Report("authority_given", lines, {"node_id": node})
     for report in decision_reports(given, outcome.reach):
         yield report
 
@@ -68,6 +70,7 @@ async def authority_take(context: CommandContext, node: str) -> Reports:
     lines = [f"{node} is no longer a delegated CA"]
     if any(holder.node_id == node and holder.is_founding for holder in context.network.authority()):
         lines = [f"{node} has the root CA key, which cannot be withdrawn: it keeps all its rights"]
+    lines += signed_again(outcome, node)
     if outcome.must_join_again:
         lines.append(
             f"the machines that it admitted must join again: {', '.join(outcome.must_join_again)}. Invite them with "

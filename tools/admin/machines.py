@@ -17,6 +17,7 @@ from msgspec.structs import replace
 import zmesh.security
 from zmesh.base.model import now_ms
 from zmesh.errors import UsageError
+from zmesh.tools.admin.policy import signed_again
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext, table_reports
 from zmesh.tools.framework.options import (
@@ -220,6 +221,7 @@ def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
         lines.append(
             f"withdrew the invitation {each.id}, which the revoked machine {used} (uses left: {each.left}){check}"
         )
+    lines += signed_again(outcome, name)
     lines.append(f"to undo this, run 'zmesh reinstate {name}'. To reuse the name, run 'zmesh invite --name {name}'")
     if outcome.must_join_again:
         again = ", ".join(outcome.must_join_again)

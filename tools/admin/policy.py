@@ -31,7 +31,7 @@ from zmesh.tools.framework.options import (
 from zmesh.tools.framework.output import clock_time, decision_reports, table, unreached_reports
 
 if TYPE_CHECKING:
-    from zmesh.security import PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus, Reach, Refusal
+    from zmesh.security import Outcome, PolicyAnswer, PolicyOrder, PolicySentence, PolicyStatus, Reach, Refusal
 
 POLICY = Path("policy.toml")
 FILE = Argument("file", f"the policy file (default: {POLICY})", "FILE", user_path, {"nargs": "?", "default": POLICY})
@@ -228,7 +228,7 @@ def _fields(status: PolicyStatus) -> dict[str, object]:
 
 @network_command(
     "policy show",
-    "print the enforced policy, and the nodes that do not have it yet",
+    "print the enforced policy, and the nodes that have another policy or none",
     Argument(
         "version",
         "a version from 'zmesh policy history', or 'observed' for the policy of the dry run",
@@ -238,7 +238,7 @@ def _fields(status: PolicyStatus) -> dict[str, object]:
     ),
 )
 async def show(context: CommandContext, version: str | None = None) -> Reports:
-    """Print the policy. A pipe or file gets only the policy itself, without the comments about its status."""
+    """Print the policy. A pipe or file gets only the policy itself. Nodes that differ are named on standard error."""
     if version is not None:
         text = await _text_of(context, version)
         shown = text.decode("utf-8-sig", "replace")
@@ -247,17 +247,22 @@ async def show(context: CommandContext, version: str | None = None) -> Reports:
         return
     await context.wait_for_sync()
     status = await context.network.policy_status()
+    others = [node.node_id for node in status.nodes if node.differs]
+    elsewhere = f"the policy differs on {zmesh.security.some_of(others)}: run 'zmesh doctor' for advice"
     if not status.number or not status.text:
-        yield Report("policy_status", [ALL_ALLOWED], _fields(status))
+        lines = [f"this node has no access policy, but {elsewhere}" if others else ALL_ALLOWED]
+        yield Report("policy_status", lines, _fields(status))
         return
     what = "observed, and not enforced," if status.is_observed else "in force"
     about = [f"# {what}, as signed on {status.by} at {clock_time(status.at_ms)}"]
     if status.observed_text and not status.is_observed:
         about.append("# a dry run of another policy is in progress: 'zmesh policy diff observed' compares the two")
-    if status.missing:
-        about.append(f"# not enforced yet on {zmesh.security.some_of(status.missing)}")
+    if waiting := [name for name in status.missing if name not in others]:
+        about.append(f"# not enforced yet on {zmesh.security.some_of(waiting)}")
     about += [f"# {line}" for line in _unenforced(status)]
     yield Report("", about, beside_output=True)
+    if others:
+        yield Report("", [f"# {elsewhere}"], beside_output=True, is_for_logs=True)
     yield Report("policy_status", status.text.expandtabs().splitlines(), _fields(status), data=status.text.encode())
 
 
@@ -267,6 +272,17 @@ async def show(context: CommandContext, version: str | None = None) -> Reports:
 def version_of(text: bytes) -> str:
     """A short name for a policy, which is the same on all machines."""
     return hashlib.blake2b(text).hexdigest()[:VERSION_CHARS]
+
+
+def signed_again(outcome: Outcome, machine: str) -> list[str]:
+    """A line about the policy that the root CA has signed again to void those of ``machine``, if there is one."""
+    if (order := outcome.policy) is None:
+        return []
+    line = (
+        f"signed the policy {version_of(order.text)} again, which was signed on {order.by} at "
+        f"{clock_time(order.at_ms)}. It replaces any later policy of {machine}: check 'zmesh policy show'"
+    )
+    return [line]
 
 
 async def _changes(old: bytes, new: bytes) -> list[str]:

@@ -214,7 +214,7 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
     of_jobs = [] if is_absent else await jobs(network)
     for finding in (*await problems(network, is_store_absent=is_absent), *of_jobs, *await unserved_groups(network)):
         yield finding
-    for finding in await blocked_ports(network):
+    for finding in (*await other_policies(network), *await blocked_ports(network)):
         yield finding
     wanted = None if network.is_alone else network.info().discovery.get("bootstrap", "").replace(",", " ").split()
     for incident in latest_incidents(network.past_incidents(), wanted):
@@ -533,6 +533,19 @@ async def jobs(network: AgentNetwork) -> list[Finding]:
             stuck.append(Finding(False, text, each.obstacle))
     which = "all that are due" if any(each.delayed for each in counts) else "all of them"
     return stuck or [Finding(True, f"unfinished jobs: {total:,}; a worker is available for {which}")]
+
+
+async def other_policies(network: AgentNetwork) -> list[Finding]:
+    """Name the nodes whose access policy differs from this node's. Silent nodes are left to ``problems``."""
+    status = await network.policy_status()
+    names = [node.node_id for node in status.nodes if node.differs or (status.text and not node.enforces)]
+    if not names:
+        return []
+    advice = (
+        "a new policy reaches all nodes within seconds. If the difference stays, run 'zmesh policy apply' or 'zmesh "
+        "policy remove' on the machine with the root CA key, and upgrade the nodes that it does not reach"
+    )
+    return [Finding(False, f"the access policy on {_some(names)} differs from that on this node", advice)]
 
 
 async def unserved_groups(network: AgentNetwork) -> list[Finding]:

@@ -17,7 +17,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.base.records import AuthorityPart
-from zmesh.errors import KeystoreError
+from zmesh.errors import KeystoreError, UsageError
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import check_seconds
 from zmesh.node.admin.inventory import MeshInventory
@@ -31,6 +31,7 @@ from zmesh.security import PolicyStatus
 from zmesh.security.ca.administration import Administration, Outcome, UnknownNode, holders
 from zmesh.security.ca.inventory import named_roles, role_warnings
 from zmesh.security.policy.signed import PolicyOrder
+from zmesh.security.policy.terms import term_of
 
 logger = logging.getLogger("zmesh")
 
@@ -88,6 +89,7 @@ class Administrator:
         self._policy = policy
         self._propagation = propagation
         self._tasks = tasks
+        runtime.access.on_policy.append(self._policy_changed)
 
     def invite(
         self,
@@ -143,7 +145,7 @@ class Administrator:
 
         return await in_thread(sign)
 
-    async def apply_policy(self, text: bytes, *, is_observed: bool, timeout_s: float) -> PolicyStatus:
+    async def apply_policy(self, text: bytes | str, *, is_observed: bool, timeout_s: float) -> PolicyStatus:
         """See ``AgentNetwork.apply_policy``."""
         present = self._registry.names()
 
@@ -162,6 +164,17 @@ class Administrator:
         )
         warnings = await self._inventory.warnings() if text else ()
         return replace(status, reach=reach, warnings=warnings)
+
+    def _policy_changed(self) -> None:
+        if term_of(self._policy.number):
+            self._tasks.spawn(self._carry_over_policy())
+
+    async def _carry_over_policy(self) -> None:
+        """See ``Administration.carry_over_policy``."""
+        with suppress(KeystoreError, UsageError):  # this machine is not a CA, or is no longer one
+            if await in_thread(lambda: self._home.administration().carry_over_policy()):
+                logger.info("signed this machine's last policy again, because the root CA had missed it")
+                self._control.refresh_rulings()
 
     # -- who has a part of the authority -------------------------------------------------------------------------------
 

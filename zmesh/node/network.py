@@ -770,13 +770,13 @@ class AgentNetwork(RemoteFactory, Messenger):
         node = await self._synced_node()
         return await node.propagation.wait(timeout_s)
 
-    async def apply_policy(self, text: bytes, *, observe: bool = False, timeout_s: float = 5.0) -> PolicyStatus:
+    async def apply_policy(self, text: bytes | str, *, observe: bool = False, timeout_s: float = 5.0) -> PolicyStatus:
         """Put a policy in force on all nodes, replacing the present one. An empty text allows everything again.
 
         ``text`` is the content of a ``policy.toml``. With ``observe``, the policy in force stays, and nodes count where
         the new policy would differ, until an empty text is observed or a policy is applied. Returns once all nodes
         that enforce policies have the policy, or after ``timeout_s``; the result lists the nodes that have it. Raises
-        ``PolicyError``, ``KeystoreError`` if this machine is not a CA, ``NotJoined``.
+        ``PolicyError``, ``UsageError``, ``KeystoreError`` if this machine is not a CA, ``NotJoined``.
         """
         return await self._node_on_loop.administrator.apply_policy(text, is_observed=observe, timeout_s=timeout_s)
 

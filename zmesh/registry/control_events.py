@@ -41,6 +41,7 @@ class PolicyNotice(Struct, frozen=True):
     """The authority has put a new policy in force."""
 
     order: PolicyOrder
+    delegate: str = ""  # the delegated CA whose key has signed it; "" for the root CA key
 
 
 class RolesNotice(Struct, frozen=True):

@@ -20,8 +20,9 @@ import msgspec
 from zmesh.base.public import exported_from
 from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.security.crypto.certificates import decode_chain, encode_chain, is_ephemeral, is_genuine, prove
-from zmesh.security.crypto.keys import FileLock, StoredRecord, explained, is_there, load, save
+from zmesh.security.crypto.keys import FileLock, StoredRecord, explained, is_there, load, save, show_fingerprint
 from zmesh.security.inventory_file import LOCK_TIMEOUT_S
+from zmesh.security.policy import terms
 from zmesh.security.policy.history import PolicyHistory
 from zmesh.security.policy.signed import POLICY_HEADER, SignedPolicy, read_signed_policy
 from zmesh.security.protocol.amendments import (
@@ -36,7 +37,6 @@ from zmesh.security.protocol.amendments import (
 from zmesh.security.protocol.chains import AUTHORITY_ROLE, CertificateRefused
 from zmesh.security.protocol.rulings import (
     DIGEST_MASK,
-    MAX_DELEGATE_NUMBER,
     CertifiedKeys,
     KeyNames,
     Ruling,
@@ -270,6 +270,25 @@ class Rulings:
         with self._lock:
             return self._book.next_number(keys)
 
+    def book(self) -> RulingBook:
+        """Internal. A copy of the rulings, for the functions of ``terms``."""
+        with self._lock:
+            return self._book.copy()
+
+    def name_of(self, delegate: KeyNames) -> str:
+        """Internal. The name under which the root CA knows a signer. A record's own ``by`` is the signer's claim."""
+        with self._lock:
+            ruling = self._book.in_force(delegate.holder, root_only=True)
+        return ruling.name if ruling is not None and ruling.name else show_fingerprint(delegate.fingerprint)
+
+    def past_policies(self) -> list[SignedPolicy]:
+        """Internal. The policies in this machine's history. Blocks."""
+        found = []
+        for number in self.history.numbers():
+            with suppress(ProtocolViolation):  # the file is damaged or gone
+                found.append(self.read_policy(self.history.signed(number)))
+        return found
+
     # -- changes -----------------------------------------------------------------------------------------------------
 
     def merge(self, rulings: Iterable[bytes], refused: Callable[[ProtocolViolation], None]) -> tuple[bytes, ...]:
@@ -304,27 +323,13 @@ class Rulings:
             return False
         policy = self.read_policy(data)
         with self._lock:
-            if not self._replaces_current(policy):
+            if self.policy is not None and not terms.outranks(policy, self.policy, self._book):
+                return False
+            if not terms.is_valid(policy, self._book):
                 return False
             self.policy = policy
             self.history.record(policy)
             return True
-
-    def _replaces_current(self, policy: SignedPolicy) -> bool:
-        if policy.signer is not None and policy.order.number > MAX_DELEGATE_NUMBER:
-            return False
-        if policy.signer is not None and not self._book.is_authority(policy.signer):
-            return False
-        current = self.policy
-        if current is None or policy.rank() > current.rank():
-            return True
-        # A dry run or a removal with a lower number must not lift restrictions that its signer has never seen.
-        if policy.order.is_observed or not policy.order.text:
-            return False
-        # A former delegate may have chosen any number, so a policy signed since the delegation ended replaces its
-        # policy. Earlier policies do not, because a member could replay one to regain its permissions.
-        ended_ms = self._book.delegation_ended_ms(current.signer) if current.signer is not None else None
-        return ended_ms is not None and policy.order.at_ms >= ended_ms
 
     def read_policy(self, data: bytes) -> SignedPolicy:
         """Internal. Decode a signed policy of this mesh, however old. Raises ``ProtocolViolation``."""

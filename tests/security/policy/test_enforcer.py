@@ -386,7 +386,7 @@ def test_roles_are_those_of_the_machines_own_valid_certificate(founder, tmp_path
     assert certified_roles(verifier_of(machine), lambda: NOW + 20 * YEAR_MS)("phone", machine.certificate) == ()
 
 
-def test_the_status_names_nodes_that_lag_and_adds_up_refusals():
+def test_the_status_names_nodes_with_another_policy_and_adds_up_refusals():
     nodes = (
         NodePolicy("hub", 7, refusals=(Refusal("phone", "read door", 1), Refusal("phone", "ask map", 2))),
         NodePolicy("lamp", 6, refusals=(Refusal("phone", "read door", 2),)),
@@ -394,5 +394,5 @@ def test_the_status_names_nodes_that_lag_and_adds_up_refusals():
         NodePolicy("old", enforces=False),
     )
     status = PolicyStatus(7, "", False, "hub", 0, nodes)
-    assert status.missing == ["lamp"]
+    assert status.missing == ["lamp", "newer"]
     assert status.refusals == [Refusal("phone", "read door", 3), Refusal("phone", "ask map", 2)]

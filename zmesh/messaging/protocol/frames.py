@@ -696,6 +696,8 @@ class PolicyReport(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=7
     history: Annotated[list[_Number], Meta(max_length=MAX_POLICIES)] = []
     # This is the requested policy, in its signed form.
     wanted: bytes = b""
+    # The digest distinguishes two policies with the same number. It is 0 if the sender does not say.
+    digest: _Number = 0
 
 
 class RefusalsLeft(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=21):

@@ -178,7 +178,10 @@ class Auditor:
             texts = zip(("is in force", "is observed"), texts_of(order), strict=True)
             detail = "; in addition, another ".join(f"{what}; {_digest_of(text)}" for what, text in texts if text)
             detail = detail or f"allows everything; {_digest_of(b'')}"
-            self.record(AuditEvent.POLICY_APPLIED, order.by, f"policy {order.number}", outcome="allowed", detail=detail)
+            who = notice.delegate or order.by
+            key = f"the delegated CA key of {who}" if notice.delegate else "the root CA key"
+            target = f"policy {order.number}"
+            self.record(AuditEvent.POLICY_APPLIED, who, target, outcome="allowed", rule=key, detail=detail)
 
     def _peer(self, notice: PeerNotice) -> None:
         kind = notice.event.kind
@@ -301,11 +304,14 @@ class Auditor:
             return
         finally:
             self._is_reading_rulings = False
+        signers = {each.ruling: each.signer for each in self._rulings.signed()}
         for ruling in self._rulings.in_force():
             before = self._known.get(ruling.subject)
             if before is None or before.number < ruling.number:
                 self._known[ruling.subject] = ruling
-                self._record_ruling(ruling, before)
+                signer = signers.get(ruling)
+                by = ruling.by if signer is None else self._rulings.name_of(signer)
+                self._record_ruling(replace(ruling, by=by), before)
 
     def _record_ruling(self, ruling: Ruling, before: Ruling | None) -> None:
         if is_amendment(ruling):
@@ -334,7 +340,7 @@ class Auditor:
             name = ruling.name.partition("/")[0]
             roles = " and ".join(without_mark(amendment.roles)) or "no role"
             self.record(AuditEvent.ROLES_CHANGED, ruling.by, name, outcome="allowed", rule=rule, detail=roles)
-        elif amendment is not None:
+        elif amendment is not None and amendment.kind is AmendmentKind.WITHDRAWAL:
             label = ruling.name.replace("/", " ")
             self.record(AuditEvent.INVITATION_WITHDRAWN, ruling.by, label, outcome="allowed", rule=rule)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import zlib
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -40,6 +41,7 @@ from zmesh.security.policy.parser import PolicyError, read_policy
 from zmesh.security.policy.rules import Act, Policy
 from zmesh.security.policy.sentences import PolicyAnswer, PolicySentence, ask_policy, parse_sentence
 from zmesh.security.policy.signed import PolicyOrder
+from zmesh.security.policy.terms import is_discarded, is_valid
 from zmesh.security.rulings_file import Rulings
 
 logger = logging.getLogger("zmesh.policy")
@@ -92,6 +94,7 @@ class MeshPolicy:
         self._rulings = rulings
         self._order: PolicyOrder | None = None
         self._texts = b"", b""  # of the policy in force, and of the observed one
+        self._digest = 0  # of the order's text
         self._to_read: PolicyOrder | None = None  # the newest order, while one is being read
         plane.dispatcher.register_control(AskPolicy, self._handle_request)
         plane.dispatcher.register_control(RefusalsLeft, self._inherit)
@@ -151,6 +154,7 @@ class MeshPolicy:
             observed = None
         self._order = order
         self._texts = texts
+        self._digest = zlib.crc32(order.text, order.is_observed)
         self._access.install(enforced, beside=observed)
         if enforced:
             what = "is in force"
@@ -174,6 +178,11 @@ class MeshPolicy:
                 logger.warning(
                     "agents on this node will receive no requests: %s", explain_refusal(own, Act.OFFER, capability)
                 )
+
+    @property
+    def number(self) -> int:
+        """The number of this node's policy, or 0 if it has none."""
+        return self._order.number if self._order is not None else 0
 
     @property
     def is_in_force(self) -> bool:
@@ -224,9 +233,8 @@ class MeshPolicy:
             await asyncio.sleep(POLL_S)
 
     def _own_status(self) -> NodePolicy:
-        number = self._order.number if self._order is not None else 0
         refusals = self._access.refusals()
-        return NodePolicy(self._runtime.node_id, number, refusals=tuple(chain(*_by_kind(refusals))))
+        return NodePolicy(self._runtime.node_id, self.number, refusals=tuple(chain(*_by_kind(refusals))))
 
     async def _ask(self, node_id: str) -> NodePolicy:
         report = await self._report_of(node_id, AskPolicy)
@@ -234,7 +242,8 @@ class MeshPolicy:
             return NodePolicy(node_id)
         lists = zip(KINDS, (report.refusals, report.would_refuse, report.would_allow), strict=True)
         refusals = (Refusal(*refusal, observed=kind) for kind, listed in lists for refusal in listed)
-        return NodePolicy(node_id, report.number, refusals=tuple(refusals))
+        differs = report.number != self.number or report.digest not in (0, self._digest)
+        return NodePolicy(node_id, report.number, refusals=tuple(refusals), differs=differs)
 
     async def _report_of(self, node_id: str, question: Callable[[int], AskPolicy]) -> PolicyReport | None:
         try:
@@ -256,7 +265,7 @@ class MeshPolicy:
         refused, refuses, allows = ([(one.node, _short(one), one.count) for one in each] for each in shown)
         if reply_to.closed is None:
             reply_to.append_control(
-                PolicyReport(request.ticket, order.number if order else 0, refused, refuses, allows)
+                PolicyReport(request.ticket, self.number, refused, refuses, allows, digest=self._digest)
             )
 
     def _administers(self, node_id: str, order: PolicyOrder) -> bool:
@@ -269,7 +278,7 @@ class MeshPolicy:
         """See ``AgentNetwork.policy_history``."""
         rulings = await in_thread(self._refreshed)
         own = self._runtime.node_id
-        orders = await in_thread(_orders_in, rulings, None)
+        orders = await in_thread(own_history, rulings)
         records = [each for each in self._registry.records_up() if each.has_policies and not each.client]
         nodes = {machine_of(each.node_id): each.node_id for each in records}  # one of each machine
         asked = [node_id for machine, node_id in nodes.items() if machine != machine_of(own)]
@@ -285,7 +294,7 @@ class MeshPolicy:
                     fetched = await self._report_of(node_id, partial(AskPolicy, wanted=number))
                     if fetched is None:
                         break
-                    orders |= await in_thread(_orders_in, rulings, fetched.wanted)
+                    orders |= await in_thread(_valid_order_in, rulings, fetched.wanted)
         newest = rulings.policy.order.number if rulings.policy is not None else 0
         return await in_thread(changes_among, [order for order in orders.values() if order.number <= newest])
 
@@ -301,9 +310,7 @@ class MeshPolicy:
         with suppress(NetworkError):  # the files cannot be read: other machines are asked too
             numbers, wanted = await in_thread(read)
             if reply_to.closed is None:
-                reply_to.append_control(
-                    PolicyReport(request.ticket, self._own_status().number, history=numbers, wanted=wanted)
-                )
+                reply_to.append_control(PolicyReport(request.ticket, self.number, history=numbers, wanted=wanted))
 
     # -- refusals of programs that end ---------------------------------------------------------------------------------
 
@@ -361,15 +368,17 @@ def _short(refusal: Refusal) -> str:
     return refusal.what[:MAX_DETAIL_CHARS]
 
 
-def _orders_in(rulings: Rulings, signed: bytes | None) -> dict[int, PolicyOrder]:
-    """The orders of this machine's history, or the one that another node has sent, by number. Blocks.
+def own_history(rulings: Rulings) -> dict[int, PolicyOrder]:
+    """The orders of this machine's history by number, without discarded ones that are no longer in force. Blocks."""
+    book = rulings.book()
+    kept = (each for each in rulings.past_policies() if each == rulings.policy or not is_discarded(each, book))
+    return {each.order.number: each.order for each in kept}
 
-    Another node's counts only if its signer has the authority now: whoever has lost its delegation can sign any date.
-    """
-    found = {}
-    for data in map(rulings.history.signed, rulings.history.numbers()) if signed is None else (signed,):
-        with suppress(ProtocolViolation):
-            policy = rulings.read_policy(data)
-            if signed is None or rulings.is_authority(policy.signer):
-                found[policy.order.number] = policy.order
-    return found
+
+def _valid_order_in(rulings: Rulings, signed: bytes) -> dict[int, PolicyOrder]:
+    """The order that another node has sent, if it is still valid: a former delegate can sign any date. Blocks."""
+    with suppress(ProtocolViolation):
+        policy = rulings.read_policy(signed)
+        if is_valid(policy, rulings.book()):
+            return {policy.order.number: policy.order}
+    return {}

@@ -17,7 +17,6 @@ from zmesh.errors import KeystoreError, ProtocolViolation
 from zmesh.node.control.context import ControlContext
 from zmesh.registry.control_events import ControlNotice, PolicyNotice, RolesNotice
 from zmesh.security import Verifier
-from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.protocol.rulings import Standing
 from zmesh.security.rulings_file import Rulings
 
@@ -66,9 +65,12 @@ class MemberRulings:
         """The known names of revoked machines."""
         return {each.name for each in self._rulings.in_force() if each.standing is Standing.REVOKED} - {""}
 
-    def policy_in_force(self) -> PolicyOrder | None:
-        """The newest policy that this machine knows."""
-        return self._rulings.policy.order if self._rulings.policy is not None else None
+    def policy_notice(self) -> PolicyNotice | None:
+        """The newest policy that this machine knows, and its signer."""
+        policy = self._rulings.policy
+        if policy is None:
+            return None
+        return PolicyNotice(policy.order, self._rulings.name_of(policy.signer) if policy.signer is not None else "")
 
     def refresh(self) -> tuple[bytes, ...]:
         """The rulings that other processes of this machine have stored since the last call.
@@ -115,7 +117,7 @@ class RulingEnforcer:
         self._notify = notify
         self._revoked = rulings.revoked()
         # The process has read the policy and the roles itself at its start.
-        self._reported_policy = rulings.policy_in_force()
+        self._reported_policy = rulings.policy_notice()
         self._reported_roles = rulings.role_changes()
         self.applied_digest = rulings.digest  # of the rulings that are in effect; read by other threads
 
@@ -150,7 +152,7 @@ class RulingEnforcer:
 
     def _report_policy(self) -> None:
         """Report a new policy, before any node that has sent it is admitted."""
-        order = self._rulings.policy_in_force()
-        if order != self._reported_policy and order is not None:
-            self._reported_policy = order
-            self._notify(PolicyNotice(order))
+        notice = self._rulings.policy_notice()
+        if notice is not None and (self._reported_policy is None or notice.order != self._reported_policy.order):
+            self._reported_policy = notice
+            self._notify(notice)

@@ -40,14 +40,23 @@ from zmesh.security.crypto.certificates import VerifiedCertificate, is_ephemeral
 from zmesh.security.crypto.keys import parse_fingerprint, show_fingerprint
 from zmesh.security.inventory_file import LABEL_DIGITS, InventoryRecords
 from zmesh.security.policy.dry_run import join_texts, split_text, texts_of
+from zmesh.security.policy.history import changes_among
 from zmesh.security.policy.parser import MAX_PROBLEMS, PolicyError, PolicyProblem, read_policy
 from zmesh.security.policy.rules import Policy
-from zmesh.security.policy.signed import PolicyOrder, sign_policy
+from zmesh.security.policy.signed import MAX_NUMBER, PolicyOrder, sign_policy
+from zmesh.security.policy.terms import TERM_SIZE, current_term, is_valid, position_of, term_of, term_starts
 from zmesh.security.propagation import Reach
 from zmesh.security.protocol.amendments import Amendment, AmendmentKind, NameRelease, amendment_in, release_in
 from zmesh.security.protocol.chains import EPHEMERAL_MARK, NAME_PATTERN, CertificateRefused
-from zmesh.security.protocol.rulings import FINGERPRINT_BYTES, CertifiedKeys, KeyNames, Ruling, Standing
-from zmesh.security.rulings_file import Rulings, encode_ruling, signed_part
+from zmesh.security.protocol.rulings import (
+    FINGERPRINT_BYTES,
+    MAX_DELEGATE_NUMBER,
+    CertifiedKeys,
+    KeyNames,
+    Ruling,
+    Standing,
+)
+from zmesh.security.rulings_file import Rulings, encode_ruling, signed_part, signer_of
 
 MAX_NAMED: Final = 10  # in one error's text
 ROOT_CA_ONLY: Final = (
@@ -75,6 +84,8 @@ class Outcome(Struct, frozen=True):
     """What else the administrator should know."""
     reach: Reach = Reach()
     """The nodes on which the change has taken effect. Only a running node can report this."""
+    policy: PolicyOrder | None = None
+    """The enforced policy that the root CA has signed again to void a delegate's policies, as it was signed before."""
 
     def concerns(self, machine: str) -> bool:
         """Whether the decision is incomplete until that machine has it."""
@@ -134,6 +145,7 @@ class Administration:
         self._authority = authority
         self._rulings = rulings
         self._own = own
+        self._name = own[0] if own else ""
         self._inventory = inventory
 
     # -- revoking nodes ------------------------------------------------------------------------------------------------
@@ -162,9 +174,10 @@ class Administration:
             raise UsageError(f"{name or who} is already revoked: `zmesh reinstate {name or who}` undoes that")
         if known is not None and known.standing is Standing.AUTHORITY and self._authority.share is not None:
             raise UsageError(f"{name} is a CA machine, so {ROOT_CA_ONLY}")
-        confirmed = self._confirm(names, now_ms)
+        policy = self._void_policies(names, now_ms) if self._may_have_signed(names) else None
+        confirmed = self._confirm(names)
         ruling = self._rule(keys, Standing.REVOKED, name, now_ms)
-        outcome = Outcome((ruling, *confirmed), self._orphans(names, members))
+        outcome = Outcome((ruling, *confirmed), self._orphans(names, members), policy=policy)
         try:
             return self._withdraw_known_to(keys, outcome, now_ms)
         except KeystoreError as error:
@@ -245,7 +258,7 @@ class Administration:
             number=max(now_ms, self._rulings.next_number(release.subject)),
             standing=Standing.MEMBER,
             name=f"{name}/released",
-            by=self._own[0] if self._own else "",
+            by=self._name,
             at_ms=now_ms,
             until_ms=until_ms if earlier is None else max(until_ms, earlier.until_ms),
             certificate=msgspec.msgpack.encode(release),
@@ -347,7 +360,8 @@ class Administration:
     def _amend(self, amendment: Amendment, name: str, now_ms: int) -> Ruling:
         """Its number is a time, so that of two holders that were apart, the one that has decided later prevails."""
         content = msgspec.msgpack.encode(amendment)
-        return self._rule(amendment.subject, Standing.MEMBER, name, now_ms, content, min_number=now_ms)
+        number = max(now_ms, self._rulings.next_number(amendment.subject))
+        return self._rule(amendment.subject, Standing.MEMBER, name, now_ms, content, number)
 
     # -- sharing the authority -----------------------------------------------------------------------------------------
 
@@ -377,8 +391,11 @@ class Administration:
             protected.append(
                 self._amend(Amendment(AmendmentKind.ROLES, member.machine.holder, roles), f"{name}/roles", now_ms)
             )
+        # An earlier version may have ended this machine's last delegation, without voiding its policies.
+        is_former = not self._rulings.is_authority(member.machine) and self._may_have_signed(member.machine)
+        policy = self._void_policies(member.machine, now_ms) if is_former else None
         ruling = self._rule(member.machine.holder, Standing.AUTHORITY, name, now_ms, certificate)
-        return Outcome((ruling, *protected))
+        return Outcome((ruling, *protected), policy=policy)
 
     def _protect_own(self, members: Mapping[str, _Member], now_ms: int) -> list[Ruling]:
         """Rule that this machine's nodes hold the authority, so that no delegated CA can revoke them."""
@@ -401,35 +418,57 @@ class Administration:
             raise UsageError(f"{name!r} is not a delegated CA (delegated CAs: {present})")
         members = self._read(certificates)
         names = _key_names(found.subject)
-        confirmed = self._confirm(names, now_ms)
+        policy = self._void_policies(names, now_ms)
+        confirmed = self._confirm(names)
         ruling = self._rule(found.subject, Standing.MEMBER, name, now_ms)
-        return Outcome((ruling, *confirmed), self._orphans(names, members))
+        return Outcome((ruling, *confirmed), self._orphans(names, members), policy=policy)
 
-    def _confirm(self, signer: KeyNames, now_ms: int) -> list[Ruling]:
+    def _confirm(self, signer: KeyNames) -> list[Ruling]:
         """Sign the rulings of this delegated CA again, since its own signatures are void without the delegation."""
         if self._authority.share is not None:
             return []
-        self._confirm_policy(signer, now_ms)
         theirs = [each for each in self._rulings.signed() if each.signer is not None and _is_same(each.signer, signer)]
         in_force = self._rulings.in_force()
         return [self._sign(each.ruling) for each in theirs if each.ruling in in_force and self._counts(each.ruling)]
 
-    def _confirm_policy(self, signer: KeyNames, now_ms: int) -> None:
-        """Sign the current policy again if ``signer`` may have been a delegate.
-
-        The new signing time makes it replace any policy of that delegate which this machine has missed. The number
-        grows only by 1, so that a newer policy of another delegate stays in force.
-        """
+    def _may_have_signed(self, keys: KeyNames) -> bool:
+        """Whether this is the root CA, and these keys may have signed a policy that no term has voided."""
+        if self._authority.share is not None:
+            return False
         policy = self._rulings.policy
-        if policy is None:
-            return
-        is_author = policy.signer is not None and _is_same(policy.signer, signer)
-        if is_author or self._rulings.ruling_on(signer) is not None:
-            self._sign_policy(replace(policy.order, number=policy.order.number + 1, at_ms=now_ms))
+        if policy is not None and policy.signer is not None and _is_same(policy.signer, keys):
+            return True
+        ruling = self._rulings.ruling_on(keys)
+        if ruling is None:
+            return False
+        return ruling.standing is Standing.AUTHORITY or not term_starts(self._rulings.book(), keys)
+
+    def _void_policies(self, delegate: KeyNames, now_ms: int) -> PolicyOrder | None:
+        """Begin a term that voids a delegate's policies, and sign the enforced policy in it. Returns that policy."""
+        known = self._rulings.policy
+        number = known.order.number if known is not None else 0
+        term = max(current_term(self._rulings.book()), term_of(number) if number < MAX_DELEGATE_NUMBER else 0)
+        start = (term + 1) * TERM_SIZE + position_of(number)
+        self._begin_term(start, delegate.holder, now_ms)
+        if known is None or number == MAX_NUMBER:
+            return None
+        # A removal or a dry run stays in its term, so that it lifts no restrictions that this machine has missed.
+        enforced, _ = texts_of(known.order)
+        number = max(start, number + 1) if enforced else number + 1
+        self._sign_policy(replace(known.order, number=number, by=self._name, at_ms=now_ms))
+        by = known.order.by if known.signer is None else self._rulings.name_of(known.signer)
+        return replace(known.order, text=enforced, by=by) if enforced else None
+
+    def _begin_term(self, start: int, delegate: bytes, now_ms: int) -> None:
+        amendment = Amendment(AmendmentKind.TERM, delegate + term_of(start).to_bytes(4, "big"))
+        content = msgspec.msgpack.encode(amendment)
+        self._rule(amendment.subject, Standing.MEMBER, "policy/term", now_ms, content, number=start)
 
     def _counts(self, ruling: Ruling) -> bool:
-        """False for roles that a delegated CA has given to a holder of the authority."""
+        """False for roles that a delegated CA has given to a holder of the authority, and for its terms."""
         amendment = amendment_in(ruling)
+        if amendment is not None and amendment.kind is AmendmentKind.TERM:
+            return False
         known = self._rulings.ruling_on(_key_names(amendment.about)) if amendment is not None else None
         return known is None or known.standing is not Standing.AUTHORITY
 
@@ -449,30 +488,62 @@ class Administration:
 
     # -- policies ------------------------------------------------------------------------------------------------------
 
-    def put_policy(self, text: bytes, present: Collection[str], now_ms: int, *, is_observed: bool) -> PolicyOrder:
+    def put_policy(self, text: bytes | str, present: Collection[str], now_ms: int, *, is_observed: bool) -> PolicyOrder:
         """Put a policy in force, or none if the text is empty. ``present`` has the names of the nodes that are up.
 
         With ``is_observed``, the policy in force stays, and this one is observed beside it, or none if the text is
         empty. Raises ``PolicyError``.
 
-        The number of a new policy is a time, so that a machine that was offline cannot make a later policy with a lower
+        A new policy's position is a time, so that a machine that was offline cannot make a later policy with a lower
         number. Observing adds only 1, so that it never brings back a policy that another machine has replaced.
         """
+        if isinstance(text, str):
+            text = text.encode(errors="surrogatepass")  # the parser reports what is not UTF-8
+        if not isinstance(text, bytes | bytearray):
+            raise UsageError(f"a policy must be the content of its file, as bytes or str, not {type(text).__name__}")
         text = split_text(text)[0]  # earlier versions show the observed policy as a part of the file
         if text:
             self._check_nodes(read_policy(text), present, now_ms)
         known = self._rulings.policy
+        book = self._rulings.book()
         number = known.order.number + 1 if known is not None else 1
         if not is_observed:
-            number = max(now_ms, number)
+            number %= MAX_NUMBER + 1  # after the highest number, see ``terms.outranks``
+            term = max(current_term(book), term_of(number))
+            number = term * TERM_SIZE + max(now_ms, position_of(number))
+            if term > current_term(book) and self._authority.share is None:
+                self._begin_term(number, b"", now_ms)  # or else no delegate could sign the next policy
         elif known is not None:
             in_force, _ = texts_of(known.order)
+            if in_force and known.signer is not None and not is_valid(known, book):
+                raise UsageError(
+                    f"the policy on this machine was signed by {self._rulings.name_of(known.signer)}, whose delegation "
+                    "has ended, and a dry run would spread it to all nodes: run 'zmesh policy apply' first"
+                )
             if in_force:
                 text = join_texts(in_force, text) if text else in_force
                 is_observed = False
-        by = self._own[0] if self._own else ""
-        order = PolicyOrder(self._authority.mesh_id, number, text, is_observed and bool(text), by, now_ms)
+        order = PolicyOrder(self._authority.mesh_id, number, text, is_observed and bool(text), self._name, now_ms)
         return self._sign_policy(order)
+
+    def carry_over_policy(self) -> PolicyOrder | None:
+        """Internal. Sign this machine's last policy again if the root CA had missed it when it began a new term.
+
+        The policy keeps its position, so it replaces only what it would have replaced in the earlier term.
+        """
+        current = self._rulings.policy
+        if current is None:
+            return None
+        share = self._authority.share
+        _, signer = signer_of(share.certificate if share is not None else b"", *self._rulings.mesh)
+        book = self._rulings.book()
+        past = self._rulings.past_policies()
+        own = {each.order.number for each in past if each.signer == signer and is_valid(each, book)}
+        term, position = divmod(current.order.number, TERM_SIZE)
+        for order in changes_among(each.order for each in past):
+            if order.number in own and term_of(order.number) < term and position_of(order.number) > position:
+                return self._sign_policy(replace(order, number=term * TERM_SIZE + position_of(order.number)))
+        return None
 
     def _check_nodes(self, policy: Policy, present: Collection[str], now_ms: int) -> None:
         """Raise ``PolicyError`` if the policy names a machine that never joined.
@@ -517,16 +588,16 @@ class Administration:
     # -- rulings -------------------------------------------------------------------------------------------------------
 
     def _rule(
-        self, keys: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"", min_number: int = 1
+        self, keys: bytes, standing: Standing, name: str, now_ms: int, certificate: bytes = b"", number: int = 0
     ) -> Ruling:
         return self._sign(
             Ruling(
                 mesh_id=self._authority.mesh_id,
                 subject=keys,
-                number=max(min_number, self._rulings.next_number(keys)),
+                number=number or self._rulings.next_number(keys),
                 standing=standing,
                 name=name,
-                by=self._own[0] if self._own else "",
+                by=self._name,
                 at_ms=now_ms,
                 until_ms=now_ms + DELEGATION_LIFE_MS + NODE_LIFE_MS,
                 certificate=certificate,

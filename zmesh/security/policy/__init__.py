@@ -10,6 +10,7 @@ receives. Without a policy, every member may do everything.
     sentences.py  sentences such as "guests may not ask map": a policy's examples, and questions about it
     enforcer.py   ``AccessControl``: applies the policy on one node, and counts refusals
     signed.py     the signed form in which a policy is sent and stored
+    terms.py      which of two signed policies counts
     dry_run.py    a second policy that is evaluated but not enforced
     history.py    the policies that were in force earlier
     diff.py       the difference between two policies, in sentences

@@ -83,6 +83,8 @@ class NodePolicy(Struct, frozen=True):
     """Whether the node supports policies. A node of an earlier version allows everything."""
     refusals: tuple[Refusal, ...] = ()
     """What the node has refused under this policy, most frequent first. Only administrators see the entries."""
+    differs: bool = False
+    """Whether the node has responded, and has another policy than the node that asked it, or none."""
 
 
 @exported_from("zmesh.security")
@@ -110,8 +112,8 @@ class PolicyStatus(Struct, frozen=True):
 
     @property
     def missing(self) -> list[str]:
-        """The nodes where this policy is not in force yet."""
-        return [node.node_id for node in self.nodes if node.enforces and node.number < self.number]
+        """The nodes where this policy is not in force: they have another policy or none, or do not respond."""
+        return [node.node_id for node in self.nodes if node.enforces and (node.differs or node.number != self.number)]
 
     @property
     def refusals(self) -> list[Refusal]:

@@ -45,6 +45,7 @@ class SignedPolicy(Struct, frozen=True):
     order: PolicyOrder
     signer: KeyNames | None  # the node that signed it; None for the root CA key
     data: bytes
+    certificate: bytes  # of the signer's delegation; empty for the root CA key
 
     def rank(self) -> tuple[int, bytes]:
         """The order with the greatest rank counts, even if two were signed on two sides of a partition."""
@@ -97,4 +98,4 @@ def read_signed_policy(
     signing_public, signer = signer_of(outer.certificate)
     if not is_genuine(signing_public, CONTEXT + outer.body, outer.signature):
         raise ProtocolViolation("forged_policy", "the policy has an invalid signature")
-    return SignedPolicy(order, signer, data)
+    return SignedPolicy(order, signer, data, outer.certificate)

@@ -1,4 +1,4 @@
-"""Amendments: rulings that change a machine's roles, withdraw an invitation, or release a name.
+"""Amendments: rulings that change a machine's roles, withdraw an invitation, release a name, or begin a term.
 
 An amendment has the form of a ruling that reinstates keys which nobody has. So nodes of earlier versions store it and
 pass it on, and their digests stay equal to those of the others, although it means nothing to them
@@ -24,13 +24,14 @@ class AmendmentKind(enum.StrEnum):
 
     ROLES = "roles"
     WITHDRAWAL = "withdrawal"
+    TERM = "term"
 
 
 class Amendment(Struct, frozen=True, array_like=True):
     """The content of such a ruling."""
 
     kind: AmendmentKind
-    about: bytes  # the hash of a machine's keys, or the label of an invitation
+    about: bytes  # the hash of a machine's keys, the label of an invitation, or a delegate's keys and a term
     roles: Annotated[tuple[Annotated[str, Meta(max_length=MAX_ROLE_LENGTH)], ...], Meta(max_length=MAX_ROLES)] = ()
 
     @classmethod

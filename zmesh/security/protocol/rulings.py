@@ -127,6 +127,12 @@ class RulingBook:
     def __iter__(self) -> Iterator[SignedRuling]:
         return iter([signed for about in self._about.values() for signed in about.values()])
 
+    def copy(self) -> RulingBook:
+        book = RulingBook()
+        for signed in self:
+            book._put(signed)
+        return book
+
     # -- queries -----------------------------------------------------------------------------------------------------
 
     def objection(self, chain: CertifiedKeys) -> tuple[str, Ruling] | None:

@@ -1,0 +1,79 @@
+"""The order of policies, and the terms that remove a former delegate's policies from it (docs/spec/04-trust.md).
+
+Policies are ordered by their numbers. The upper bits of a number are its *term*, and the lower bits its *position*, a
+Lamport clock that is at least the signer's time in milliseconds. When the root CA ends a delegation, it begins a new
+term, and signs its policy again in that term. That copy outranks whatever the delegate has signed, on nodes of every
+version, and whatever the clocks say.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zmesh.security.policy.signed import SignedPolicy
+from zmesh.security.protocol.amendments import AmendmentKind, amendment_in
+from zmesh.security.protocol.rulings import MAX_DELEGATE_NUMBER, KeyNames, RulingBook
+
+# Any time that a clock can show fits into term 0, where earlier versions have signed. The numbers of the first 512
+# terms are below 2^53, so they are exact in JSON.
+TERM_SIZE: Final = 1 << 44
+
+
+def term_of(number: int) -> int:
+    return number // TERM_SIZE
+
+
+def position_of(number: int) -> int:
+    return number % TERM_SIZE
+
+
+def term_starts(book: RulingBook, delegate: KeyNames | None = None) -> list[int]:
+    """The first number of each term, or of the terms that have ended a delegation of ``delegate``."""
+    return [
+        signed.ruling.number
+        for signed in book
+        if signed.signer is None and (found := amendment_in(signed.ruling)) and found.kind is AmendmentKind.TERM
+        if delegate is None or found.about.startswith((delegate.holder, delegate.fingerprint))
+    ]
+
+
+def current_term(book: RulingBook) -> int:
+    return term_of(max(term_starts(book), default=0))
+
+
+def voided_at(policy: SignedPolicy, book: RulingBook) -> int | None:
+    """The first number of the term that has ended the delegation under which a policy was signed, if there is one."""
+    if policy.signer is None:
+        return None
+    delegation = book.in_force(policy.signer.holder, root_only=True)
+    if delegation is not None and delegation.certificate == policy.certificate and book.is_authority(policy.signer):
+        return None  # The delegation is the present one, although its holder may have signed in an earlier term.
+    return min((start for start in term_starts(book, policy.signer) if start > policy.order.number), default=None)
+
+
+def is_valid(policy: SignedPolicy, book: RulingBook) -> bool:
+    """Whether a node may adopt this policy. A delegate cannot sign in a future term, which would outlast its end."""
+    if policy.signer is None:
+        return True
+    number = policy.order.number
+    is_in_range = number <= MAX_DELEGATE_NUMBER and term_of(number) <= current_term(book)
+    return is_in_range and book.is_authority(policy.signer) and voided_at(policy, book) is None
+
+
+def is_discarded(policy: SignedPolicy, book: RulingBook) -> bool:
+    """Whether the root CA had not received this policy when it ended the signer's delegation."""
+    start = voided_at(policy, book)
+    return start is not None and position_of(policy.order.number) > position_of(start)
+
+
+def outranks(policy: SignedPolicy, current: SignedPolicy, book: RulingBook) -> bool:
+    """Whether a valid policy replaces the current one."""
+    if policy.rank() > current.rank():
+        return True
+    # Up to version 0.6, the root CA ended a delegation without a term, and nodes stored a delegate's policy of any
+    # term. Only the signing time shows what replaces such a policy. A dry run or a removal does not, because it would
+    # lift restrictions that its signer has never seen.
+    ended_ms = book.delegation_ended_ms(current.signer) if current.signer is not None else None
+    if ended_ms is None or policy.order.is_observed or not policy.order.text:
+        return False
+    return policy.order.at_ms >= ended_ms and voided_at(current, book) is None
