@@ -14,7 +14,7 @@ from typing import Final
 
 import zmq
 
-from zmesh.base.process.port_conflicts import has_hidden_conflict
+from zmesh.base.process.hidden_conflicts import has_hidden_conflict
 from zmesh.errors import AddressInUse, ConfigurationError, UsageError
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS

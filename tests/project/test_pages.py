@@ -160,7 +160,7 @@ def test_every_option_and_variable_exists() -> None:
 
 
 # A file, two attributes of spans, and a logger.
-NOT_PYTHON_NAMES = {"zmesh.env", "zmesh.from_agent", "zmesh.from_node", "zmesh.handlers", "zmesh.publish"}
+NOT_PYTHON_NAMES = {"zmesh.ack", "zmesh.env", "zmesh.from_agent", "zmesh.from_node", "zmesh.handlers", "zmesh.publish"}
 
 
 def exists(path: str) -> bool:

@@ -11,7 +11,6 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     function_history.py   per-minute statistics of functions, for one node and summed for a mesh
     limits.py       size limits of the wire protocol
     wildcards.py    names with ``*`` and ``>``, and an index that matches them
-    routing_ids.py  finds the peers that a ROUTER ignores for a duplicate routing id
     backoff.py      exponential backoff with jitter
     decoders.py     MessagePack decoders that are built on first use
     public.py       gives public classes and functions the name of their public module

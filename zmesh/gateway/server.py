@@ -28,9 +28,9 @@ from uvicorn.protocols.websockets.websockets_sansio_impl import WebSocketsSansIO
 
 from zmesh import AddressInUse, AgentNetwork, ConfigurationError, IncidentKind
 from zmesh.base.config import parse_peer_address
+from zmesh.base.process.hidden_conflicts import create_listener
 from zmesh.base.process.memory import rare_collections
 from zmesh.base.process.network_interfaces import mdns_host_names
-from zmesh.base.process.port_conflicts import create_listener
 from zmesh.base.process.portability import limit_unacknowledged
 from zmesh.base.process.tasks import Tasks, cancel_and_wait
 from zmesh.gateway.application import app

@@ -17,9 +17,8 @@ import zmq
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.process.forks import listening_ports
-from zmesh.base.process.port_conflicts import has_hidden_conflict
+from zmesh.base.process.hidden_conflicts import IgnoredPeers, has_hidden_conflict, is_chosen
 from zmesh.base.process.portability import TcpCounters, tcp_counters
-from zmesh.base.routing_ids import IgnoredPeers, is_chosen
 from zmesh.errors import AddressInUse, NetworkError, Refused
 from zmesh.security.crypto.keys import z85_encode
 from zmesh.transport import zeromq

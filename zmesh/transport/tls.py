@@ -31,7 +31,7 @@ from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.base.process.forks import direct_descriptors
-from zmesh.base.process.port_conflicts import create_listener
+from zmesh.base.process.hidden_conflicts import create_listener
 from zmesh.base.process.portability import keep_alive, limit_unacknowledged, path_of_bytes, set_no_delay
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread, look_up

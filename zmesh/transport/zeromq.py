@@ -26,8 +26,8 @@ from msgspec import Struct
 from zmesh.base.config import DEFAULT_PORT, PORTS_PER_NODE
 from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES, MAX_PART_BYTES
 from zmesh.base.process.forks import listening_ports, peer_endpoints
+from zmesh.base.process.hidden_conflicts import has_hidden_conflict
 from zmesh.base.process.open_files import is_caused_by_file_limit, is_near_file_limit, too_many_files
-from zmesh.base.process.port_conflicts import has_hidden_conflict
 from zmesh.errors import AddressInUse, ConfigurationError, ProtocolViolation
 from zmesh.security import Identity
 from zmesh.transport.interfaces import (

@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import zmq
 
-from zmesh.base.routing_ids import ADVICE, IgnoredPeers
+from zmesh.base.process.hidden_conflicts import ROUTING_ID_ADVICE, IgnoredPeers
 from zmesh.patterns.machine.connections.backlog import Backlog
 from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, logger, status_of
 from zmesh.patterns.machine.connections.traffic import PeerMeters, TrafficMeter
@@ -141,7 +141,9 @@ class PatternSocket:
         now = time.monotonic()
         if now >= self._warn_at and ignored.find(now, lambda descriptor: TrafficMeter(descriptor).read()):
             self._warn_at = now + WARNING_INTERVAL_S
-            logger.warning("a peer of %s gets no replies, %s", ", ".join(endpoints_of(self.config.bind)), ADVICE)
+            logger.warning(
+                "a peer of %s gets no replies, %s", ", ".join(endpoints_of(self.config.bind)), ROUTING_ID_ADVICE
+            )
 
     # -- messages in transit -------------------------------------------------------------------------------------------
 

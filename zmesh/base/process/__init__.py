@@ -14,7 +14,7 @@ exit at any time, and may run on Linux or macOS. This package handles these case
     logs.py                escapes control characters in log records
     tracebacks.py          removes the frames of libraries from a traceback
     private_sockets.py     Unix sockets that only this user can reach
-    port_conflicts.py      TCP ports that are in use although macOS would let this process bind them
+    hidden_conflicts.py    TCP ports and routing ids that are in use, although macOS or libzmq reports no error
     network_interfaces.py  this machine's addresses, and notifications of their changes
     portability.py         Linux-only system calls, each with a portable fallback
     windows.py             on Windows, refuses all imports but those of the patterns

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from zmesh import AgentNetwork, ConfigurationError, NetworkError
-from zmesh.base.routing_ids import ADVICE
+from zmesh.base.process.hidden_conflicts import ROUTING_ID_ADVICE
 from zmesh.gateway.errors import Overloaded
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.services.gateway import Gateway
@@ -77,7 +77,7 @@ class ZeromqFrontend:
         self._warn(WARNING_INTERVAL_S, text, address)
 
     def ignored(self, address: str) -> None:
-        self._warn(RETRY_WARNING_INTERVAL_S, "the ZeroMQ client at %s gets no replies, %s", address, ADVICE)
+        self._warn(RETRY_WARNING_INTERVAL_S, "the ZeroMQ client at %s gets no replies, %s", address, ROUTING_ID_ADVICE)
 
     def _warn_of_worker(self, token: str, reason: str) -> None:
         self._warn(RETRY_WARNING_INTERVAL_S, "the ZeroMQ worker %r gets no calls: %s", token, reason, token=token)

@@ -19,8 +19,8 @@ from msgspec import Meta
 
 from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.hidden_conflicts import create_listener
 from zmesh.base.process.loop import outcome
-from zmesh.base.process.port_conflicts import create_listener
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.errors import InvitationError, NetworkError

@@ -2,8 +2,8 @@
 
 import pytest
 
+from zmesh.base.process.hidden_conflicts import IgnoredPeers
 from zmesh.base.process.portability import TcpCounters
-from zmesh.base.routing_ids import IgnoredPeers
 
 SENT = 301
 
