@@ -132,20 +132,20 @@ async def test_a_holder_learns_of_an_admission_without_asking(tmp_path: Path) ->
 
 @in_loop
 async def test_a_listing_asks_another_holder_only_while_that_runs(tmp_path: Path) -> None:
-    async def reach() -> tuple[tuple[str, ...], dict[str, str]]:
+    async def reach() -> tuple[tuple[str, ...], list[tuple[str, str]]]:
         listing = await mesh["desk"].inventory(timeout_s=PATIENCE_S)
-        return listing.reach.reached, unreached(listing)
+        return listing.reach.reached, [(each.node_id, each.cause) for each in listing.reach.unreached]
 
     async with machines(tmp_path, "desk", "server") as mesh:
-        assert await reach() == ((), {})
+        assert await reach() == ((), [])
         await give_share(mesh, "server")
-        assert await reach() == (("server",), {})
+        assert await reach() == (("server",), [])
         await mesh.stop("server")
         await until(lambda: not sees(mesh["desk"], "server"), "it has left")
-        assert await reach() == ((), {"server": "off"})
+        assert await reach() == ((), [("server", "off")])
         await mesh.start("server")
         await until(lambda: sees(mesh["desk"], "server"), "it is back")
-        assert await reach() == (("server",), {})
+        assert await reach() == (("server",), [])
 
 
 @in_loop

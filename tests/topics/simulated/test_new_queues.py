@@ -81,19 +81,15 @@ async def test_members_that_begin_together_share_the_first_event(mesh, size, beg
     await asyncio.gather(*calls)
 
 
-@pytest.mark.parametrize("pause_s", [0, 0.03, 0.1, 0.2])
 @simulated
-async def test_an_agent_that_leaves_and_joins_again_misses_nothing_afterwards(mesh, pause_s):
+async def test_an_agent_that_rejoins_trusts_no_publisher_until_its_leaving_has_spread(mesh):
     _, shop, packer = await three_nodes(mesh)
     agent = await join_group(packer, got := [])
-    await asyncio.sleep(3)
-    await agent.leave_group("orders")
-    await asyncio.sleep(pause_s)
-    await agent.join_group("orders", queue="packers")
-    for number in range(100):
-        await shop.topic("orders", int).publish(number)
-        await asyncio.sleep(0.01)
-    assert got == list(range(100))
+    for pause_s, is_slow in [(0, True), (2, False), (0.5, True)]:
+        await agent.leave_group("orders")
+        await asyncio.sleep(pause_s)
+        assert (await seconds_of(mesh, agent.join_group("orders", queue="packers")) > 1) == is_slow
+        await assert_arrives_once(shop, got)
 
 
 @simulated
