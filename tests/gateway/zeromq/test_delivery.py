@@ -136,6 +136,7 @@ async def test_a_busy_member_without_acknowledgements_gets_few_events_whose_loss
     assert "'lab' disconnected, and may not have read its last 1 durable events" in caplog.text
 
 
+@pytest.mark.slow
 @at_desk
 async def test_a_slow_member_without_acknowledgements_has_only_seconds_of_work_in_flight(desk):
     members = [await SimulatedProgram(desk).subscribe(queue="billing") for _ in range(2)]

@@ -23,6 +23,8 @@ from zmesh.gateway.zeromq import session, workers
 from zmesh.gateway.zeromq.server import serving_zeromq
 from zmesh.patterns import AsyncMajordomoClient, AsyncMajordomoWorker
 from zmesh.security import Tokens
+from zmesh.tools.node_agents import echo_definition
+from zmesh.tools.node_lifecycle import register
 
 ERROR = b"\xffzmesh-error\xff"
 
@@ -474,6 +476,21 @@ async def test_a_busy_worker_gets_no_calls_and_the_call_of_a_killed_one_fails_ov
     await survivor.answer(7)
     assert await call == 7
     assert len(front.network.registry.agents("add")) == 1
+
+
+@with_frontend
+async def test_the_built_in_echo_yields_to_a_worker_of_that_name(front):
+    await register(front.network, echo_definition(lambda _: None))
+    client = front.program()
+    assert await client.ask("echo", {"a": 1}) == {"a": 1}
+    worker = await front.program().serve("echo")
+    for _ in range(4):
+        call = asyncio.ensure_future(client.ask("echo", {}))
+        await worker.answer(7)
+        assert await call == 7
+    worker.socket.close(0)
+    await until(lambda: len(front.network.registry.agents("echo")) == 1, "the worker is gone")
+    assert await client.ask("echo", {}) == {}
 
 
 @with_frontend
