@@ -6,7 +6,7 @@ import json
 import pytest
 
 from tests.gateway.http.test_jobs import TIDES, open_office
-from tests.gateway.mcp.test_mcp import use_tool
+from tests.gateway.mcp.test_mcp import call_of, use_tool
 from tests.gateway.support.simulated import at_desk
 from tests.gateway.test_metrics import samples
 from zmesh.base.model import now_ms
@@ -147,3 +147,14 @@ async def test_a_stream_ends_with_the_secret_that_opened_it(desk):
         pass
     assert event[1]["error"] == "NotLetIn"
     await stream.part()
+
+
+@at_desk
+async def test_a_waiting_assistant_gets_nothing_once_its_secret_has_ended_and_loses_nothing(desk):
+    old, sender = desk.token("bob"), await desk.network.register_agent()
+    reading = desk.begin("POST", "/mcp", old, call_of("read", wait_s=20))
+    await asyncio.sleep(0.1)
+    new, _ = tokens_of(desk).renew("bob", now_ms(), overlap_s=0.0)
+    await sender.send(desk.network.registry.agents(capability="bob")[0].agent_id, b"kept")
+    assert (await reading.status(), b"kept" in await reading.part()) == (401, False)
+    assert "kept" in str(await use_tool(desk, new, "read"))

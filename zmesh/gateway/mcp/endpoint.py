@@ -138,9 +138,10 @@ class PendingResponses:
                 unanswered.remove(outgoing["id"])
             self._have_arrived = not unanswered
 
-    async def responses(self) -> list[dict[str, object]]:
-        """Wait for the responses, without notifications."""
+    async def responses(self, caller: Caller) -> list[dict[str, object]]:
+        """Wait for the responses, without notifications. Raises ``Unauthenticated``."""
         await asyncio.wait(self.tasks)
+        caller.check_valid()  # After a renewal, the assistant outlasts this request's secret.
         self._have_arrived = True
         outgoing = [self._outgoing.get_nowait() for _ in range(self._outgoing.qsize())]
         return [each for each in outgoing if each is not None and "method" not in each]
@@ -202,7 +203,7 @@ async def _respond(
     if "tools/call" in methods and EVENTS in request.headers.get("accept", ""):
         return EventResponse(pending.events(), pending.close)
     try:
-        responses = await while_connected(request, pending.responses())
+        responses = await while_connected(request, pending.responses(caller_of(request)))
     finally:
         await pending.close()
     response = _to_response(responses, version, is_batch=is_batch)
