@@ -86,7 +86,8 @@ def _make(
     warnings = warning_reports(keystore.inventory().warnings_of(list(dict.fromkeys(role))) if keystore.policy() else ())
     server_key = _server_key(tokens, key_format, is_key=curve or public_key is not None)
     if public_key is not None:
-        secret, token = "", tokens.register_key(public_key, name, now_ms(), valid, role, may)
+        secret = ""
+        token = tokens.register_key(public_key, name, now_ms(), valid, role, may)
     else:
         secret, token = (tokens.make_key if curve else tokens.make)(name, now_ms(), valid, role, may)
     notes = []
@@ -217,11 +218,11 @@ def renew_token(
     return _show(config, token, secret, server_key, key_format, notes)
 
 
-def list_on_disk(settings: ClientSettings) -> list[Report]:
-    return _list(settings.network_config())
+def list_on_disk(settings: ClientSettings, every: bool = False) -> list[Report]:
+    return _list(settings.network_config(), every=every)
 
 
-def _list(config: NetworkConfig) -> list[Report]:
+def _list(config: NetworkConfig, *, every: bool = False) -> list[Report]:
     known = _tokens(config).known().values()
     latest = {token.name: token for token in known}
     now = now_ms()
@@ -236,14 +237,20 @@ def _list(config: NetworkConfig) -> list[Report]:
             for token in found
         ]
     )
-    # Expired tokens have an event of their own, because scripts take every "token" to be valid.
+    # Scripts take every token on standard output to be valid.
     return [
-        Report("token" if now < token.expires_ms else "token_expired", [row], _fields(token))
+        Report("token", [row], _fields(token)) if every or now < token.expires_ms else warning_reports([row])[0]
         for row, token in zip(rows, found, strict=True)
     ] or [Report("", ["no tokens: create one with 'zmesh token'"])]
 
 
-@network_command("tokens", "list the API tokens for this machine's gateways", on_disk=list_on_disk, listed_as="tokens")
+@network_command(
+    "tokens",
+    "list the API tokens for this machine's gateways; expired ones go to standard error",
+    Argument("--all", "list expired tokens on standard output too", options={"action": "store_true", "dest": "every"}),
+    on_disk=list_on_disk,
+    listed_as="tokens",
+)
 async def list_tokens(context: CommandContext) -> Reports:
     for report in await asyncio.to_thread(_list, context.config):
         yield report

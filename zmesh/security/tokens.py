@@ -295,10 +295,11 @@ class Tokens:
             previous = _named(tokens, name)[-1]
             if public_key is not None and not previous.is_key:
                 raise UsageError(f"{name!r} is a bearer token, which has no public key: renew it without one")
+            secret = ""
             if public_key is not None:
-                secret, digest = "", _digest_of_key(public_key)
+                digest = _digest_of_key(public_key)
             elif previous.is_registered:
-                secret, digest = "", previous.digest
+                digest = previous.digest
             else:
                 secret, digest = _new_secret(is_key=previous.is_key)
             if overlap_s is not None:

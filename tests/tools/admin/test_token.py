@@ -166,9 +166,11 @@ def test_an_expired_token_stays_listed(tmp_path):
     run_here("zmesh", "init", home=tmp_path)
     Tokens(tmp_path / "default").make("billing", now_ms() - 2000, 1.0)
     run_here("zmesh", "token", "other", home=tmp_path)
-    assert run_here("zmesh", "tokens", home=tmp_path).stdout.split()[:2] == [b"billing", b"expired"]
-    listed = run_here("zmesh", "tokens", "--json", home=tmp_path).stdout.splitlines()
-    assert [json.loads(line)["event"] for line in listed] == ["token_expired", "token"]
+    listed = run_here("zmesh", "tokens", home=tmp_path)
+    assert (listed.stderr.split()[:2], b"billing" in listed.stdout) == ([b"billing", b"expired"], False)
+    for options, names in ((), ["other"]), (("--all",), ["billing", "other"]):
+        lines = run_here("zmesh", "tokens", "--json", *options, home=tmp_path).stdout.splitlines()
+        assert [json.loads(line)["name"] for line in lines] == names
 
 
 def zeromq_answers(endpoint, server_key, certificate):
