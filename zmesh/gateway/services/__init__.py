@@ -6,6 +6,7 @@ no frontend can forget a check or reveal more than another. Nothing here depends
 
 - ``gateway.py``: what the requests of a frontend share: tokens, load, and the agents that send for clients.
 - ``authorization.py``: tokens, the rights of a client, and the repeated checks of a running request.
+- ``agents.py``: registering a client's agent, sending and broadcasting.
 - ``functions.py``: which functions a client sees, calls in JSON, and errors as clients get them.
 - ``external_functions.py``: the functions that clients serve.
 - ``payloads.py``: marks MessagePack arguments, so that a client gets only declared classes and fields.

@@ -278,6 +278,8 @@ class Caller(ClientRights):
         acts = zmesh.security.Act
         if isinstance(target, str):
             return limits.find(everybody, acts(act), target) is not None
+        if limits.find(everybody, acts.SEND, "everyone") is not None:
+            return True
         agent = self.network.registry.agent(target)
         capabilities = agent.capabilities if agent is not None else ()
         return any(limits.find(everybody, acts.ASK, capability) is not None for capability in capabilities)

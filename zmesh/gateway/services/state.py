@@ -7,7 +7,7 @@ value, and not whether it existed.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Mapping
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from typing import Any, Final
 
 import msgspec
@@ -16,6 +16,7 @@ import zmesh
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import ConcurrentWrites, LockLost, Refused
 from zmesh.gateway.errors import ValueChanged
+from zmesh.gateway.json_input import for_json
 from zmesh.gateway.services.authorization import ClientRights, with_rights_changes
 from zmesh.node.state_codec import readable_bytes, readable_value
 
@@ -32,6 +33,29 @@ class WriteResult(msgspec.Struct, frozen=True):
     seen: dict[str, int] = {}  # with which a later write replaces only this value
     replicas: list[str] = []
     replaced: list[bytes] = []
+
+
+class KeyState(msgspec.Struct, frozen=True):
+    """What a key holds. ``conflicts`` has the values that were written concurrently with ``value``, the latest last."""
+
+    key: str
+    value: DistributedState | None = None
+    conflicts: list[DistributedState] = []
+    other: dict[str, Any] = {}  # These are the key's CRDTs, such as a counter, by kind.
+
+    @property
+    def seen(self) -> dict[str, int]:
+        """The vector clock with which a write replaces the value and its conflicts, but no later write."""
+        clock: dict[str, int] = {}
+        for state in filter(None, (self.value, *self.conflicts)):
+            for replica, counter in state.vector_clock.items():
+                clock[replica] = max(counter, clock.get(replica, 0))
+        return clock
+
+    def details(self, content: Callable[[bytes], dict[str, object]]) -> dict[str, object]:
+        """The value's version, writer and conflicts for a reply. ``content`` returns the fields for a value's bytes."""
+        conflicts = [content(each.data) | _version_of(each) for each in self.conflicts]
+        return {} if self.value is None else _version_of(self.value) | {"conflicts": conflicts}
 
 
 class ClientState:
@@ -76,6 +100,32 @@ class ClientState:
         self._rights.check(READ, key)
         found = await self._state.get(key, consistency=consistency, **self._limit)
         return found and self._readable(found)
+
+    async def read(
+        self, key: str, consistency: ConsistencyLevel, *, with_conflicts: bool, with_other: bool = False
+    ) -> KeyState:
+        """Like ``get``. With its conflicts, a key is also readable if its conflict policy is ``KEEP_ALL``."""
+        self._rights.check(READ, key)
+        contents = await self._contents(key) if with_other and consistency is EVENTUAL else {}
+        return await self._read(key, consistency, contents, with_conflicts=with_conflicts)
+
+    async def _read(
+        self, key: str, consistency: ConsistencyLevel, contents: Mapping[str, Any], *, with_conflicts: bool
+    ) -> KeyState:
+        try:
+            found = await self._state.get(key, consistency=consistency, **self._limit)
+        except ConcurrentWrites:
+            if not with_conflicts:
+                raise
+            found = next(reversed(await self._state.siblings(key)), None)
+        conflicts = []
+        if found is not None and with_conflicts and consistency is not ConsistencyLevel.STRONG:
+            siblings = await self._state.siblings(key)
+            conflicts = [each for each in siblings if each.vector_clock != found.vector_clock]
+            if len(conflicts) == len(siblings):  # A write has replaced the value since the read.
+                conflicts = []
+        other = {kind: for_json(each) for kind, each in contents.items() if kind != "versioned"}
+        return KeyState(key, found and self._readable(found), [self._readable(each) for each in conflicts], other)
 
     async def get_strong(self, key: str) -> tuple[bytes, int] | None:
         """The value of a strong key and its revision, or None."""
@@ -149,12 +199,28 @@ class ClientState:
             return None
         return contents if self._shows(key) else None
 
-    async def versioned_if_readable(self, key: str) -> DistributedState | None:
-        """The versioned value of a key that ``watch`` has yielded. The watch continues if this is refused."""
-        found = await self._state.get(key)
-        if not self.may_read(key):
-            raise Refused(f"this client no longer has permission to read the key {key!r}")
-        return found and self._readable(found)
+    async def watch_values(
+        self,
+        prefix: str,
+        consistency: ConsistencyLevel,
+        until_ready: Callable[[], Awaitable[None]] | None = None,
+        *,
+        with_conflicts: bool,
+    ) -> AsyncGenerator[KeyState]:
+        """Like ``watch``, with the results of ``read``. With strong consistency, ``prefix`` is one whole key."""
+        if consistency is ConsistencyLevel.STRONG:
+            async with aclosing(self.watch_strong(prefix)) as values:
+                async for _ in values:
+                    if until_ready is not None:
+                        await until_ready()
+                    yield await self.read(prefix, consistency, with_conflicts=False)
+            return
+        async with aclosing(self.watch(prefix, until_ready)) as changes:
+            async for key, contents in changes:
+                with suppress(Refused, ConcurrentWrites):  # An unreadable key must not hide the others.
+                    found = await self._read(key, EVENTUAL, contents, with_conflicts=with_conflicts)
+                    if self.may_read(key):
+                        yield found
 
     async def watch_strong(self, key: str) -> AsyncGenerator[bytes | None]:
         """Yield the value of a strong key, and then each new one; None while it has none."""
@@ -169,7 +235,7 @@ class ClientState:
         """Check the right to write, so that a frontend can refuse before it receives the value."""
         self._rights.check(WRITE, key)
 
-    async def replace(self, key: str, data: bytes, *, ttl_s: float | None = None) -> WriteResult:
+    async def replace(self, key: str, data: bytes, *, ttl_s: float | None = None, agent_id: int = 0) -> WriteResult:
         """Write bytes that replace all values that a key has now, including concurrent ones."""
         self._rights.check(WRITE, key)
         try:
@@ -178,7 +244,7 @@ class ClientState:
             if self.may_read(key):
                 raise
             siblings_seen = None
-        return await self._put(key, data, EVENTUAL, ttl_s, siblings_seen)
+        return await self._put(key, data, EVENTUAL, ttl_s, siblings_seen, agent_id)
 
     async def put(
         self,
@@ -188,13 +254,15 @@ class ClientState:
         *,
         ttl_s: float | None = None,
         seen: Mapping[str, int] | None = None,
+        agent_id: int = 0,
     ) -> WriteResult:
         """See ``State.put``. With ``seen`` a strong key is written only if it is unchanged: raises ``ValueChanged``."""
-        if consistency is ConsistencyLevel.STRONG:
+        # Only ``State.put`` records the writer of a strong key, but it supports neither a condition nor a ttl.
+        if consistency is ConsistencyLevel.STRONG and not (agent_id and seen is None and ttl_s is None):
             return await self.put_strong(key, data, ttl_s=ttl_s, revision=None if seen is None else seen.get(STRONG, 0))
         self._rights.check(WRITE, key)
         siblings_seen = None if seen is None else [DistributedState(state_id=key, agent_id=0, vector_clock=dict(seen))]
-        return await self._put(key, data, consistency, ttl_s, siblings_seen)
+        return await self._put(key, data, consistency, ttl_s, siblings_seen, agent_id)
 
     async def _put(
         self,
@@ -203,9 +271,12 @@ class ClientState:
         consistency: ConsistencyLevel,
         ttl_s: float | None,
         siblings_seen: list[DistributedState] | None,
+        agent_id: int,
     ) -> WriteResult:
         try:
-            written = await self._state.put(key, data, consistency=consistency, ttl_s=ttl_s, seen=siblings_seen)
+            written = await self._state.put(
+                key, data, consistency=consistency, agent_id=agent_id, ttl_s=ttl_s, seen=siblings_seen
+            )
         except ConcurrentWrites:
             if self.may_read(key):
                 raise
@@ -261,3 +332,7 @@ class ClientState:
         await self._state.flushed()
         value = await counter.value() if self.may_read(key) else None
         return value if self.may_read(key) else None
+
+
+def _version_of(state: DistributedState) -> dict[str, object]:
+    return {"version": state.version, "agent": str(state.agent_id)}

@@ -44,6 +44,8 @@ export class Message<T = any> extends Content {
   readonly timeoutMs: number | null;
   /** Of a stream: how many items the requester has already. */
   readonly offset: number;
+  /** Present with the option `details` of `connect`. */
+  readonly details?: { message_id: string; message_type: number; priority: number; timestamp: number; ttl_ms: number };
   /** Aborted when nobody waits any more; undefined for what is published. */
   readonly signal: AbortSignal | undefined;
   /** Tell the requester how far the work is: a fraction from 0 to 1, or null, and a line of text. */
@@ -58,6 +60,8 @@ export class Value extends Content {
   readonly seen: Record<string, number> | null;
   /** What else the key holds, by its kind: `{ counter: 3 }`. */
   readonly other: Record<string, any>;
+  /** Present with the option `details` of `connect`. `agent` is the writer, and `conflicts` are concurrent values. */
+  readonly details?: { version: number; agent: string; conflicts: (Content & { version: number; agent: string })[] };
 }
 
 export interface NodeRow {
@@ -127,10 +131,18 @@ export interface StreamOptions extends Route {
   signal?: AbortSignal;
 }
 
-export interface SendOptions extends Route {
+export interface MessageOptions extends Pick<Route, "priority"> {
+  ttlMs?: number;
+  /** A number of Python's `MessageType`. */
+  messageType?: number;
+  /** The id and the timestamp cannot be set for a message that is durable, or goes to a capability. */
+  messageId?: string;
+  timestamp?: number;
+}
+
+export interface SendOptions extends Route, MessageOptions {
   /** Keep it on the disk of the gateway's node until it is handled. */
   durable?: boolean;
-  ttlMs?: number;
 }
 
 export interface PublishOptions {
@@ -182,6 +194,10 @@ export interface ConnectOptions {
   url?: string | URL;
   /** What `zmesh token` has printed, or a function that gets a new one whenever it is needed. */
   token: string | (() => string | Promise<string>);
+  /** The id of this program's agent. The default is an unused one. */
+  agentId?: string;
+  /** Receive all fields of messages, and the versions and conflicts of shared values. */
+  details?: boolean;
   /** What others find this agent by. */
   capabilities?: string[];
   metadata?: Record<string, string>;
@@ -217,6 +233,8 @@ export class Mesh extends EventTarget {
   request(to: string, content?: Payload, options?: RequestOptions): Promise<Answer>;
   stream(to: string, content?: Payload, options?: StreamOptions): AsyncGenerator<Content, void, undefined>;
   send(to: string, content?: Payload, options?: SendOptions): Promise<{ messageId: string }>;
+  /** Send to every other agent of the mesh. */
+  broadcast(content?: Payload, options?: MessageOptions): Promise<{ messageId: string }>;
 
   /** Serve a function that any program of the mesh can call. Returns a function that stops serving it. */
   serve<A = any>(name: string, run: (args: A, call: Message) => unknown, options?: ServeOptions): Promise<() => Promise<void>>;

@@ -40,11 +40,13 @@ export class MeshError extends Error {
 }
 
 const ROUTE_OPTIONS = ["choice", "key", "priority"];
+const MESSAGE_OPTIONS = ["ttlMs", "messageType", "messageId", "timestamp"];
 const OPTIONS = {
-  connect: ["url", "token", "capabilities", "metadata", "handler", "bufferBytes"],
+  connect: ["url", "token", "capabilities", "metadata", "handler", "bufferBytes", "agentId", "details"],
   request: ["timeoutMs", "idleTimeoutMs", "idempotent", "onProgress", "signal", ...ROUTE_OPTIONS],
   stream: ["timeoutMs", "idleTimeoutMs", "idempotent", "resume", "signal", ...ROUTE_OPTIONS],
-  send: ["durable", "ttlMs", ...ROUTE_OPTIONS],
+  send: ["durable", ...MESSAGE_OPTIONS, ...ROUTE_OPTIONS],
+  broadcast: [...MESSAGE_OPTIONS, "priority"],
   publish: ["key", "durable", "priority"],
   join: ["last", "lastValues", "queue", "newest"],
   serve: ["description", "arguments", "result", "stream", "raises", "concurrency"],
@@ -172,6 +174,7 @@ export class Message extends Content {
     this.offset = op.offset ?? 0;
     this.signal = signal;
     this.format = op.format ?? "bytes";
+    if (op.details) this.details = op.details;
     this.#progress = progress;
     this.#isText = op.data === undefined;
   }
@@ -196,8 +199,11 @@ export class Value extends Content {
     this.seen = op.seen ?? null;
     this.other = op.other ?? {};
     this.exists = op.seen !== undefined || op.other !== undefined;
+    if (op.details) this.details = { ...op.details, conflicts: op.details.conflicts.map(conflictOf) };
   }
 }
+
+const conflictOf = (op) => Object.assign(new Content(op), { version: op.version, agent: op.agent });
 
 // -- the session ------------------------------------------------------------------------------------------------------
 
@@ -391,9 +397,9 @@ class Session {
     socket.onopen = () => {
       hasOpened = true;
       if (this.#socket !== socket) return;
-      const { handler, capabilities, metadata } = this.#options;
+      const { handler, capabilities, metadata, agentId, details } = this.#options;
       const place = { session: this.#name, received: this.#received };
-      const hello = { op: "hello", token, ...place, agent: Boolean(handler), capabilities, metadata };
+      const hello = { op: "hello", token, ...place, agent: Boolean(handler), capabilities, metadata, agent_id: agentId, details };
       socket.send(JSON.stringify(hello));
       this.#watch(socket);
     };
@@ -764,8 +770,17 @@ export class Mesh extends EventTarget {
   }
 
   async send(to, content, options = {}) {
-    const { durable, ttlMs } = checked("send", options);
-    const op = { op: "send", to, ...messageOf(content), ...routeOf(options), durable, ttl_ms: ttlMs };
+    const { durable } = checked("send", options);
+    return this.#send({ op: "send", to, durable }, content, options);
+  }
+
+  async broadcast(content, options = {}) {
+    return this.#send({ op: "broadcast" }, content, checked("broadcast", options));
+  }
+
+  async #send(start, content, { ttlMs, messageType, messageId, timestamp, ...route }) {
+    const fields = { ttl_ms: ttlMs, message_type: messageType, message_id: messageId, timestamp };
+    const op = { ...start, ...messageOf(content), ...routeOf(route), ...fields };
     const done = await this.#session.call(op).ended;
     return { messageId: done.message_id };
   }

@@ -147,8 +147,11 @@ class SessionTable:
             session = ClientSession(
                 self._gateway, caller, connection.address, sender, connection.codec, self._published
             )
-            if hello.agent or hello.capabilities:
-                await session.register_agent(hello.capabilities, hello.metadata)
+            session.wants_details = hello.details
+            if hello.agent_id is not None:
+                await self._release_id(str(hello.agent_id), session.caller.name)
+            if hello.agent or hello.capabilities or hello.agent_id is not None:
+                await session.register_agent(hello.agent_id, hello.capabilities, hello.metadata)
         except NetworkError as error:
             if session is not None:
                 await session.close()
@@ -156,6 +159,12 @@ class SessionTable:
         entry = SessionEntry(secrets.token_urlsafe(18), session)
         self._sessions[entry.name] = entry
         return entry
+
+    async def _release_id(self, agent_id: str, token_name: str) -> None:
+        """End the disconnected session that has this agent id, because its program has restarted."""
+        for entry in list(self._away.values()):
+            if (entry.session.agent_id, entry.session.caller.name) == (agent_id, token_name):
+                await asyncio.wait([self._end(entry)])
 
     def _make_room(self) -> None:
         if len(self._sessions) >= MAX_SESSIONS:
@@ -184,7 +193,7 @@ class SessionTable:
         entry.session.withdraw()
         entry.ending = asyncio.get_running_loop().call_later(self.window_s - AWAY_S, self._end, entry)
 
-    def _end(self, entry: SessionEntry) -> None:
+    def _end(self, entry: SessionEntry) -> asyncio.Task[None]:
         if entry.ending is not None:
             entry.ending.cancel()
         entry.connection = None
@@ -193,6 +202,7 @@ class SessionTable:
         ending = self._gateway.tasks.spawn(entry.session.close())
         self._endings.add(ending)
         ending.add_done_callback(self._endings.discard)
+        return ending
 
     async def close(self) -> None:
         """End all sessions, because the gateway stops."""

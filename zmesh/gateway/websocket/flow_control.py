@@ -17,6 +17,7 @@ from starlette.types import Send
 from zmesh import AgentMessage, Encoding, UsageError
 from zmesh.base.process.tasks import Tasks
 from zmesh.gateway.errors import GONE, ClientGone
+from zmesh.gateway.services.agents import message_details
 from zmesh.gateway.websocket.messages import Codec, Line, PublishedOp, format_fields
 
 BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, group messages are dropped, and others wait
@@ -284,12 +285,12 @@ class PublishedOpCache:
     """Encodes published messages once for all clients, which share the memory."""
 
     def __init__(self) -> None:
-        self._lines: dict[tuple[str, str, bytes, bool, bool], Line] = {}
+        self._lines: dict[tuple[str, str, bytes, bool, bool, bool], Line] = {}
         self._size = 0
 
-    def line(self, codec: Codec, message: AgentMessage, *, is_newest: bool = False) -> Line:
+    def line(self, codec: Codec, message: AgentMessage, *, is_newest: bool = False, with_details: bool = False) -> Line:
         """The encoded form of a published message."""
-        key = codec.subprotocol, message.message_id, message.payload, message.retained, is_newest
+        key = codec.subprotocol, message.message_id, message.payload, message.retained, is_newest, with_details
         line = self._lines.get(key)
         if line is None:
             text, data = content_of(message.payload)
@@ -301,7 +302,9 @@ class PublishedOpCache:
                     data,
                     message.group,
                     message.key,
-                    *key[3:],
+                    message.retained,
+                    is_newest,
+                    details=message_details(message) if with_details else None,
                     **format_fields(codec, message),
                 )
             )

@@ -14,8 +14,17 @@ import msgpack
 import msgspec
 from msgspec import Meta, Struct
 
-from zmesh import RegistryEventKind
-from zmesh.base.model import AgentMessage, AgentNode, Choice, ConsistencyLevel, Encoding, MessagePriority, NodeInfo
+from zmesh import (
+    AgentMessage,
+    AgentNode,
+    Choice,
+    ConsistencyLevel,
+    Encoding,
+    MessagePriority,
+    MessageType,
+    NodeInfo,
+    RegistryEventKind,
+)
 from zmesh.errors import MessageTooLarge, UsageError
 from zmesh.gateway.json_input import TOO_DEEP, decode_json
 from zmesh.gateway.services.external_functions import FunctionDeclaration
@@ -62,7 +71,7 @@ def check_content(text: str | None, data: bytes | None) -> bytes:
     return check_size("this payload", data if data is not None else (text or "").encode())
 
 
-def encoding_in(sent: ToAgentOp | PublishOp | AnswerOp, payload: bytes) -> Encoding:
+def encoding_in(sent: ToAgentOp | PublishOp | BroadcastOp | AnswerOp, payload: bytes) -> Encoding:
     """The encoding of an op's payload. Without a format, ``data`` is opaque."""
     return encoding_of(payload, sent.format or ("bytes" if sent.text is None else None))
 
@@ -80,6 +89,7 @@ class _WithValue(_Op, kw_only=True):
     format: Format | None = None
     value: msgspec.Raw = msgspec.Raw()
     value_error: str = ""
+    details: dict[str, object] | None = None  # for a client that has asked for them in ``hello``
 
 
 # -- start of a connection ---------------------------------------------------------------------------------------------
@@ -94,6 +104,8 @@ class HelloOp(_FromClient):
     agent: bool = False  # whether the client receives messages, and needs an agent of its own
     capabilities: tuple[str, ...] = ()  # of that agent
     metadata: dict[str, str] = {}
+    agent_id: str | int | None = None  # by default, an unused one
+    details: bool = False  # whether messages come with all their fields, and values with their versions and conflicts
 
 
 class SessionLimits(Struct):
@@ -249,6 +261,23 @@ class SendOp(ToAgentOp):
 
     ttl_ms: int = 0
     durable: bool = False
+    message_type: MessageType = MessageType.COMMAND
+    message_id: str | None = None
+    timestamp: int | None = None
+
+
+class BroadcastOp(_FromClient):
+    """Send to every other agent. Answered like ``send``."""
+
+    id: int
+    text: str | None = None
+    data: bytes | None = None
+    priority: MessagePriority = MessagePriority.NORMAL
+    format: Format | None = None
+    ttl_ms: int = 0
+    message_type: MessageType = MessageType.BROADCAST
+    message_id: str | None = None
+    timestamp: int | None = None
 
 
 class PublishOp(_FromClient):
@@ -410,6 +439,7 @@ class ValueOp(_Op):
     data: bytes | None = None
     seen: dict[str, int] | None = None
     other: dict[str, Any] | None = None  # the key's other contents, by kind: {"counter": 3}
+    details: dict[str, object] | None = None  # see ``KeyState.details``
 
 
 class KeyListOp(_Op, tag="keys"):
@@ -475,6 +505,7 @@ FromClient: TypeAlias = (
     | RequestOp
     | StreamOp
     | SendOp
+    | BroadcastOp
     | PublishOp
     | JoinOp
     | LeaveOp

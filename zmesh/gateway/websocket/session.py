@@ -20,16 +20,12 @@ from zmesh import (
     Agent,
     AgentMessage,
     Capability,
-    ConcurrentWrites,
-    ConsistencyLevel,
-    DistributedState,
     Encoding,
     InvalidArguments,
     MessagePriority,
     MessageType,
     NetworkError,
     Progress,
-    Refused,
     RequestOptions,
     RequestTimeout,
     UsageError,
@@ -37,19 +33,14 @@ from zmesh import (
 from zmesh.base.model import destination, encoded_answer, now_ms
 from zmesh.base.process.tasks import cancel_and_wait, is_cancelled
 from zmesh.gateway.errors import GONE, ClientError, ClientGone, ExternalWorkerLost
-from zmesh.gateway.json_input import for_json, outline
+from zmesh.gateway.json_input import outline
+from zmesh.gateway.services import agents
 from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
 from zmesh.gateway.services.external_functions import ExternalFunction
-from zmesh.gateway.services.functions import (
-    capability_destination,
-    name_function,
-    problem_of,
-    visible_events,
-    with_suggestions,
-)
+from zmesh.gateway.services.functions import name_function, problem_of, visible_events, with_suggestions
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.services.payloads import expects_packed, for_message, for_request, pack_text
-from zmesh.gateway.services.state import ClientState
+from zmesh.gateway.services.state import ClientState, KeyState
 from zmesh.gateway.services.subscriptions import ClientSubscriptions, GroupPaused
 from zmesh.gateway.services.topics import prepare_publish
 from zmesh.gateway.websocket import messages as op
@@ -66,7 +57,6 @@ from zmesh.security import Act
 
 MAX_BUFFERED_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error
 UNACKNOWLEDGED: Final = 64  # the other side must acknowledge at least after so many ops
-KEYED: Final = "keyed"  # in metadata: policies take its value for a capability of the agent
 MAX_OPEN: Final = 256  # requests, streams, subscriptions and writes that one client may have open
 
 
@@ -96,6 +86,7 @@ class ClientSession:
         self._state = ClientState(caller)
         self._subscriptions: ClientSubscriptions | None = None  # of the client's own agent
         self.codec = codec
+        self.wants_details = False  # see ``HelloOp.details``
         self._published = published
         self._encode = codec.encode
         self._request_timeout_s = network.config.request_timeout_s
@@ -117,17 +108,12 @@ class ClientSession:
         gateway.session_counts[sender.agent_id] += 1
 
     async def register_agent(
-        self, capabilities: Sequence[str] = (), metadata: Mapping[str, str] | None = None
+        self, agent_id: int | str | None = None, capabilities: Sequence[str] = (), metadata: Mapping[str, str] = {}
     ) -> Agent:
         """Create the client's own agent, which receives messages. Raises ``NetworkError``."""
         if self._agent is not None:
             return self._agent
-        claimed = [metadata[KEYED]] if metadata and KEYED in metadata else []
-        for capability in (*capabilities, *claimed):
-            self.caller.decide(Act.OFFER, capability)
-        agent = await self._network.register_agent(
-            capabilities=capabilities, metadata={**(metadata or {}), "token": self.caller.name}, handler=self._handle
-        )
+        agent = await agents.register_agent(self.caller, self._handle, agent_id, capabilities, metadata)
         self._change_sender(agent)
         self._agent = agent
         self._subscriptions = ClientSubscriptions(self.caller, agent, self._background, self._emit_paused)
@@ -414,24 +400,23 @@ class ClientSession:
             window.taken(taken.count)
 
     def _destination(self, request: op.ToAgentOp) -> int | Capability:
-        """The destination of a message, if the client may send there. Raises ``Refused``."""
-        to = request.to if isinstance(request.to, int) else destination(request.to)
-        if isinstance(to, int):
-            self.caller.check(Act.SEND, to)
-            return to
-        self.caller.check(Act.ASK, to.name)
-        return capability_destination(self._network, to.name, request.choice, request.key)
+        return agents.checked_destination(self.caller, request.to, request.choice, request.key)
 
-    async def _send(self, request: op.SendOp) -> Reply:
-        to = self._destination(request)
-        payload = for_message(check_content(request.text, request.data))
-        receipt = await (await self._current_sender()).send(
+    async def _send(self, request: op.SendOp | op.BroadcastOp) -> Reply:
+        to = self._destination(request) if isinstance(request, op.SendOp) else None
+        payload = check_content(request.text, request.data)
+        receipt = await agents.send_message(
+            self.caller,
+            await self._current_sender(),
             to,
             payload,
             encoding=encoding_in(request, payload),
+            message_type=request.message_type,
             priority=request.priority,
             ttl_ms=request.ttl_ms,
-            durable=request.durable,
+            message_id=request.message_id,
+            timestamp=request.timestamp,
+            durable=isinstance(request, op.SendOp) and request.durable,
         )
         return op.DoneOp(request.id, receipt.message_id)
 
@@ -499,7 +484,7 @@ class ClientSession:
         elif self.buffer.is_full and not may_overdraw:
             self._missed[message.group] += 1
         else:
-            line = self._published.line(self.codec, message, is_newest=is_newest)
+            line = self._published.line(self.codec, message, is_newest=is_newest, with_details=self.wants_details)
             self.buffer.add(line)
             return self.buffer.acknowledged(line) if is_newest else None
         return None
@@ -548,6 +533,8 @@ class ClientSession:
         await self.buffer.wait_for_room()
         if not self._may_receive(message):
             raise GroupPaused(message.group)
+        if self._agent is not None and self._agent.is_lasting:  # The policy or the token may have changed.
+            self.caller.decide(Act.OFFER, self.agent_id)
         self._last_work = number = self._last_work + 1
         work = self._works[number] = ClientWork(message, packs_text=expects_packed(self._network, message))
         text, data = content_of(message.payload)
@@ -564,6 +551,7 @@ class ClientSession:
                 message.key,
                 left_s,
                 message.offset,
+                details=agents.message_details(message) if self.wants_details else None,
                 **format_fields(self.codec, message),
             )
         )
@@ -672,30 +660,32 @@ class ClientSession:
         return op.EndOp(request.id)
 
     async def _watch(self, request: op.WatchOp) -> Reply:
-        if request.consistency is ConsistencyLevel.STRONG:
-            return await self._watch_strong(request)
-        async with aclosing(self._state.watch(request.prefix, self.buffer.wait_for_room)) as changes:
-            async for key, contents in changes:
-                with suppress(Refused, ConcurrentWrites):  # an unreadable key must not hide the others
-                    self._emit(_value_op(request.id, key, await self._state.versioned_if_readable(key), contents))
-        return op.EndOp(request.id)
-
-    async def _watch_strong(self, request: op.WatchOp) -> Reply:
-        key = request.prefix
-        async with aclosing(self._state.watch_strong(key)) as values:
-            async for _ in values:
-                await self.buffer.wait_for_room()
-                self._emit(_value_op(request.id, key, await self._state.get(key, ConsistencyLevel.STRONG), {}))
+        changes = self._state.watch_values(
+            request.prefix, request.consistency, self.buffer.wait_for_room, with_conflicts=self.wants_details
+        )
+        async with aclosing(changes):
+            async for found in changes:
+                self._emit(self._value_op(request.id, found))
         return op.EndOp(request.id)
 
     async def _get(self, request: op.GetOp) -> Reply:
-        found = await self._state.get(request.key, request.consistency)
-        is_eventual = request.consistency is ConsistencyLevel.EVENTUAL
-        return _value_op(request.id, request.key, found, await self._state.contents(request.key) if is_eventual else {})
+        key = request.key
+        found = await self._state.read(key, request.consistency, with_conflicts=self.wants_details, with_other=True)
+        return self._value_op(request.id, found)
+
+    def _value_op(self, number: int, found: KeyState) -> op.ValueOp:
+        if found.value is None:
+            return op.ValueOp(number, found.key, other=found.other or None)
+        details = found.details(_content_fields) if self.wants_details else None
+        return op.ValueOp(number, found.key, *content_of(found.value.data), found.seen, found.other or None, details)
 
     async def _put(self, request: op.PutOp) -> Reply:
         data = check_content(request.text, request.data)
-        written = await self._state.put(request.key, data, request.consistency, ttl_s=request.ttl_s, seen=request.seen)
+        # A write replaces the earlier ones of the same agent, which only a client that has chosen its id expects.
+        agent_id = self._agent.agent_id if self._agent is not None and self._agent.is_lasting else 0
+        written = await self._state.put(
+            request.key, data, request.consistency, ttl_s=request.ttl_s, seen=request.seen, agent_id=agent_id
+        )
         return op.ValueOp(request.id, request.key, seen=written.seen)
 
     async def _add(self, request: op.AddOp) -> Reply:
@@ -716,6 +706,7 @@ _ASYNC_HANDLERS: Final[Mapping[type, Callable[[ClientSession, Any], Awaitable[Re
     op.RequestOp: ClientSession._request,
     op.StreamOp: ClientSession._stream,
     op.SendOp: ClientSession._send,
+    op.BroadcastOp: ClientSession._send,
     op.PublishOp: ClientSession._publish,
     op.JoinOp: ClientSession._join,
     op.LeaveOp: ClientSession._leave,
@@ -742,12 +733,9 @@ _SYNC_HANDLERS: Final[Mapping[type, Callable[[ClientSession, Any], None]]] = {  
 }
 
 
-def _value_op(number: int, key: str, found: DistributedState | None, contents: Mapping[str, Any]) -> op.ValueOp:
-    """``found`` is the key's versioned value, and ``contents`` has its other kinds."""
-    others = {kind: for_json(each) for kind, each in contents.items() if kind != "versioned"} or None
-    if found is None:
-        return op.ValueOp(number, key, other=others)
-    return op.ValueOp(number, key, *content_of(found.data), found.vector_clock, others)
+def _content_fields(payload: bytes) -> dict[str, object]:
+    text, data = content_of(payload)
+    return {"data": data} if text is None else {"text": text}
 
 
 def _id_of(line: Line) -> int | None:

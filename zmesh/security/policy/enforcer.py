@@ -424,7 +424,7 @@ class AccessControl:
         self, policy: Policy, roles: tuple[str, ...], act: Act, target: str, reached: Collection[int]
     ) -> bool:
         actor = Actor("", roles)
-        if act is not Act.SEND and policy.find(actor, act, target) is not None:
+        if (act is not Act.SEND or target == EVERYONE) and policy.find(actor, act, target) is not None:
             return True
         return bool(reached) and all(self._may_reach(policy, actor, agent_id) for agent_id in reached)
 

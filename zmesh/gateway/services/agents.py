@@ -1,0 +1,120 @@
+"""Agents for clients: registering one, and sending to others, with the checks of the client's rights."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from zmesh.base.model import (
+    AgentMessage,
+    Capability,
+    Choice,
+    Encoding,
+    MessagePriority,
+    MessageType,
+    NodeStatus,
+    destination,
+)
+from zmesh.errors import AgentExists, UsageError
+from zmesh.gateway.services.functions import ASK, capability_destination
+from zmesh.gateway.services.payloads import for_message
+from zmesh.gateway.services.subscriptions import OFFER
+
+if TYPE_CHECKING:
+    from zmesh import Agent, Receipt
+    from zmesh.gateway.services.authorization import ClientRights
+    from zmesh.messaging.mailboxes.handlers import Handler
+
+SEND: Final = "send to"
+EVERYONE: Final = "everyone"  # A broadcast needs the permission to send to this party.
+KEYED: Final = "keyed"  # Policies take the value of this metadata key for a capability of the agent.
+
+
+async def register_agent(
+    rights: ClientRights,
+    handler: Handler,
+    agent_id: int | str | None,
+    capabilities: Sequence[str],
+    metadata: Mapping[str, str],
+) -> Agent:
+    """Create a client's own agent. Raises ``Refused``, ``AgentExists`` or ``UsageError``.
+
+    Whoever has an id gets its messages, including the durable ones that wait for it. So choosing an id needs the
+    permission to offer it, and the id must be free in the whole mesh, and not only on this node.
+    """
+    claimed = [metadata[KEYED]] if KEYED in metadata else []
+    for capability in (*capabilities, *claimed):
+        rights.decide(OFFER, capability)
+    if agent_id is not None:
+        agent_id = parse_agent_id(agent_id)
+        rights.check(OFFER, str(agent_id))
+        holder = rights.network.registry.agent(agent_id)
+        if holder is not None and holder.status is not NodeStatus.DISCONNECTED:
+            raise AgentExists(
+                f"agent {agent_id} is already registered on node {holder.node_id}: choose another id, or try again "
+                "when that agent or its node is gone"
+            )
+    return await rights.network.register_agent(agent_id, capabilities, handler, {**metadata, "token": rights.name})
+
+
+def parse_agent_id(given: int | str) -> int:
+    """Parse the id of a client's agent. Raises ``UsageError``, also for 0, which is the sender of zmesh's messages."""
+    agent_id = destination(str(given))
+    if not (isinstance(agent_id, int) and agent_id):
+        raise UsageError(f"an agent id must be a number from 1 to 2**64 - 1, not {given!r:.80}")
+    return agent_id
+
+
+def checked_destination(
+    rights: ClientRights, to: int | str, choice: Choice | None = None, key: str = ""
+) -> int | Capability:
+    """Parse an agent's id or a capability, if the client may send there. Raises ``Refused`` or ``UsageError``."""
+    found = to if isinstance(to, int) else destination(to)
+    if isinstance(found, int):
+        rights.check(SEND, found)
+        return found
+    rights.check(ASK, found.name)
+    return capability_destination(rights.network, found.name, choice, key)
+
+
+async def send_message(
+    rights: ClientRights,
+    sender: Agent,
+    to: int | Capability | None,
+    payload: bytes,
+    *,
+    encoding: Encoding,
+    message_type: MessageType,
+    priority: MessagePriority,
+    ttl_ms: int,
+    message_id: str | None,
+    timestamp: int | None,
+    durable: bool = False,
+) -> Receipt:
+    """Send to a result of ``checked_destination``, or broadcast if ``to`` is None. Raises ``NetworkError``."""
+    payload = for_message(payload)
+    if to is None:
+        rights.check(SEND, EVERYONE)
+    elif message_id is None and timestamp is None:
+        return await sender.send(
+            to, payload, priority=priority, ttl_ms=ttl_ms, message_type=message_type, durable=durable, encoding=encoding
+        )
+    if durable or isinstance(to, Capability):
+        raise UsageError("a message that is durable or goes to a capability cannot set 'message_id' or 'timestamp'")
+    message = AgentMessage(sender.agent_id, to, payload, message_type, ttl=ttl_ms, priority=priority, encoding=encoding)
+    if message_id is not None:
+        message.message_id = message_id
+    if timestamp is not None:
+        message.timestamp = timestamp
+    return await rights.network.send_message(message)
+
+
+def message_details(message: AgentMessage) -> dict[str, object]:
+    """The fields of a received message, under the names with which clients set them."""
+    return {
+        "message_id": message.message_id,
+        "message_type": message.message_type,
+        "priority": message.priority,
+        "timestamp": message.timestamp,
+        "ttl_ms": message.ttl,
+    }
