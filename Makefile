@@ -58,7 +58,7 @@ $(VENV)/.installed-dev: pyproject.toml setup.cfg | $(BIN)/python
 	@touch $@ $(VENV)/.installed
 
 # The tests make network namespaces with `ip`, open pages in Chromium, ask dnsmasq for names and curl for answers, and
-# complete commands in zsh and fish. The examples in other languages need ZeroMQ's headers, its Rust crate, cargo and npm.
+# complete commands in zsh and fish. The examples in other languages need ZeroMQ's headers, Rust crates, cargo and npm.
 .PHONY: system-packages
 system-packages:
 	@export PATH="$$PATH:/usr/sbin:/sbin"; \
@@ -74,6 +74,8 @@ system-packages:
 	command -v npm >/dev/null || missing+=(npm); \
 	[ -e /usr/include/zmq.h ] || missing+=(libzmq3-dev); \
 	compgen -G '$(DEBIAN_CRATES)/zmq-0*' >/dev/null || missing+=(librust-zmq-dev); \
+	compgen -G '$(DEBIAN_CRATES)/serde_json-1*' >/dev/null || missing+=(librust-serde-json-dev); \
+	compgen -G '$(DEBIAN_CRATES)/base64-0*' >/dev/null || missing+=(librust-base64-dev); \
 	if [ $${#missing[@]} -gt 0 ]; then \
 	  if [ "$$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then \
 	    echo "== installing on this machine, with apt-get: $${missing[*]}"; \
@@ -131,7 +133,7 @@ EXAMPLES := build/examples
 examples:
 	@echo '== building the examples in C, Node.js, Rust and Zig in $(EXAMPLES)'
 	@mkdir -p $(EXAMPLES)
-	@$(MAKE) --no-print-directory -s -k $(addprefix $(EXAMPLES)/,publish serve.mjs call subscribe) || \
+	@$(MAKE) --no-print-directory -s -k $(addprefix $(EXAMPLES)/,publish serve.mjs call subscribe agent_rust agent_zig) || \
 	  echo 'note: the tests of the examples that were not built are skipped' >&2
 
 $(EXAMPLES)/publish: examples/zeromq/publish.c
@@ -144,22 +146,25 @@ $(EXAMPLES)/serve.mjs: examples/zeromq/serve.mjs
 	  --prefix $(EXAMPLES) zeromq@6.8.0 >/dev/null
 	cp $< $@
 
-$(EXAMPLES)/call: examples/zeromq/call.rs examples/zeromq/Cargo.toml
-	rm -f $@
+$(EXAMPLES)/call $(EXAMPLES)/agent_rust &: $(addprefix examples/zeromq/,call.rs agent_network.rs Cargo.toml)
+	rm -f $(EXAMPLES)/call $(EXAMPLES)/agent_rust
 	cp $^ $(EXAMPLES)
 	cd $(EXAMPLES) && cargo build --quiet --offline --target-dir target \
 	  --config 'source.crates-io.replace-with="debian"' --config 'source.debian.directory="$(DEBIAN_CRATES)"'
-	cp $(EXAMPLES)/target/debug/call $@
+	cp $(EXAMPLES)/target/debug/call $(EXAMPLES)/call
+	cp $(EXAMPLES)/target/debug/agent_network $(EXAMPLES)/agent_rust
 
 # Zig's version is fixed, because the language still changes.
 $(EXAMPLES)/zig/.installed: | $(BIN)/python
 	$(BIN)/python $(PIP) --upgrade --target $(@D) ziglang==0.17.1
 	touch $@
 
-$(EXAMPLES)/subscribe: examples/zeromq/subscribe.zig $(EXAMPLES)/zig/.installed
+$(EXAMPLES)/subscribe: examples/zeromq/subscribe.zig
+$(EXAMPLES)/agent_zig: examples/zeromq/agent_network.zig
+$(EXAMPLES)/subscribe $(EXAMPLES)/agent_zig: $(EXAMPLES)/zig/.installed
 	rm -f $@
 	PYTHONPATH=$(EXAMPLES)/zig ZIG_GLOBAL_CACHE_DIR=$(EXAMPLES)/zig-cache ZIG_LOCAL_CACHE_DIR=$(EXAMPLES)/zig-cache \
-	  $(BIN)/python -m ziglang build-exe $< -lc -lzmq -femit-bin=$@
+	  $(BIN)/python -m ziglang build-exe $(filter %.zig,$^) -lc -lzmq -femit-bin=$@
 
 # -- what people run --------------------------------------------------------------------------------------------------
 

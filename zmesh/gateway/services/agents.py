@@ -36,6 +36,8 @@ async def register_agent(
     agent_id: int | str | None,
     capabilities: Sequence[str],
     metadata: Mapping[str, str],
+    *,
+    concurrency: int | None = None,
 ) -> Agent:
     """Create a client's own agent. Raises ``Refused``, ``AgentExists`` or ``UsageError``.
 
@@ -54,7 +56,8 @@ async def register_agent(
                 f"agent {agent_id} is already registered on node {holder.node_id}: choose another id, or try again "
                 "when that agent or its node is gone"
             )
-    return await rights.network.register_agent(agent_id, capabilities, handler, {**metadata, "token": rights.name})
+    metadata = {**metadata, "token": rights.name}
+    return await rights.network.register_agent(agent_id, capabilities, handler, metadata, concurrency=concurrency)
 
 
 def parse_agent_id(given: int | str) -> int:

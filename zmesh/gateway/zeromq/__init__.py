@@ -9,5 +9,6 @@ token. The frontend needs none of the HTTP libraries.
 - ``messages.py``: the frames of Majordomo, and the encodings of their bodies.
 - ``operations.py``: function calls and the built-in services.
 - ``delivery.py``: subscriptions, and the acknowledgements of their events.
+- ``agents.py``: the agent that a client has registered.
 - ``workers.py``: a Majordomo worker as a function of the mesh.
 """

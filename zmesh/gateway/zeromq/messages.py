@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec import Raw
 
-from zmesh.base.model import Encoding
+from zmesh.base.model import AgentMessage, Encoding
 from zmesh.errors import InvalidArguments, NetworkError, UsageError
 from zmesh.functions.encoding import UNREADABLE, as_json, is_json, write
 from zmesh.gateway.json_input import decode_json
@@ -101,6 +101,16 @@ def decode_map(frame: bytes, kind: type[T], what: str) -> T:
     except UNREADABLE as error:
         fields = ", ".join(getattr(kind, "__struct_fields__", ())) or "none"
         raise InvalidArguments(f"{what}: {error!s:.300}; the fields are: {fields}") from None
+
+
+def message_fields(message: AgentMessage, target: Encoding, *, is_raw: bool) -> dict[str, object]:
+    """The sender and the content of a message or a reply. With ``is_raw``, the content is always ``data``."""
+    content = content_fields(message.payload, Encoding.BYTES if is_raw else message.encoding, target)
+    return {
+        "from": str(message.from_agent),
+        "node": message.sender_node,
+        "format": message.encoding.name.lower(),
+    } | content
 
 
 def content_fields(payload: bytes, source: Encoding, target: Encoding) -> dict[str, object]:

@@ -6,11 +6,14 @@ same encoding. ``_SERVICES`` has the services, each with the class of its argume
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 
 import msgspec
-from msgspec import Raw, Struct
+from msgspec import Raw, Struct, field
 
 from zmesh import (
     Agent,
@@ -20,20 +23,26 @@ from zmesh import (
     Encoding,
     HandlerFailed,
     InvalidArguments,
+    MessagePriority,
+    MessageType,
     NetworkError,
+    NotJoined,
+    UnknownAgent,
     UnknownFunction,
     UsageError,
 )
+from zmesh.base.model import AgentMessage, encoded_answer
 from zmesh.functions.encoding import is_json, write
 from zmesh.gateway.errors import ClientError, KeyNotFound
-from zmesh.gateway.services import functions
+from zmesh.gateway.services import agents, functions
 from zmesh.gateway.services.events import EventBuffer, message_numbers
 from zmesh.gateway.services.jobs import ClientJobs
-from zmesh.gateway.services.payloads import for_message, for_request
-from zmesh.gateway.services.state import ClientState
+from zmesh.gateway.services.payloads import expects_packed, for_message, for_request, pack_text
+from zmesh.gateway.services.state import ClientState, KeyState
 from zmesh.gateway.services.topics import prepare_publish
 from zmesh.gateway.services.values import encoding_of, value_to_store
 from zmesh.gateway.websocket.messages import agent_row
+from zmesh.gateway.zeromq.agents import RegisterArguments, ZeromqAgent
 from zmesh.gateway.zeromq.delivery import ZeromqSubscription
 from zmesh.gateway.zeromq.messages import (
     MajordomoRequest,
@@ -41,6 +50,7 @@ from zmesh.gateway.zeromq.messages import (
     SubscribeArguments,
     content_fields,
     decode_map,
+    message_fields,
     stored_fields,
 )
 from zmesh.security import Act
@@ -49,11 +59,18 @@ if TYPE_CHECKING:
     from zmesh.gateway.services.authorization import Caller
     from zmesh.gateway.services.gateway import Gateway
 
+ACK: Final = b"zmesh.ack"
 SUBSCRIBE: Final = b"zmesh.subscribe"
+REGISTER: Final = b"zmesh.register"
+WATCH: Final = b"zmesh.watch"
+SUBSCRIPTIONS: Final = frozenset({SUBSCRIBE, REGISTER, WATCH})  # These requests never finish.
 # These requests of a connection run in order, and still run after it has closed.
-WRITES: Final = frozenset({b"zmesh.publish", b"zmesh.put", b"zmesh.add", b"zmesh.delete", b"zmesh.spawn"})
+WRITES: Final = frozenset(
+    {b"zmesh.publish", b"zmesh.send", b"zmesh.broadcast", b"zmesh.put", b"zmesh.add", b"zmesh.delete", b"zmesh.spawn"}
+)
 # An acknowledgement also runs after its connection has closed, but must not wait behind a write that waits for it.
-SURVIVE_CLOSE: Final = WRITES | {b"zmesh.ack"}
+SURVIVE_CLOSE: Final = WRITES | {ACK}
+LAST_WRITES_S: Final = 5.0  # An agent outlasts its connection by at most this time, to send its last messages.
 
 
 class _Arguments(Struct, forbid_unknown_fields=True):
@@ -76,6 +93,39 @@ class _WithValue(_Arguments, kw_only=True):
             raise InvalidArguments("give either 'value', or 'data' for opaque bytes (base64 in JSON)")
         return (bytes(self.value), encoding) if self.data is None else (self.data, Encoding.BYTES)
 
+    def message_payload(self, encoding: Encoding) -> tuple[bytes, Encoding]:
+        payload, encoding = self.payload(encoding)
+        return payload, encoding_of(payload, "packed") if encoding is Encoding.PACKED else encoding
+
+
+class _FromAgent(_WithValue, kw_only=True):
+    from_agent: int | str | None = field(default=None, name="from")
+
+
+class _Broadcast(_FromAgent):
+    message_type: MessageType = MessageType.COMMAND
+    priority: MessagePriority = MessagePriority.NORMAL
+    ttl_ms: int = 0
+    message_id: str | None = None
+    timestamp: int | None = None
+
+
+class _Send(_Broadcast, kw_only=True):
+    to: int | str
+    choice: Choice | None = None
+    key: str = ""
+    durable: bool = False
+
+
+class _Request(_FromAgent):
+    to: int | str
+    choice: Choice | None = None
+    key: str = ""
+    priority: MessagePriority = MessagePriority.NORMAL
+    timeout_s: float | None = None
+    idempotent: bool = False
+    raw: bool = False
+
 
 class _Publish(_WithValue):
     topic: str
@@ -83,7 +133,7 @@ class _Publish(_WithValue):
     durable: bool = False
 
 
-class _Ack(_Arguments):
+class _Ack(_WithValue):
     id: int
     error: Annotated[str, msgspec.Meta(max_length=4096)] | None = None
 
@@ -95,10 +145,18 @@ class _Key(_Arguments):
 
 class _Get(_Key):
     raw: bool = False
+    details: bool = False
 
 
-class _Put(_WithValue):
+class _Watch(_Arguments):
+    prefix: str = ""
+    consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
+    raw: bool = False
+
+
+class _Put(_FromAgent):
     key: str
+    details: bool = False
     consistency: ConsistencyLevel = ConsistencyLevel.EVENTUAL
     ttl_s: float | None = None
     seen: dict[str, Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]] | None = None
@@ -132,13 +190,16 @@ class _JobResult(_JobId):
 class MajordomoOperations:
     """Performs the requests of one client, with its rights."""
 
-    def __init__(self, gateway: Gateway, caller: Caller) -> None:
+    def __init__(self, gateway: Gateway, caller: Caller, last_writes: Callable[[], Awaitable[None]]) -> None:
+        """``last_writes`` waits for the requests that still run after the connection has closed."""
+        self._last_writes = last_writes
         self._gateway = gateway
         self._network = gateway.network
         self._caller = caller
         self._jobs = ClientJobs(caller)
         self._state = ClientState(caller, keeps_packed=True)
         self._agent: Agent | None = None
+        self._registered: dict[int, Agent] = {}
         self._subscriptions: dict[MajordomoRequest, ZeromqSubscription] = {}
         # ``zmesh.ack`` finds a message in these buffers by its number.
         self._buffers: list[EventBuffer] = []
@@ -155,17 +216,33 @@ class MajordomoOperations:
         if request.options:
             raise UsageError(f"{name} takes all its arguments in one frame, as a JSON object or a MessagePack map")
         encoding = Encoding.JSON if is_json(request.arguments) else Encoding.PACKED
-        if request.service == SUBSCRIBE:
+        if request.service in SUBSCRIPTIONS:
             if not request.has_parts:
                 raise UsageError(f"{name} replies in parts: use a DEALER socket, and the header 'MDPC02'")
+            if request.service == REGISTER:
+                await self._register(decode_map(request.arguments, RegisterArguments, name), encoding, send_part)
+            if request.service == WATCH:
+                await self._watch(decode_map(request.arguments, _Watch, name), encoding, send_part)
             await self._subscribe(request, encoding, send_part)
         if name not in _SERVICES:
-            raise UnknownFunction(f"there is no service {name!r}: use zmesh.subscribe, {', '.join(_SERVICES)}")
+            known = ", ".join([*sorted(map(bytes.decode, SUBSCRIPTIONS)), *_SERVICES])
+            raise UnknownFunction(f"there is no service {name!r}: use {known}")
         kind, perform = _SERVICES[name]
         result = await perform(self, decode_map(request.arguments, kind, name), encoding)
         return write(result, encoding is Encoding.JSON)
 
-    async def _sender(self) -> Agent:
+    def _own_agent(self, given: int | str | None) -> Agent | None:
+        """The registered agent with this id, or by default the connection's first one. Raises ``UnknownAgent``."""
+        if given is None:
+            return next(iter(self._registered.values()), None)
+        agent = self._registered.get(agents.parse_agent_id(given))
+        if agent is None:
+            raise UnknownAgent(f"agent {given} is not registered on this connection: send zmesh.register again")
+        return agent
+
+    async def _sender(self, given: int | str | None = None) -> Agent:
+        if (own := self._own_agent(given)) is not None:
+            return own
         if self._agent is None:
             self._agent = await self._gateway.agent_of(self._caller)
         return self._agent
@@ -203,16 +280,80 @@ class MajordomoOperations:
         return await functions.functions_for(self._caller)
 
     async def _agents(self, _: _Arguments, __: Encoding) -> object:
-        agents = self._network.registry.agents()
-        return [agent_row(agent) for agent in agents if not functions.is_hidden(self._caller, agent)]
+        listed = self._network.registry.agents()
+        return [agent_row(agent) for agent in listed if not functions.is_hidden(self._caller, agent)]
+
+    # -- agents --------------------------------------------------------------------------------------------------------
+
+    async def _register(self, given: RegisterArguments, encoding: Encoding, send_part: SendPart) -> NoReturn:
+        own = await ZeromqAgent.register(self._caller, given, self._numbers, self._gateway.tasks)
+        self._registered[own.agent.agent_id] = own.agent
+        self._buffers.append(own.buffer)
+        try:
+            await own.deliver(encoding, send_part)
+        finally:
+            try:
+                own.withdraw()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(LAST_WRITES_S):
+                        await self._last_writes()
+            finally:
+                self._buffers.remove(own.buffer)
+                del self._registered[own.agent.agent_id]
+                await own.close()
+
+    async def _send(self, given: _Send, encoding: Encoding) -> object:
+        to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
+        with functions.suggesting_names(self._caller, to):
+            return await self._send_message(given, encoding, to, durable=given.durable)
+
+    async def _send_message(
+        self, given: _Broadcast, encoding: Encoding, to: int | Capability | None = None, *, durable: bool = False
+    ) -> object:
+        payload, encoding = given.message_payload(encoding)
+        receipt = await agents.send_message(
+            self._caller,
+            await self._sender(given.from_agent),
+            to,
+            payload,
+            encoding=encoding,
+            message_type=given.message_type,
+            priority=given.priority,
+            ttl_ms=given.ttl_ms,
+            message_id=given.message_id,
+            timestamp=given.timestamp,
+            durable=durable,
+        )
+        return {"message_id": receipt.message_id}
+
+    async def _request(self, given: _Request, encoding: Encoding) -> object:
+        to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
+        payload, payload_encoding = given.message_payload(encoding)
+        sender = await self._sender(given.from_agent)
+        with functions.suggesting_names(self._caller, to, given.timeout_s):
+            answer = await sender.request(
+                to,
+                for_request(self._network, to, payload),
+                timeout_s=given.timeout_s,
+                priority=given.priority,
+                idempotent=given.idempotent,
+                encoding=payload_encoding,
+            )
+        return message_fields(answer, encoding, is_raw=given.raw)
+
+    def _answer_to(self, request: AgentMessage, given: _Ack, encoding: Encoding) -> AgentMessage | None:
+        if not given.value and given.data is None:
+            return None
+        payload, encoding = given.message_payload(encoding)
+        if encoding is Encoding.JSON and expects_packed(self._network, request):
+            return encoded_answer(pack_text(payload.decode(errors="replace"), encoding), Encoding.PACKED)
+        return encoded_answer(payload, encoding)
 
     # -- topics --------------------------------------------------------------------------------------------------------
 
     async def _publish(self, given: _Publish, encoding: Encoding) -> object:
         await prepare_publish(self._caller, given.topic)
-        payload, encoding = given.payload(encoding)
-        if encoding is Encoding.PACKED:
-            encoding = encoding_of(payload, "packed")
+        payload, encoding = given.message_payload(encoding)
         sender = await self._sender()
         receipt = await sender.publish(
             given.topic, for_message(payload), key=given.key, durable=given.durable, encoding=encoding
@@ -237,11 +378,12 @@ class MajordomoOperations:
         if request in self._subscriptions:
             self._subscriptions[request].confirm()
 
-    async def _ack(self, given: _Ack, _: Encoding) -> bool:
+    async def _ack(self, given: _Ack, encoding: Encoding) -> bool:
         for buffer in self._buffers:
             entry = buffer.entries.get(given.id)
             if entry is not None and entry.is_read:
-                buffer.end(entry, error=None if given.error is None else ClientError(given.error))
+                answer = self._answer_to(entry.message, given, encoding)
+                buffer.end(entry, answer, None if given.error is None else ClientError(given.error))
                 return True
         return False
 
@@ -265,17 +407,34 @@ class MajordomoOperations:
     # -- shared state --------------------------------------------------------------------------------------------------
 
     async def _get(self, given: _Get, encoding: Encoding) -> object:
-        found = await self._state.get(given.key, given.consistency)
-        if found is None:
+        found = await self._state.read(given.key, given.consistency, with_conflicts=given.details)
+        if found.value is None:
             raise KeyNotFound(f"the key {given.key!r} has no value with {given.consistency.value} consistency")
-        return stored_fields(found.data, encoding, is_raw=given.raw) | {"seen": found.vector_clock}
+        return _key_fields(found, encoding, is_raw=given.raw, with_details=given.details)
+
+    async def _watch(self, given: _Watch, encoding: Encoding, send_part: SendPart) -> NoReturn:
+        await send_part(write({"watching": given.prefix}, encoding is Encoding.JSON))
+        async with aclosing(self._state.watch_values(given.prefix, given.consistency, with_conflicts=True)) as changes:
+            async for found in changes:
+                item = {"key": found.key, **_key_fields(found, encoding, is_raw=given.raw)}
+                if found.other:
+                    item["other"] = found.other
+                await send_part(write(item, encoding is Encoding.JSON))
+        raise NotJoined("the gateway's node has left the mesh: repeat the request when it has restarted")
 
     async def _put(self, given: _Put, encoding: Encoding) -> object:
         data = value_to_store(*given.payload(encoding))
+        writer = self._own_agent(given.from_agent)
+        agent_id = 0 if writer is None else writer.agent_id
         if given.seen is None and given.consistency is ConsistencyLevel.EVENTUAL:
-            written = await self._state.replace(given.key, data, ttl_s=given.ttl_s)
+            written = await self._state.replace(given.key, data, ttl_s=given.ttl_s, agent_id=agent_id)
         else:
-            written = await self._state.put(given.key, data, given.consistency, ttl_s=given.ttl_s, seen=given.seen)
+            written = await self._state.put(
+                given.key, data, given.consistency, ttl_s=given.ttl_s, seen=given.seen, agent_id=agent_id
+            )
+        if given.details and self._state.may_read(given.key):
+            found = await self._state.read(given.key, given.consistency, with_conflicts=True)
+            return {"seen": {}} | _key_fields(found, encoding, is_raw=given.data is not None)
         return {"seen": written.seen}
 
     async def _add(self, given: _Add, _: Encoding) -> object:
@@ -288,10 +447,20 @@ class MajordomoOperations:
         return await self._state.keys(given.prefix)
 
 
+def _key_fields(found: KeyState, encoding: Encoding, *, is_raw: bool, with_details: bool = True) -> dict[str, object]:
+    if found.value is None:
+        return {}
+    content = partial(stored_fields, target=encoding, is_raw=is_raw)
+    return content(found.value.data) | {"seen": found.seen} | (found.details(content) if with_details else {})
+
+
 _SERVICES: Final[dict[str, tuple[type, Callable[[MajordomoOperations, Any, Encoding], Awaitable[object]]]]] = {
     "zmesh.functions": (_Arguments, MajordomoOperations._functions),
     "zmesh.agents": (_Arguments, MajordomoOperations._agents),
     "zmesh.publish": (_Publish, MajordomoOperations._publish),
+    "zmesh.send": (_Send, MajordomoOperations._send),
+    "zmesh.broadcast": (_Broadcast, MajordomoOperations._send_message),
+    "zmesh.request": (_Request, MajordomoOperations._request),
     "zmesh.ack": (_Ack, MajordomoOperations._ack),
     "zmesh.spawn": (_Spawn, MajordomoOperations._spawn),
     "zmesh.status": (_JobId, MajordomoOperations._status),

@@ -15,7 +15,7 @@ from zmesh.gateway.limits import MIB
 from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
 from zmesh.gateway.zeromq import messages
 from zmesh.gateway.zeromq.messages import MajordomoRequest, error_body
-from zmesh.gateway.zeromq.operations import SUBSCRIBE, SURVIVE_CLOSE, WRITES, MajordomoOperations
+from zmesh.gateway.zeromq.operations import ACK, SUBSCRIPTIONS, SURVIVE_CLOSE, WRITES, MajordomoOperations
 from zmesh.gateway.zeromq.workers import WorkerEndpoint
 
 if TYPE_CHECKING:
@@ -26,6 +26,8 @@ logger = logging.getLogger("zmesh.gateway")
 
 MAX_REQUEST_BYTES: Final = 16 * MIB
 MAX_RUNNING: Final = 256  # Further requests of a connection wait in its queue.
+# Acknowledgements bypass the queue, because the running requests may wait for the mailbox that they would empty.
+MAX_EXTRA_ACKS: Final = 4096
 MAX_SUBSCRIPTIONS: Final = MAX_RUNNING // 2  # Subscriptions never finish, so they must leave room for other requests.
 MAX_QUEUED: Final = 50_000  # A connection with more unanswered requests is closed.
 MAX_HELD_BYTES: Final = 64 * MIB  # One connection must not use up ``Limits.body_bytes``, which all of them share.
@@ -46,7 +48,7 @@ class MajordomoSession:
         self._gateway = gateway
         self._caller = caller
         self._connection = connection
-        self._operations = MajordomoOperations(gateway, caller)
+        self._operations = MajordomoOperations(gateway, caller, self._last_writes)
         self._worker = WorkerEndpoint(caller, connection, gateway.tasks, warn)
         # A request that was rejected on arrival waits with its error, and without its body.
         self._queue: deque[tuple[MajordomoRequest, NetworkError | None]] = deque()
@@ -84,15 +86,20 @@ class MajordomoSession:
             raise MessageTooLarge(
                 f"the request has {request.size_bytes} bytes, but the limit is {MAX_REQUEST_BYTES}: send it in parts"
             )
-        is_subscription = request.service == SUBSCRIBE
+        is_subscription = request.service in SUBSCRIPTIONS
         if is_subscription and request in self._subscriptions:
             # Clients repeat their subscriptions, because ZeroMQ hides that it has reconnected.
             self._operations.repeat(request)
             return
         if is_subscription and len(self._subscriptions) >= MAX_SUBSCRIPTIONS:
-            raise Overloaded(f"a connection can have {MAX_SUBSCRIPTIONS} subscriptions: use wildcards", 429)
+            raise Overloaded(
+                f"a connection can have {MAX_SUBSCRIPTIONS} subscriptions, agents and watches: use wildcards", 429
+            )
         self._hold(request.size_bytes)
-        self._queue.append((request, None))
+        if request.service == ACK and len(self._running) < MAX_RUNNING + MAX_EXTRA_ACKS:
+            self._start(request, None)
+        else:
+            self._queue.append((request, None))
         if is_subscription:
             self._subscriptions.add(request)
 
@@ -112,14 +119,25 @@ class MajordomoSession:
             if self._connection.was_cut or self._gateway.closing.done():
                 self._release(request.size_bytes)
                 continue
-            task = self._gateway.tasks.spawn(self._answer(request, error), "a ZeroMQ request")
-            self._running[task] = request
-            task.add_done_callback(self._finish)
+            self._start(request, error)
+
+    def _start(self, request: MajordomoRequest, rejection: NetworkError | None) -> None:
+        task = self._gateway.tasks.spawn(self._answer(request, rejection), "a ZeroMQ request")
+        self._running[task] = request
+        task.add_done_callback(self._finish)
+
+    async def _last_writes(self) -> None:
+        """If the connection has closed, wait for the requests that survive it."""
+        while not self._connection.is_open:
+            tasks = [task for task, request in self._running.items() if request.service not in SUBSCRIPTIONS]
+            if not tasks:
+                return
+            await asyncio.wait(tasks)
 
     def _finish(self, task: asyncio.Task[None]) -> None:
         request = self._running.pop(task)
         self._release(request.size_bytes)
-        if request.service == SUBSCRIBE:
+        if request.service in SUBSCRIPTIONS:
             self._subscriptions.discard(request)
         self._start_queued()
 

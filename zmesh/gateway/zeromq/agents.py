@@ -1,0 +1,88 @@
+"""``ZeromqAgent``: the agent that a ZeroMQ client has registered with ``zmesh.register``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Final, NoReturn, Self
+
+from msgspec import Meta, Struct
+
+from zmesh import Encoding, MessageType, NetworkError, Overflow
+from zmesh.functions.encoding import write
+from zmesh.gateway.services.agents import message_details, register_agent
+from zmesh.gateway.services.events import BufferedMessage, EventBuffer
+from zmesh.gateway.services.external_functions import MAX_CONCURRENCY
+from zmesh.gateway.services.subscriptions import ClientSubscriptions
+from zmesh.gateway.zeromq.messages import SendPart, message_fields
+
+if TYPE_CHECKING:
+    from zmesh import Agent
+    from zmesh.base.process.tasks import Tasks
+    from zmesh.gateway.services.authorization import Caller
+
+HEARTBEAT_S: Final = 1.0  # ZeroMQ hides a lost connection, so a client can detect it only by the silence.
+
+
+class RegisterArguments(Struct, forbid_unknown_fields=True):
+    id: int | str | None = None
+    capabilities: tuple[str, ...] = ()
+    metadata: dict[str, str] = {}
+    # With one message at a time, the others wait in the mailbox, where their priorities and ttls still count. And a
+    # message that crashes the program uses up only its own attempts.
+    concurrency: Annotated[int, Meta(ge=1, le=MAX_CONCURRENCY)] = 1
+    raw: bool = False
+
+
+class ZeromqAgent:
+    """An ordinary agent whose handler passes each message to the client, and lasts until the client's ``zmesh.ack``."""
+
+    def __init__(self, agent: Agent, buffer: EventBuffer, offers: ClientSubscriptions, *, is_raw: bool) -> None:
+        self.agent = agent
+        self.buffer = buffer
+        self._offers = offers
+        self._is_raw = is_raw
+
+    @classmethod
+    async def register(cls, caller: Caller, given: RegisterArguments, numbers: Iterator[int], tasks: Tasks) -> Self:
+        """Create the agent. Raises ``NetworkError``."""
+        buffer = EventBuffer(Overflow.DROP_NEWEST, numbers)
+        agent = await register_agent(
+            caller, buffer.add, given.id, given.capabilities, given.metadata, concurrency=given.concurrency
+        )
+        agent.on_missed(lambda missed: buffer.miss(missed.count))
+        return cls(agent, buffer, ClientSubscriptions(caller, agent, tasks, lambda _: None), is_raw=given.raw)
+
+    async def deliver(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
+        """Send the agent's messages to the client, until the request is cancelled."""
+        item: dict[str, object] = {"registered": str(self.agent.agent_id)}
+        while True:
+            await send_part(write(item, encoding is Encoding.JSON))
+            try:
+                async with asyncio.timeout(HEARTBEAT_S):
+                    entry = await self.buffer.take()
+            except TimeoutError:
+                paused = list(self._offers.paused.values())
+                item = {"heartbeat": True, "paused": paused} if paused else {"heartbeat": True}
+            else:
+                item = {"missed": entry} if isinstance(entry, int) else self._item_of(entry, encoding)
+
+    def _item_of(self, entry: BufferedMessage, encoding: Encoding) -> dict[str, object]:
+        message = entry.message
+        fields = message_fields(message, encoding, is_raw=self._is_raw) | message_details(message)
+        if message.to_agent is None:
+            return {"kind": "broadcast", **fields}
+        kind = "request" if message.message_type is MessageType.QUERY else "message"
+        return {"kind": kind, "id": entry.number, **fields, "timeout_s": message.remaining_s}
+
+    def withdraw(self) -> None:
+        """Stop offering the capabilities. The agent can still send."""
+        self._offers.close()
+        self._offers.set_away(is_away=True)
+
+    async def close(self) -> None:
+        """Fail the messages that the client has not acknowledged, and unregister the agent."""
+        self.buffer.close()
+        with suppress(NetworkError):  # The node may have left the mesh.
+            await self.agent.close()
