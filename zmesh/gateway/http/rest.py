@@ -35,7 +35,7 @@ from zmesh import (
     RequestOptions,
     UsageError,
 )
-from zmesh.base.model import Encoding, destination, payload_fields
+from zmesh.base.model import Encoding, payload_fields
 from zmesh.base.wildcards import mqtt_hint
 from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.gateway.errors import KeyNotFound, Unauthenticated
@@ -45,10 +45,10 @@ from zmesh.gateway.http.operations import OPERATIONS, Payload, QueryParams, open
 from zmesh.gateway.http.sse import EVENTS, Events, event_stream, json_lines_stream, while_connected
 from zmesh.gateway.json_input import for_json
 from zmesh.gateway.limits import PayloadReservation
+from zmesh.gateway.services.agents import checked_destination
 from zmesh.gateway.services.events import message_numbers
 from zmesh.gateway.services.functions import (
     call_function,
-    capability_destination,
     function_at,
     functions_for,
     is_hidden,
@@ -239,13 +239,8 @@ class Item(msgspec.Struct, frozen=True):
 
 def destination_of(request: Request, params: ChoiceParams) -> int | Capability:
     """The destination of a message, if the caller may send there. Raises ``Refused``, ``UsageError``."""
-    to = destination(request.path_params["to"])
-    if isinstance(to, int):
-        caller_of(request).check(Act.SEND, to)
-        return to
-    caller_of(request).check(Act.ASK, to.name)
     choice = params.choice if "choice" in request.query_params else None
-    return capability_destination(gateway_of(request).network, to.name, choice, params.key)
+    return checked_destination(caller_of(request), request.path_params["to"], choice, params.key)
 
 
 def _encoding_of(request: Request, body: bytes) -> Encoding:

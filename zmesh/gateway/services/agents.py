@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from zmesh.base.model import (
     AgentMessage,
@@ -80,35 +80,40 @@ def checked_destination(
     return capability_destination(rights.network, found.name, choice, key)
 
 
+class MessageFields(Protocol):
+    """The fields of an ``AgentMessage`` that a client can set. By default, the node sets the last two."""
+
+    message_type: MessageType
+    priority: MessagePriority
+    ttl_ms: int
+    message_id: str | None
+    timestamp: int | None
+
+
 async def send_message(
     rights: ClientRights,
     sender: Agent,
     to: int | Capability | None,
     payload: bytes,
-    *,
     encoding: Encoding,
-    message_type: MessageType,
-    priority: MessagePriority,
-    ttl_ms: int,
-    message_id: str | None,
-    timestamp: int | None,
-    durable: bool = False,
+    given: MessageFields,
+    *,
+    durable: bool,
 ) -> Receipt:
     """Send to a result of ``checked_destination``, or broadcast if ``to`` is None. Raises ``NetworkError``."""
     payload = for_message(payload)
+    common: dict[str, Any] = {"message_type": given.message_type, "priority": given.priority, "encoding": encoding}
     if to is None:
         rights.check(SEND, EVERYONE)
-    elif message_id is None and timestamp is None:
-        return await sender.send(
-            to, payload, priority=priority, ttl_ms=ttl_ms, message_type=message_type, durable=durable, encoding=encoding
-        )
+    elif given.message_id is None and given.timestamp is None:
+        return await sender.send(to, payload, ttl_ms=given.ttl_ms, durable=durable, **common)
     if durable or isinstance(to, Capability):
         raise UsageError("a message that is durable or goes to a capability cannot set 'message_id' or 'timestamp'")
-    message = AgentMessage(sender.agent_id, to, payload, message_type, ttl=ttl_ms, priority=priority, encoding=encoding)
-    if message_id is not None:
-        message.message_id = message_id
-    if timestamp is not None:
-        message.timestamp = timestamp
+    message = AgentMessage(sender.agent_id, to, payload, ttl=given.ttl_ms, **common)
+    if given.message_id is not None:
+        message.message_id = given.message_id
+    if given.timestamp is not None:
+        message.timestamp = given.timestamp
     return await rights.network.send_message(message)
 
 

@@ -405,19 +405,10 @@ class ClientSession:
     async def _send(self, request: op.SendOp | op.BroadcastOp) -> Reply:
         to = self._destination(request) if isinstance(request, op.SendOp) else None
         payload = check_content(request.text, request.data)
-        receipt = await agents.send_message(
-            self.caller,
-            await self._current_sender(),
-            to,
-            payload,
-            encoding=encoding_in(request, payload),
-            message_type=request.message_type,
-            priority=request.priority,
-            ttl_ms=request.ttl_ms,
-            message_id=request.message_id,
-            timestamp=request.timestamp,
-            durable=isinstance(request, op.SendOp) and request.durable,
-        )
+        encoding = encoding_in(request, payload)
+        durable = isinstance(request, op.SendOp) and request.durable
+        sender = await self._current_sender()
+        receipt = await agents.send_message(self.caller, sender, to, payload, encoding, request, durable=durable)
         return op.DoneOp(request.id, receipt.message_id)
 
     async def _publish(self, request: op.PublishOp) -> Reply:

@@ -302,28 +302,16 @@ class MajordomoOperations:
                 del self._registered[own.agent.agent_id]
                 await own.close()
 
-    async def _send(self, given: _Send, encoding: Encoding) -> object:
-        to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
-        with functions.suggesting_names(self._caller, to):
-            return await self._send_message(given, encoding, to, durable=given.durable)
-
-    async def _send_message(
-        self, given: _Broadcast, encoding: Encoding, to: int | Capability | None = None, *, durable: bool = False
-    ) -> object:
+    async def _send(self, given: _Broadcast, encoding: Encoding) -> object:
+        to = None
+        durable = False
+        if isinstance(given, _Send):
+            to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
+            durable = given.durable
         payload, encoding = given.message_payload(encoding)
-        receipt = await agents.send_message(
-            self._caller,
-            await self._sender(given.from_agent),
-            to,
-            payload,
-            encoding=encoding,
-            message_type=given.message_type,
-            priority=given.priority,
-            ttl_ms=given.ttl_ms,
-            message_id=given.message_id,
-            timestamp=given.timestamp,
-            durable=durable,
-        )
+        sender = await self._sender(given.from_agent)
+        with functions.suggesting_names(self._caller, to or 0):
+            receipt = await agents.send_message(self._caller, sender, to, payload, encoding, given, durable=durable)
         return {"message_id": receipt.message_id}
 
     async def _request(self, given: _Request, encoding: Encoding) -> object:
@@ -459,7 +447,7 @@ _SERVICES: Final[dict[str, tuple[type, Callable[[MajordomoOperations, Any, Encod
     "zmesh.agents": (_Arguments, MajordomoOperations._agents),
     "zmesh.publish": (_Publish, MajordomoOperations._publish),
     "zmesh.send": (_Send, MajordomoOperations._send),
-    "zmesh.broadcast": (_Broadcast, MajordomoOperations._send_message),
+    "zmesh.broadcast": (_Broadcast, MajordomoOperations._send),
     "zmesh.request": (_Request, MajordomoOperations._request),
     "zmesh.ack": (_Ack, MajordomoOperations._ack),
     "zmesh.spawn": (_Spawn, MajordomoOperations._spawn),
