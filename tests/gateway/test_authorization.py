@@ -99,6 +99,8 @@ WEBSOCKET = {
     "request": ("ask slow", '{"to": "slow"}...', '{"to": "8"}...'),
     "stream": ("ask slow", '{"to": "slow"}...'),
     "send": ("ask shout", '{"to": "shout"}', '{"to": "7", "durable": true}'),
+    "hello?": ("offer 3", '{"agent_id": 3}'),
+    "broadcast": ("send to everyone", "{}"),
     "publish": ("publish to news", '{"group": "news"}'),
     "join": ("subscribe to news", '{"group": "news"}...', '{"group": "news", "queue": "q"}...'),
     "leave": (ANY_TOKEN, '{"group": "news"}'),

@@ -315,6 +315,7 @@ async def test_an_unknown_option_is_refused_with_those_that_the_manual_lists(tmp
             stream: () => mesh.stream("7", "", wrong).next(),
             presence: () => mesh.presence(() => {}, wrong),
             add: () => mesh.add("k", 1, wrong),
+            broadcast: () => mesh.broadcast("", wrong),
             number: () => mesh.request("7", "", 5000),
         };
         for (const name of ["request", "send", "publish", "put"]) calls[name] = () => mesh[name]("7", "", wrong);
@@ -424,6 +425,26 @@ async def test_functions_that_javascript_serves_are_called_from_python(tmp_path:
         async with serving(network, ServerSettings()) as url:
             printed = await node(program.replace("WHERE", json.dumps({"url": url, "token": new_token(network)})))
     assert printed == ["UsageError", "['7', [b'a', None]]"]
+
+
+@in_loop
+async def test_javascript_chooses_its_id_broadcasts_and_sees_details(tmp_path: Path) -> None:
+    program = """
+        import { connect } from PATH;
+        const { promise, resolve } = Promise.withResolvers();
+        const listener = await connect({ ...WHERE, details: true, handler: resolve });
+        const mesh = await connect({ ...WHERE, agentId: "3" });
+        await mesh.broadcast("hello", { messageId: "mine", priority: "high" });
+        for (const [client, text] of [[listener, "earlier"], [mesh, "later"]]) await client.put("k", text, { seen: {} });
+        const { from, details } = await promise, { agent, conflicts } = (await listener.get("k")).details;
+        console.log(JSON.stringify([from, details.message_id, details.priority, agent, conflicts[0].text]));
+        for (const client of [listener, mesh]) client.close();
+    """.replace("PATH", json.dumps(str(LIBRARY)))
+    async with Mesh(tmp_path) as mesh:
+        network = await mesh.node("desk")
+        async with serving(network, ServerSettings()) as url:
+            printed = await node(program.replace("WHERE", json.dumps({"url": url, "token": new_token(network)})))
+    assert printed == ["3", "mine", 2, "3", "earlier"]
 
 
 @in_loop
