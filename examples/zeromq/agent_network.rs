@@ -154,8 +154,8 @@ fn main() -> Result<()> {
             println!("got the {} {text} from agent {}", field("kind"), field("from"));
         } else if item["version"].is_number() {
             println!("agent {} stored {text} in {}", field("agent"), field("key"));
-        } else if item["heartbeat"].is_null() {
-            println!("notice: {item}");
+        } else if item["registered"].is_string() {
+            println!("registered as agent {}", field("registered"));
         }
         match field("kind") {
             "broadcast" if text == "wrap up" => break,

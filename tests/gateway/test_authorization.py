@@ -29,7 +29,7 @@ from zmesh.tools.node import run_line
 
 MOMENT_S = 0.1
 RIGHTS = ("ask shout", "ask slow", "publish to news", "subscribe to news", "read door", "write door", "read metrics")
-RIGHTS += ("offer page", "administer", "ask slower", "ask report", "ask pause")
+RIGHTS += ("offer page", "administer", "ask slower", "ask report", "ask pause", "offer 3")
 OF_DESK = ("offer shout", "read other")
 ANY_TOKEN = ""  # it shows who is in the mesh, or concerns only the caller itself
 FILTERED = "filtered"  # it leaves out the key "door" without the right to read it

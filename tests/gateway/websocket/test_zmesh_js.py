@@ -435,7 +435,8 @@ async def test_javascript_chooses_its_id_broadcasts_and_sees_details(tmp_path: P
         const listener = await connect({ ...WHERE, details: true, handler: resolve });
         const mesh = await connect({ ...WHERE, agentId: "3" });
         await mesh.broadcast("hello", { messageId: "mine", priority: "high" });
-        for (const [client, text] of [[listener, "earlier"], [mesh, "later"]]) await client.put("k", text, { seen: {} });
+        await listener.put("k", "earlier");
+        await mesh.put("k", "later", { seen: {} });
         const { from, details } = await promise, { agent, conflicts } = (await listener.get("k")).details;
         console.log(JSON.stringify([from, details.message_id, details.priority, agent, conflicts[0].text]));
         for (const client of [listener, mesh]) client.close();

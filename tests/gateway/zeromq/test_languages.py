@@ -32,13 +32,17 @@ def new_keys(home, *arguments):
     return dict(word.split("=", 1) for word in shlex.split(printed) if word != "export")
 
 
-@pytest.mark.system
-def test_the_examples_work_across_two_restarts_of_their_node(tmp_path):
-    for name in "publish", "serve.mjs", "call", "subscribe":
+def prepare(folder, *programs):
+    for name in programs:
         if not (BUILT / name).exists():
             (pytest.fail if os.environ.get("CI") else pytest.skip)(f"'make examples' has not built {name}")
     for name, code in [("app.py", APP), *re.findall(r"```py\n# (\S+)\n(.*?)```", GUIDE, re.DOTALL)]:
-        (tmp_path / name).write_text(code)
+        (folder / name).write_text(code)
+
+
+@pytest.mark.system
+def test_the_examples_work_across_two_restarts_of_their_node(tmp_path):
+    prepare(tmp_path, "publish", "serve.mjs", "call", "subscribe")
     port = str(free_port())
     endpoint = f"tcp://127.0.0.1:{port}"
 
@@ -116,6 +120,57 @@ def test_a_call_and_an_event_wait_for_a_worker_that_is_starting(tmp_path):
         assert b"desk/" in replies[b"whoami"]
         assert b"no active agent" in replies[b"missing"]
         soon(lambda: "7" in notes(tmp_path), "the event is lost")
+
+
+@pytest.mark.slow
+@pytest.mark.system
+def test_agents_in_rust_zig_and_python_work_together_and_outlive_their_node(tmp_path):
+    desk, rack = tmp_path / "desk", tmp_path / "rack"
+    rack.mkdir()
+    prepare(rack, "agent_rust", "agent_zig")
+    ports = [str(free_port()), str(free_port())]
+    token = shlex.split(re.search(r"zmesh token (agents .*?) > agents.env", GUIDE, re.DOTALL)[1].replace("\\\n", ""))
+    load_keys = re.search(r"```sh\n(\. \./desk\.env.*?)cargo run", GUIDE, re.DOTALL)[1]
+    # The default timings would declare a node dead on a busy machine, and the patient ones take half a minute.
+    timings = {"ZMESH_PRESET": "wan"}
+
+    def run_python(script):
+        with Program([sys.executable, script], home=rack, more=timings) as python:
+            python.line("agent 4 stored" if script == "planner.py" else "stored")
+            assert python.wait()[0] == 0
+        return "".join(f"{event['text']}\n" for event in python.events)
+
+    with ExitStack() as stack:
+        first = stack.enter_context(start_node(desk, "--zmq", ports[0], more=timings))
+        joining = "--join", first.event("banner")["join"], "--name", "rack"
+        stack.enter_context(start_node(rack, "--zmq", ports[1], *joining, more=timings)).event("zmq")
+        for home in desk, rack:
+            (tmp_path / f"{home.name}.env").write_bytes(run_here("zmesh", "token", *token, home=home).stdout)
+        shell = ["sh", "-c", f'{load_keys} exec "$@" 2>&1', "sh"]
+        endpoints = [f"tcp://127.0.0.1:{port}" for port in ports]
+        rust, zig = (
+            stack.enter_context(Program([*shell, BUILT / name, *endpoints], home=tmp_path))
+            for name in ("agent_rust", "agent_zig")
+        )
+        for is_killed in False, True:
+            seen = {agent: len(agent.events) if is_killed else 0 for agent in (rust, zig)}
+            if is_killed:
+                first.signal(signal.SIGKILL)
+            for agent, since in seen.items():
+                agent.expect(lambda event: "registered as" in event["text"], since=since)
+            assert f"```text\n{run_python('planner.py')}```" in GUIDE
+            for agent, other in (rust, 4), (zig, 3):
+                for part in f"broadcast translated from agent {other}", f"agent {other} stored", "stored hello":
+                    agent.expect(lambda event, part=part: part in event["text"], since=seen[agent])
+        assert "agent 2 stored b'bonjour'" in run_python(ROOT / "examples/agent_network.py")
+        for agent in rust, zig:
+            assert agent.wait()[0] == 0
+            assert agent.events[-1]["text"] == "got the broadcast wrap up from agent 0"
+
+
+def test_each_agent_example_has_fewer_than_200_lines():
+    for name in "agent_network.rs", "agent_network.zig":
+        assert len((ROOT / "examples/zeromq" / name).read_text().splitlines()) < 200
 
 
 def test_each_example_has_fewer_than_100_lines():
