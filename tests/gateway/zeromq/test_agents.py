@@ -280,7 +280,7 @@ async def test_heartbeats_report_a_paused_capability_and_a_forbidden_id_ends_the
 @with_frontend
 async def test_a_watch_shows_versions_and_conflicts_which_a_write_resolves(front, resolution):
     state = front.network.state
-    state.on_conflict("words/", resolution)
+    state.set_policy("words/", resolution)
     first = await state.put("words/a", b"\xff", agent_id=1)
     agent = await registered(front)
     watcher = ProgramAgent(front, front.keys(may=["read words/a", "read words/c"]))
