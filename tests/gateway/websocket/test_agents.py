@@ -51,5 +51,5 @@ async def test_a_restarted_client_gets_its_id_back_but_takes_nobody_elses(desk):
     async with await Client(desk).begin(token=token, agent_id=3) as client:
         assert client.welcome["agent"] == "3"
         await client.ask("token", token=desk.token("weaker", may=["ask shout"]))
-        with pytest.raises(zmesh.HandlerFailed, match="offer 3"):
+        with pytest.raises(zmesh.HandlerFailed, match="offer the agent id 3"):
             await (await desk.network.register_agent()).request(3)

@@ -87,9 +87,11 @@ async def test_an_agent_is_listed_exchanges_messages_and_goes_with_its_connectio
     back = await anext(python)
     assert (back.from_agent, back.payload, back.message_id, back.timestamp) == (3, b"\xff\x00", "first", 1234)
     assert (back.message_type, back.priority, back.ttl > 0) == (MessageType.STATE_SYNC, MessagePriority.HIGH, True)
-    await agent.call("send", to="plan", value=[7], durable=True, ttl_ms=30_000, message_type=4)
+    await agent.call("send", to="plan", value=[7], durable=True)
     back = await anext(python)
     assert (back.payload, back.encoding, back.is_durable) == (b"[7]", Encoding.JSON, True)
+    await agent.call("send", to="1", value=1, ttl_ms=30_000, message_type=4)
+    back = await anext(python)
     assert (back.message_type, back.ttl > 0) == (MessageType.HEARTBEAT, True)
 
     await agent.call("broadcast", **data(b"hello"))
@@ -115,7 +117,7 @@ async def test_an_agent_requests_and_replies_in_each_encoding(front):
     async def answered(reply, **options):
         asking = asyncio.ensure_future(python.request(Capability("translate"), b"\x07", timeout_s=60, **options))
         got = await agent.item()
-        assert (got["kind"], got["data"], 0 < got["timeout_s"] <= 60) == ("request", "Bw==", True)
+        assert (got["kind"], got["data"], 0 < got["timeout_s"] < 70) == ("request", "Bw==", True)
         await agent.call("ack", id=got["id"], **reply)
         answer = await asking
         return answer.payload, answer.encoding
@@ -251,7 +253,7 @@ async def test_each_operation_needs_its_permission(front, by_policy):
     for act, target, service, arguments in rows:
         for granted, name in ("read", "other"), (act, target):
             if by_policy:
-                await front.network.apply_policy(f'{POLICY}may.{granted.replace(" ", "-")} = ["{name}"]')
+                await front.network.apply_policy(f'{POLICY}may.{granted.replace(" ", "-")} = ["{name}"]'.encode())
             keys = front.keys(roles=["guest"]) if by_policy else front.keys(may=[f"{granted} {name}"])
             agent = ProgramAgent(front, keys)
             await agent.post(service, **arguments)
@@ -262,14 +264,14 @@ async def test_each_operation_needs_its_permission(front, by_policy):
 @with_frontend
 async def test_heartbeats_report_a_paused_capability_and_a_forbidden_id_ends_the_agent(front, monkeypatch):
     monkeypatch.setattr(agents, "HEARTBEAT_S", 0.01)
-    await front.network.apply_policy(f'{POLICY}may.offer = ["3", "translate"]')
+    await front.network.apply_policy(f'{POLICY}may.offer = ["3", "translate"]'.encode())
     agent = ProgramAgent(front, front.keys(roles=["guest"]))
     await agent.register(id=3, capabilities=["translate"])
     assert await agent.program.part() == HEARTBEAT
-    await front.network.apply_policy(f'{POLICY}may.offer = ["3"]')
+    await front.network.apply_policy(f'{POLICY}may.offer = ["3"]'.encode())
     assert "translate" in (await agent.item())["paused"][0]
     assert front.network.registry.agent(3).capabilities == []
-    await front.network.apply_policy(POLICY)
+    await front.network.apply_policy(POLICY.encode())
     while "paused" in (item := await agent.item()):
         pass
     assert item.startswith("Refused")

@@ -524,8 +524,8 @@ class ClientSession:
         await self.buffer.wait_for_room()
         if not self._may_receive(message):
             raise GroupPaused(message.group)
-        if self._agent is not None and self._agent.is_lasting:  # The policy or the token may have changed.
-            self.caller.decide(Act.OFFER, self.agent_id)
+        if self._agent is not None and self._agent.is_lasting and not self.caller.may(Act.OFFER, self.agent_id):
+            raise ClientError(f"the receiver is no longer allowed to offer the agent id {self.agent_id}")
         self._last_work = number = self._last_work + 1
         work = self._works[number] = ClientWork(message, packs_text=expects_packed(self._network, message))
         text, data = content_of(message.payload)
