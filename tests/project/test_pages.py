@@ -118,6 +118,7 @@ OPTIONS_OF_OTHERS = {
         "--publish",
         "--replicas",
     ),
+    "--bin",
     *("--endpoints", "--auto-compaction-mode", "--auto-compaction-retention", "--max-txn-ops", "--max-request-bytes"),
     "--client-cert-auth",
     "--quota-backend-bytes",
@@ -161,6 +162,7 @@ def test_every_option_and_variable_exists() -> None:
 
 # A file, two attributes of spans, and a logger.
 NOT_PYTHON_NAMES = {"zmesh.ack", "zmesh.env", "zmesh.from_agent", "zmesh.from_node", "zmesh.handlers", "zmesh.publish"}
+NOT_PYTHON_NAMES |= {"zmesh.broadcast", "zmesh.put", "zmesh.register", "zmesh.send"}  # These are ZeroMQ services.
 
 
 def exists(path: str) -> bool:

@@ -241,6 +241,7 @@ async def test_bad_ids_and_fields_are_refused(front):
 @with_frontend
 async def test_each_operation_needs_its_permission(front, by_policy):
     await front.network.register_agent(1, ["plan"], lambda _: b"")
+    registry = front.network.registry
     rows = [
         ("offer", "translate", "register", {"capabilities": ["translate"]}),
         ("offer", "carts", "register", {"metadata": {"keyed": "carts"}}),
@@ -258,6 +259,8 @@ async def test_each_operation_needs_its_permission(front, by_policy):
             agent = ProgramAgent(front, keys)
             await agent.post(service, **arguments)
             assert ("Refused" in str(await agent.item())) == (granted == "read"), (service, arguments)
+            agent.crash()
+            await until(lambda: not (registry.agent(3) or registry.agents("translate")), "the agent is gone")
     assert front.network.refusals_by_door() == {("zeromq", "policy" if by_policy else "limits"): len(rows)}
 
 
