@@ -375,6 +375,29 @@ async def test_what_a_silent_node_has_not_done_moves_after_the_time_of_takeover(
     assert sender.held_bytes == 0, "neither row is left in the journal"
 
 
+@pytest.mark.parametrize(("is_killed", "sends_more"), [(False, False), (True, False), (True, True)])
+@pytest.mark.parametrize("new_home", ["a", "c"])
+@directed
+async def test_work_follows_its_agent_to_another_node(mesh, new_home, is_killed, sends_more):
+    nodes = {name: await mesh.node(name) for name in "abc"}
+    sender, moved = await Sender.on(nodes["a"]), Worker()
+    nine = await nodes["b"].agent(9, ["work"], handler=Worker(stuck_at=b"2"))
+    await sender.knows(9)
+    await sender.together(WORK, numbers(4))
+    await asyncio.sleep(1.0)
+    if is_killed:
+        mesh.power_off("b")
+    else:
+        await nodes["b"].call(nine.close)
+    await asyncio.sleep(4.0)
+    await nodes[new_home].agent(9, ["work"], handler=moved)
+    if sends_more:
+        await sender.together(WORK, [b"later"])
+    await asyncio.sleep(20.0)
+    assert sorted(each.payload for each in moved.messages) == [b"2", b"3"] + [b"later"] * sends_more
+    assert sender.held_bytes == 0
+
+
 @directed
 async def test_a_message_for_one_agent_stays_when_work_that_was_sent_with_it_moves(mesh):
     a, b, other = await mesh.node("a"), await mesh.node("b"), Worker()

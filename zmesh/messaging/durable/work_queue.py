@@ -143,9 +143,15 @@ class WorkQueue:
             return
         self._poll_at = now + POLL_S
         questions: dict[str, list[SequencePosition]] = {}
-        for to_agent, priority, last in self._assigned.sequences():
+        for to_agent, priority, last in list(self._assigned.sequences()):
             node_id = self._locator.home_of(to_agent)
-            if node_id not in (None, self._runtime.node_id) and self._locator.is_up(node_id):
+            if node_id == self._runtime.node_id:
+                # An agent that has moved here lacks the work that its previous node has stored. Any other new node
+                # says so in its answer. The inbox drops what it already has as duplicates.
+                spans = self._assigned.beyond(to_agent, priority, 0)
+                if any(self._spans.stored[span].node != node_id for span in spans):
+                    self.resend_lost(node_id, SequencePosition(to_agent, priority, 0))
+            elif node_id is not None and self._locator.is_up(node_id):
                 questions.setdefault(node_id, []).append(SequencePosition(to_agent, priority, last))
         for node_id, positions in questions.items():
             for at in range(0, len(positions), MAX_DURABLE_BATCH):
