@@ -392,6 +392,7 @@ async def test_work_follows_its_agent_to_another_node(mesh, new_home, is_killed,
     await asyncio.sleep(4.0)
     await nodes[new_home].agent(9, ["work"], handler=moved)
     if sends_more:
+        await asyncio.sleep(1.0)
         await sender.together(WORK, [b"later"])
     await asyncio.sleep(20.0)
     assert sorted(each.payload for each in moved.messages) == [b"2", b"3"] + [b"later"] * sends_more
