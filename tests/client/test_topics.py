@@ -16,6 +16,7 @@ import pytest
 import zmesh
 from tests.client.test_programs import output_of
 from tests.support.real_meshes import PATIENCE_S, config
+from zmesh.client.connection import OpenCall
 from zmesh.functions.values.mismatch import warn_once
 
 POLICY = b'[everyone]\nmay.publish = ["open"]\nmay.administer = true\n'
@@ -210,6 +211,33 @@ def test_durable_event_is_kept_until_it_is_handled(api, node):
     wait_until_unsubscribed(node)
     with topic.subscribe(queue="billing", durable=True) as events:
         assert values(events, 1) == [2]
+
+
+@attached
+@pytest.mark.parametrize("durable", [False, True])
+def test_queue_member_needs_one_round_trip_per_event(api, monkeypatch, durable):
+    taken = []
+    take_item = OpenCall.take_item
+    topic = api.topic("orders", int)
+    with topic.subscribe(queue="billing", durable=durable) as events:
+        monkeypatch.setattr(OpenCall, "take_item", lambda call: taken.append(call) or take_item(call))
+        with pytest.raises(zmesh.RequestTimeout):
+            events.receive(0.01)
+        for order in range(5):
+            topic.publish(order, durable=durable)
+        assert values(events, 5) == list(range(5))
+        assert len(taken) == 5
+
+
+def test_queue_member_takes_no_event_before_it_asks_or_while_it_acknowledges_its_last(api):
+    topic = api.topic("orders", int)
+    with topic.subscribe(queue="billing", durable=True) as leaving:
+        topic.publish(0, durable=True)
+        assert values(leaving, 1) == [0]
+        topic.publish(1)
+        staying = topic.subscribe(queue="billing", durable=True).__enter__()
+    with staying as events:
+        assert values(events, 1) == [1]
 
 
 @attached

@@ -56,3 +56,19 @@ async def test_a_client_outlives_the_upgrade_of_its_node(tmp_path, commit):
                     assert job.result() == 10
                     assert "attached" in repr(mesh)
                     assert "attached" in repr(client)
+
+
+@pytest.mark.slow
+@in_loop
+async def test_queue_member_acknowledges_its_events_on_a_node_that_skips_no_empty_items(tmp_path):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    async with node(source_of("5c7896a0", tmp_path), tmp_path, signal.SIGTERM):
+        with zmesh.connect() as mesh:
+            topic = mesh.topic("orders", int)
+            for first in (0, 2):
+                with topic.subscribe(queue="billing", durable=True) as events:
+                    for order in (first, first + 1):
+                        topic.publish(order, durable=True)
+                        assert events.receive(60).value == order
+                    count = len(mesh.registry.agents())
+                await until(lambda: len(mesh.registry.agents()) < count, "the subscription's agent is closed")

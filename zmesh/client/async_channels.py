@@ -101,6 +101,8 @@ class AttachedChannel(asyncio.Protocol):
                     item, credit = call.take_item()
                     self._send(credit)
                     yield item
+                    if not call.items:
+                        self._send(call.take_credit())
                 call.result()
             finally:
                 self._end(call)

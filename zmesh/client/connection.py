@@ -159,16 +159,20 @@ class OpenCall:
         return self._result
 
     def take_item(self) -> tuple[bytes, bytes]:
-        """The first of ``items``, and a credit to send, which is empty until half of the window is used."""
+        """The first of ``items``, and a credit to send."""
         item = self.items.popleft()
         self._taken_items += 1
         self._taken_bytes += len(item)
+        return item, b"" if self.request.is_on_demand else self.take_credit()
+
+    def take_credit(self) -> bytes:
+        """The credit for the taken items, which is empty until half of the window is used. Send it before waiting."""
         if self.is_done or (2 * self._taken_items < window_of(self.request) and 2 * self._taken_bytes < WINDOW_BYTES):
-            return item, b""
-        credit = ClientCredit(self.id, self._taken_items, self._taken_bytes)
+            return b""
+        credit = ClientCredit(self.id, self._taken_items, self._taken_bytes, self.request.is_on_demand)
         self._taken_items = 0
         self._taken_bytes = 0
-        return item, frame(credit)
+        return frame(credit)
 
 
 class Connection:

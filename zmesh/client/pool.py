@@ -227,6 +227,8 @@ class AttachedAttempt:
 
     def next_item(self, until: float | None = None) -> bytes | None:
         call = self._call
+        if not call.items and (credit := call.take_credit()):
+            self._session.send(credit, call)
         if not call.items and until is None:
             self._session.wait(call)
         elif not call.items and until is not None:

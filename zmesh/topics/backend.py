@@ -74,12 +74,18 @@ class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
         elif self.durable:
             raise UsageError("durable=True needs a name under which the events are kept: add queue='NAME'")
 
+    @property
+    def is_on_demand(self) -> bool:
+        """An event that is sent ahead would be stale with ``newest``, and in a queue it could go to an idle member."""
+        return self.newest or self.queue is not None
+
 
 class EventBatch(Struct, omit_defaults=True):
     """One item of a subscription's stream.
 
     The node prepares the next batch as soon as the subscriber has taken the previous one. Where the node must know that
     the subscriber has *finished* an event, it sends an empty batch next, which the subscriber takes only afterwards.
+    An attached client saves these round trips by confirming a batch only when it asks for the next one.
     """
 
     events: list[EncodedEvent] = []
@@ -116,6 +122,10 @@ class BatchStream(Protocol):
 
     async def receive(self, timeout_s: float | None) -> EventBatch | None:
         """Return None once the stream has ended. ``TimeoutError``, cancellation and Ctrl-C leave it open."""
+
+    def keep_empty_batches(self) -> None:
+        """Skip no empty batch from now on, so that the subscriber can acknowledge an event without getting another."""
+        return
 
     async def aclose(self) -> None: ...
 

@@ -109,8 +109,7 @@ class LocalTopics:
         mailbox = node.plane.mailboxes[agent.agent_id]
         report_stalls(node, mailbox, f"the loop over {options.topic!r} in {options.program or 'the node itself'}")
         reader = MailboxReader(mailbox)
-        # An event that is sent ahead would be stale with ``newest``, and in a queue it could go to an idle member.
-        is_on_demand = options.newest or options.queue is not None
+        is_on_demand = options.is_on_demand
         try:
             agent.on_missed(reader.record_gap)
             node.agent_manager.groups.never_stall_for(agent.agent_id)

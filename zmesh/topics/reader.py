@@ -7,13 +7,13 @@ import contextvars
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 
-from zmesh.topics.backend import EventBatch
+from zmesh.topics.backend import BatchStream, EventBatch
 
 # The generator's next batch, its error, or None at its end.
 _Outcome = EventBatch | Exception | None
 
 
-class AsyncBatchStream:
+class AsyncBatchStream(BatchStream):
     """Advances a generator on demand in a task of its own, so that a reader who gives up does not cancel it."""
 
     def __init__(self, batches: AsyncGenerator[EventBatch]) -> None:

@@ -315,6 +315,7 @@ class Subscription(Generic[T]):
     async def __aexit__(self, error_type: object, *_: object) -> None:
         try:
             if error_type is None and self._owes_acknowledgement:
+                self._opened().keep_empty_batches()
                 with suppress(TimeoutError, NetworkError):
                     for _batch in range(ACKNOWLEDGEMENT_BATCHES - 1):
                         await self._opened().receive(ACKNOWLEDGE_TIMEOUT_S)

@@ -11,7 +11,7 @@ from zmesh.client.sender import ReplyStream, RequestSender, run_blocking
 from zmesh.client.topics.publishing import Burst, Bursts, ClientPublisher, subscribe_request
 from zmesh.client.topics.subscribing import ReattachingStream
 from zmesh.node.clients.messages import Request, decode
-from zmesh.topics.backend import EventBatch, PublishOptions, SubscribeOptions
+from zmesh.topics.backend import BatchStream, EventBatch, PublishOptions, SubscribeOptions
 from zmesh.topics.topic import Event, Subscription, Topic
 
 T = TypeVar("T")
@@ -199,7 +199,7 @@ class BlockingClientTopics(ClientPublisher):
         return BlockingBatchStream(self._sender.open(request))
 
 
-class BlockingBatchStream:
+class BlockingBatchStream(BatchStream):
     """Decodes the items of a subscription's request."""
 
     def __init__(self, items: ReplyStream) -> None:

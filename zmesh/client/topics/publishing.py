@@ -47,7 +47,8 @@ _RESEND: Final = Options(idempotent=True)
 
 def subscribe_request(options: SubscribeOptions) -> Request:
     script = ascii("".join(sys.argv[:1]).rpartition("/")[2])[1:-1]
-    return Request(Op.TOPIC_SUBSCRIBE, options.topic, encode(replace(options, program=f"{script:.60}[{os.getpid()}]")))
+    payload = encode(replace(options, program=f"{script:.60}[{os.getpid()}]"))
+    return Request(Op.TOPIC_SUBSCRIBE, options.topic, payload, is_on_demand=options.is_on_demand)
 
 
 def _request(batch: PublishBatch) -> Request:

@@ -66,6 +66,9 @@ class ReattachingStream:
         if self._is_closed:
             await self.aclose()
 
+    def keep_empty_batches(self) -> None:
+        self._request.is_on_demand = False
+
     async def aclose(self) -> None:
         self._is_closed = True
         await self._stream.aclose()

@@ -190,6 +190,7 @@ class Request(Struct, tag="request", omit_defaults=True):
     is_stream: bool = False  # in ``map`` and ``all``: the function yields items
     job_id: str | None = None
     arguments: dict[str, Any] = {}  # further arguments of the operation, by name
+    is_on_demand: bool = False  # The client holds back each credit until its reader asks for the next item.
     # The rest is set when the request is sent over a socket.
     id: int = 0  # greater than that of each earlier request of the connection
     wants_progress: bool = False
@@ -198,12 +199,13 @@ class Request(Struct, tag="request", omit_defaults=True):
     is_job_work: bool = False  # a job is waiting for the code that makes the call
 
 
-class ClientCredit(Struct, tag="credit"):
+class ClientCredit(Struct, tag="credit", omit_defaults=True):
     """The reader of a stream has taken so many more items and bytes."""
 
     id: int
     items: int
     size: int
+    is_on_demand: bool = False  # The reader is waiting, so the node skips the empty items that would test that.
 
 
 class Cancel(Struct, tag="cancel"):

@@ -65,6 +65,7 @@ REPLY_OVERHEAD_BYTES: Final = 128  # the memory of a waiting reply, beyond its b
 CANCELLED_S: Final = 1.0  # for cancelled requests to end, before the node leaves without them
 STARTUP_POLL_S: Final = 0.1  # between two checks whether a starting node is ready
 DRAIN_POLL_S: Final = 0.02  # between two checks whether a stopping node still has calls
+_EMPTY_ITEM: Final = encode({})
 _HELLOS: Final = msgspec.msgpack.Decoder(ClientHello)
 _MESSAGES: Final = msgspec.msgpack.Decoder(Request | ClientCredit | Cancel)
 
@@ -241,12 +242,13 @@ _listening: Final[set[ClientServer]] = set()
 class ClientWindow:
     """The items of one stream that its reader has not acknowledged."""
 
-    __slots__ = ("changed", "has_had_items", "items", "size")
+    __slots__ = ("changed", "has_had_items", "is_on_demand", "items", "size")
 
     def __init__(self) -> None:
         self.items = 0
         self.size = 0
         self.has_had_items = False
+        self.is_on_demand = False
         self.changed = asyncio.Event()
 
 
@@ -380,6 +382,7 @@ class ClientConnection(asyncio.Protocol):
         if window is not None:
             window.items -= credit.items
             window.size -= credit.size
+            window.is_on_demand = credit.is_on_demand
             window.changed.set()
 
     def _cancel(self, request_id: int) -> None:
@@ -441,6 +444,8 @@ class ClientConnection(asyncio.Protocol):
         try:
             async with contextlib.aclosing(self._server.operations.items(request, on_progress)) as items:
                 async for item in items:
+                    if window.is_on_demand and item == _EMPTY_ITEM:
+                        continue
                     while not self._writable.is_set():
                         await self._writable.wait()
                     self._send(ReplyKind.ITEM, request.id, item)
