@@ -312,3 +312,21 @@ async def test_subscriber_narrows_its_type_to_the_classes_of_the_publisher(mesh,
     async with a.topic("door", subscribed).subscribe() as events:
         await a.topic("door", published).publish(Knocked("x") if value == Rang("x") else value)
         assert (await events.receive(5)).value == value
+
+
+@simulated
+async def test_node_collects_the_progress_of_its_own_queue_member_while_it_has_a_backlog(mesh, monkeypatch):
+    a = await mesh.node("a")
+    topic = a.topic("orders", int)
+    async with topic.subscribe(queue="billing", durable=True) as events:
+        await topic.publish(0, durable=True)
+        await events.receive()
+        outbox = node_of(a).agent_manager.durable.outbox
+        acks = []
+        receive_ack = outbox.receive_ack
+        monkeypatch.setattr(outbox, "receive_ack", lambda node_id, ack: acks.append(ack) or receive_ack(node_id, ack))
+        await asyncio.gather(*(topic.publish(order, durable=True) for order in range(80)))
+        assert [(await events.receive()).value for _ in range(80)] == list(range(80))
+    await asyncio.sleep(0.01)
+    assert len(acks) < 40
+    assert outbox.held_bytes == 0

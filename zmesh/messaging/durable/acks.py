@@ -57,6 +57,7 @@ class DurableBatchAcks:
         self.senders: dict[bytes, str] = {}  # maps each journal id to the node that last used that journal
         self._open: dict[bytes, DurableBatchAck] = {}
         self._ended_up_to: dict[SequenceKey, int] = {}
+        self._is_leaving = False
         self._is_scheduled = False  # whether ``_send_all`` runs in the next tick
         self._timer: asyncio.TimerHandle | None = None  # The timer sends the outcomes that were deferred.
 
@@ -68,9 +69,9 @@ class DurableBatchAcks:
         key = effect.sequence
         self._ack_for(key.journal_id).gaps.append(SequencePosition(key.to_agent, key.priority, effect.last))
 
-    def add_ended(self, key: SequenceKey, last: int) -> None:
-        """Report that all messages of the sequence up to ``last`` have ended."""
-        self._ack_for(key.journal_id)
+    def add_ended(self, key: SequenceKey, last: int, *, has_more: bool) -> None:
+        """Report that all messages of the sequence up to ``last`` have ended. ``has_more`` means that others wait."""
+        self._ack_for(key.journal_id, may_wait=has_more and self._may_defer_progress(key))
         self._ended_up_to[key] = last
 
     def add_duplicates(self, key: SequenceKey, last: int) -> None:
@@ -93,7 +94,11 @@ class DurableBatchAcks:
 
     def add_attempts(self, key: SequenceKey, producer_id: int, first: int, last: int, attempts: int) -> None:
         report = SequenceSpan(key.to_agent, key.priority, producer_id, first, last, attempts)
-        self._ack_for(key.journal_id).attempts.append(report)
+        self._ack_for(key.journal_id, may_wait=self._may_defer_progress(key)).attempts.append(report)
+
+    def _may_defer_progress(self, key: SequenceKey) -> bool:
+        """Only another node needs each report at once, in case this process crashes before it sends the next one."""
+        return not self._is_leaving and self.senders.get(key.journal_id) == self._runtime.node_id
 
     def add_outcome(self, span: ReceivedSpan, outcome: str, error: str, producer_id: int, *, may_wait: bool) -> None:
         """Report the outcome of each message of a span."""
@@ -123,8 +128,9 @@ class DurableBatchAcks:
             ack = self._open[journal_id] = DurableBatchAck(journal_id)
         return ack
 
-    def send_soon(self) -> None:
-        """Send all open acks in the next tick, including deferred acks."""
+    def leave(self) -> None:
+        """Send all open acks in the next tick, including deferred acks, and defer no further progress."""
+        self._is_leaving = True
         for journal_id in self._open:
             self._ack_for(journal_id)
 
@@ -214,7 +220,8 @@ class WorkProgress:
     def report_ended(self, sequence: SequenceKey) -> None:
         """Report up to which number the sender may delete its copies."""
         before_letters = [number - 1 for number in self.uncommitted_letters(sequence)]
-        self._acks.add_ended(sequence, min([self._machine.last_ended(sequence), *before_letters]))
+        last = self._machine.last_ended(sequence)
+        self._acks.add_ended(sequence, min([last, *before_letters]), has_more=last < self._machine.last(sequence))
 
     def uncommitted_letters(self, sequence: SequenceKey) -> list[int]:
         """The numbers of the sequence's dead letters that are not on the disk yet."""

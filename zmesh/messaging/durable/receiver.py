@@ -210,7 +210,7 @@ class DurableInbox:
         self._is_leaving = True
         self._updates.is_leaving = True
         self.work.is_leaving = True
-        self._acks.send_soon()
+        self._acks.leave()
         for stored, number, attempt in self._interrupted():
             self._progress.report_attempts(stored, number, number, attempt - 1)
 
