@@ -58,11 +58,11 @@ async def test_a_client_outlives_the_upgrade_of_its_node(tmp_path, commit):
                     assert "attached" in repr(client)
 
 
-@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["5c7896a0"])
 @in_loop
-async def test_queue_member_acknowledges_its_events_on_a_node_that_skips_no_empty_items(tmp_path):
+async def test_queue_member_acknowledges_its_events_on_a_node_that_skips_no_empty_items(tmp_path, commit):
     (tmp_path / "program.py").write_text(PROGRAM)
-    async with node(source_of("5c7896a0", tmp_path), tmp_path, signal.SIGTERM):
+    async with node(source_of(commit, tmp_path), tmp_path, signal.SIGTERM):
         with zmesh.connect() as mesh:
             topic = mesh.topic("orders", int)
             for first in (0, 2):

@@ -74,7 +74,9 @@ def matches(pattern: str, name: str) -> bool:
         if len(tokens) <= len(wanted):
             return False
         tokens = tokens[: len(wanted)]
-    return len(wanted) == len(tokens) and all(w in (ONE, t) for w, t in zip(wanted, tokens, strict=True))
+    if ONE in wanted and len(wanted) == len(tokens):
+        wanted = [t if w == ONE else w for w, t in zip(wanted, tokens, strict=True)]
+    return wanted == tokens
 
 
 class _TrieNode(Struct, Generic[Named]):

@@ -91,9 +91,13 @@ class Losses:
         self, cause: LossCause, messages: Sequence[ReceivedMessage], to_agent: int, detail: str = ""
     ) -> None:
         """Record the loss of consecutive messages of one record group, for an agent of this node."""
+        first = messages[0]
+        if first.retained and len(messages) > 1:  # Retained messages can be of any topics and publishers.
+            for message in messages:
+                self.record_received(cause, [message], to_agent, detail)
+            return
         if self.watched:
             self.watched.lost(messages, cause, shortened(detail))
-        first = messages[0]
         origin = first._origin
         has_plain_id = origin is not None and first.message_id == f"{origin.id_prefix}{first._number:x}"
         self.record(

@@ -36,6 +36,10 @@ async def retained(network, pattern, quiet_s=QUIET_S, **options):
         return [event.value for event in await received(events, quiet_s)]
 
 
+def topics_of_losses(network):
+    return sorted(loss.message_id.split(":")[2].removeprefix("g") for loss in network.losses())
+
+
 def limits(network):
     return [problem.reason for problem in node_of(network).problems() if problem.kind == "retained_limit"]
 
@@ -457,6 +461,42 @@ async def test_cleared_value_does_not_return_when_its_tombstone_is_deleted_after
         await asyncio.sleep(10)
         assert inspect_node(a.network).state.keys == keys
     assert await a.call(retained, a.network, "level") == []
+
+
+@pytest.mark.parametrize("allowed", ["rooms.hall", "rooms.lab"])
+@simulated
+async def test_new_policy_refuses_only_the_forbidden_ones_among_unread_values(mesh, allowed):
+    a, b = await mesh.pair()
+    for room in ("hall", "attic", "lab"):
+        await b.topic(f"rooms.{room}").publish(room, retain=True)
+        await asyncio.sleep(1)
+        # Values that only the store has arrive in one batch.
+        node_of(b).agent_manager.groups.forget_last_values(f"rooms.{room}")
+    reader = await a.register_agent(7)
+    async with node_of(a).retained.following(7, ["rooms.*"]):
+        await reader.join_group("rooms.*", last_values=True)
+    await asyncio.sleep(1)
+    rights = f'may.administer = true\nmay.publish = ["{allowed}"]\nmay.subscribe = ["rooms.*"]'
+    await a.apply_policy(f"[everyone]\n{rights}".encode())
+    await asyncio.sleep(1)
+    await b.topic(allowed).publish("new")
+    messages = [await anext(aiter(reader)) for _ in range(2)]
+    assert [(message.group, message.retained) for message in messages] == [(allowed, True), (allowed, False)]
+    assert topics_of_losses(a) == sorted({"rooms.attic", "rooms.hall", "rooms.lab"} - {allowed})
+
+
+@simulated
+async def test_late_subscriber_gets_values_in_batches_of_bounded_size_and_each_unread_one_is_a_loss(mesh):
+    a = await mesh.node("a")
+    topics = [f"rooms.{number}" for number in range(7)]
+    for topic in topics:
+        await a.topic(topic).publish(bytes(100_000), retain=True)
+    await asyncio.sleep(1)
+    reader = await a.register_agent(7)
+    await reader.join_group("rooms.*", last_values=True)
+    assert [batch.left for batch in node_of(a).plane.mailboxes[7].backlog] == [3, 3, 1]
+    await reader.close()
+    assert topics_of_losses(a) == topics
 
 
 @simulated

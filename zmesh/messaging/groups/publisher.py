@@ -54,7 +54,8 @@ from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.links.status_reports import UNKNOWN, MessageIdParts, report_with
-from zmesh.messaging.outbox import BYTES
+from zmesh.messaging.mailboxes.batches import Batch, NoCredit
+from zmesh.messaging.outbox import BYTES, ReceivedMessage
 from zmesh.messaging.protocol.frames import (
     BroadcastOptions,
     MessageReport,
@@ -64,7 +65,7 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import RetainedRequest, Withdrawal
-from zmesh.messaging.protocol.topics import TAIL_WAIT, PastTopic
+from zmesh.messaging.protocol.topics import PAGE_BYTES, RECORD_BYTES, TAIL_WAIT, PastTopic
 from zmesh.messaging.validation import (
     check_callback,
     check_encoding,
@@ -1061,9 +1062,21 @@ class Publisher:
 
     def deliver_retained(self, group: str, agent_id: int, last: int) -> None:
         """Deliver retained messages to a local agent: up to ``last`` from each topic that matches ``group``."""
-        for topic in self._topics.values():
-            if topic.matches(group):
-                topic.deliver_retained(agent_id, last)
+        mailbox = self._parts.mailboxes.get(agent_id)
+        if mailbox is None or not last:
+            return
+        topics = [topic for topic in self._topics.values() if topic.matches(group)]
+        # Topics share a batch, because a batch per topic would cost a late subscriber a third of its time.
+        page: list[ReceivedMessage] = []
+        size = 0
+        for topic in topics:
+            for message in topic.retained_for(agent_id, last):
+                page.append(message)
+                size += len(message.payload) + len(message.key) + RECORD_BYTES
+            if page and (size >= PAGE_BYTES or topic is topics[-1]) and not mailbox.closed:
+                mailbox.deliver(Batch(iter(page), len(page), NoCredit(), None, size // len(page), None))
+                page = []
+                size = 0
 
     def _offer_retained(self, node_id: str, control: RetainedRequest, _body: bytes | None) -> None:
         if (node_id, control.topic) not in self.conflating_publisher.buffers or not control.last:

@@ -40,7 +40,6 @@ from zmesh.messaging.groups.local_members import (
     group_of,
     id_prefix_of,
     opened_records,
-    retained_batch,
 )
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
 from zmesh.messaging.groups.retention import OnRetained
@@ -49,9 +48,8 @@ from zmesh.messaging.groups.topic_meter import TopicMeter
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.mailboxes.batches import NoCredit
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
-from zmesh.messaging.outbox import BYTES, AckWaiters, Origin, SendQueue
+from zmesh.messaging.outbox import BYTES, AckWaiters, Origin, ReceivedMessage, SendQueue, retained_messages
 from zmesh.messaging.protocol.frames import (
     SEALED,
     BroadcastOptions,
@@ -696,21 +694,18 @@ class PublishedTopic(SendQueue):
             parts.unicast.report_too_large(node_id, self.receipt_prefix, records[0].number, len(data))
             parts.links.link_to_node(node_id).add_repair(encode_retained(self.topic, replace(answer, records=[])))
 
-    def deliver_retained(self, agent_id: int, last: int) -> None:
-        """Deliver up to ``last`` of the most recent retained messages to a local agent.
+    def retained_for(self, agent_id: int, last: int) -> list[ReceivedMessage]:
+        """Return up to ``last`` of the most recent retained messages for a local agent.
 
         The agent's own messages are skipped. So are messages that the agent is about to receive anyway.
         """
-        mailbox = self._parts.mailboxes.get(agent_id)
         retained = self.retained
-        if mailbox is None or retained is None or not last:
-            return
+        if retained is None:
+            return []
         end = self._undelivered[0].first if self._undelivered else self.machine.next_record
         wanted = [r for r in retained.last_records(last) if r.number < end and r.from_agent != agent_id]
-        wanted = opened_records(self._runtime, self.origin, wanted)
-        if wanted:
-            origin = Origin(self.origin.node_id, self.origin.id_prefix, self.origin.group, is_retained=True)
-            mailbox.deliver(retained_batch(wanted, origin, NoCredit()))
+        origin = Origin(self.origin.node_id, self.origin.id_prefix, self.origin.group, is_retained=True)
+        return list(retained_messages(opened_records(self._runtime, origin, wanted), origin))
 
     # -- backpressure and receipts -------------------------------------------------------------------------------------
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from zmesh.base.limits import INITIAL_CREDIT_BYTES
 from zmesh.base.model import Overflow
 from zmesh.messaging.mailboxes.batches import Batch, CreditWindow, WaitingBatches
@@ -183,11 +185,16 @@ class Backlog:
             callback()
 
     def refuse(self, is_allowed: Callable[[ReceivedMessage], bool]) -> None:
-        """Drop the batches that are no longer allowed. All messages of a batch have the same sender."""
+        """Drop the messages that are no longer allowed. A batch has one sender and topic, unless it is retained."""
         for batch in list(self._queue):
             rest = list(batch.messages)
             batch.messages = iter(rest)
-            if rest and not is_allowed(rest[0]):
+            if rest and rest[0].retained:
+                if refused := [message for message in rest if not is_allowed(message)]:
+                    batch.messages = iter([*filter(is_allowed, rest), *refused])
+                    for message in self.take_out(batch, len(refused)):
+                        self._reporter.refused(replace(batch, messages=iter([message])))
+            elif rest and not is_allowed(rest[0]):
                 self.discard(batch)
                 self.stop_counting(batch, len(rest))
                 self.return_credit(batch, self._reporter.refused(batch))
