@@ -421,7 +421,7 @@ class WorkQueue:
         finished = self._assigned.ended(position.to_agent, position.priority, position.last)
         for span in finished:
             self._backlog.finished[span.to_agent] += span.length
-            self._spans.delete_acked(self._shipper.remove(span))
+            self._spans.delete_soon(self._shipper.remove(span))
         if finished:
             self._shipper.limit_prefetch(position.to_agent)
 
