@@ -71,4 +71,4 @@ async def test_queue_member_acknowledges_its_events_on_a_node_that_skips_no_empt
                         topic.publish(order, durable=True)
                         assert events.receive(60).value == order
                     count = len(mesh.registry.agents())
-                await until(lambda: len(mesh.registry.agents()) < count, "the subscription's agent is closed")
+                await until(lambda count=count: len(mesh.registry.agents()) < count, "the subscription is closed")
