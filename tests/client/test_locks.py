@@ -189,3 +189,14 @@ def test_ctrl_c_and_a_sudden_exit_leak_no_lock_and_a_fork_frees_none(make_worker
     node = make_worker()
     assert output_of(node, program) == ["False", "False"]
     node.do(node.network.coordinator.lock("door").acquire())
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_lock_that_the_policy_has_ended_names_the_missing_line(api, node, caplog):
+    lock = api.coordinator.lock("door", ttl_s=3, raise_if_lost=True).acquire()
+    node.do(node.network.apply_policy(b'[everyone]\nmay.read = [">"]\nmay.write = [">"]\n'))
+    lock.lost()
+    with pytest.raises(zmesh.LockLost, match=r'may\.lock = \["door"\]'):
+        lock.release()
+    assert "in time" not in caplog.text
+    assert "ttl_s" not in caplog.text

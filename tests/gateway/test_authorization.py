@@ -29,7 +29,7 @@ from zmesh.tools.node import run_line
 
 MOMENT_S = 0.1
 RIGHTS = ("ask shout", "ask slow", "publish to news", "subscribe to news", "read door", "write door", "read metrics")
-RIGHTS += ("offer page", "administer", "ask slower", "ask report", "ask pause", "offer 3")
+RIGHTS += ("offer page", "administer", "ask slower", "ask report", "ask pause", "offer 3", "watch news")
 OF_DESK = ("offer shout", "read other")
 ANY_TOKEN = ""  # it shows who is in the mesh, or concerns only the caller itself
 FILTERED = "filtered"  # it leaves out the key "door" without the right to read it
@@ -50,9 +50,9 @@ HTTP = {
     "POST /v1/stream/{to:path}": ("ask slow", "slow...", "8..."),
     "POST /v1/send/{to:path}": ("ask slow", "slow", "8?until=handled..."),
     "POST /v1/publish/{group:path}": ("publish to news", "news", "news?durable=true"),
-    "GET /v1/listen/{group:path}": ("subscribe to news", "news..."),
+    "GET /v1/listen/{group:path}": ("watch news", "news..."),
     "GET /v1/topics": (ANY_TOKEN, ""),  # test_topic_page.py shows what it leaves out
-    "GET /v1/tail": ("subscribe to news", "?pattern=news..."),
+    "GET /v1/tail": ("watch news", "?pattern=news..."),
     "GET /v1/state": (FILTERED, "", "?strong=true"),
     "GET /v1/watch": (FILTERED, "..."),
     "GET /v1/watch?": ("read door", "strong=true&prefix=door..."),
@@ -102,7 +102,8 @@ WEBSOCKET = {
     "hello?": ("offer 3", '{"agent_id": 3}'),
     "broadcast": ("send to everyone", "{}"),
     "publish": ("publish to news", '{"group": "news"}'),
-    "join": ("subscribe to news", '{"group": "news"}...', '{"group": "news", "queue": "q"}...'),
+    "join": ("watch news", '{"group": "news"}...'),
+    "join?": ("subscribe to news", '{"group": "news", "queue": "q"}...'),
     "leave": (ANY_TOKEN, '{"group": "news"}'),
     "serve": ("offer page", '{"name": "page"}...'),
     "presence": (ANY_TOKEN, "{}..."),
@@ -165,8 +166,8 @@ COMMAND = {
     "jobs unblock": ("ask report", "anna:one --function report"),
     "publish": ("publish to news", "news hi"),
     "say": ("publish to news", "#news hi"),
-    "listen": ("subscribe to news", "--group news"),
-    "join": ("subscribe to news", "news"),
+    "listen": ("watch news", "--group news"),
+    "join": ("watch news", "news"),
     "state list": (FILTERED, ""),
     "state watch": (FILTERED, ""),
     "state watch?": ("read door", "door --strong"),
@@ -319,8 +320,9 @@ def with_store(test):
 
 
 def without(right):
-    """An operator sees all jobs."""
-    lost = {FILTERED: ["read door"], "ask report": [right, "administer"]}.get(right, [right])
+    """An operator sees all jobs, and a subscriber may also watch."""
+    wider = {"ask report": [right, "administer"], "watch news": [right, "subscribe to news"]}
+    lost = {FILTERED: ["read door"], **wider}.get(right, [right])
     return [each for each in RIGHTS if each not in lost]
 
 

@@ -194,6 +194,8 @@ def summary_reports(findings: Sequence[Finding]) -> Iterable[Report]:
 
 
 async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIterator[Finding]:
+    from zmesh.node.network import node_of  # Deferred, so that ``zmesh --help`` does not load the library.
+
     store, dialled, discovered = await asyncio.gather(strong_store(network), dialling(network), discovery(network))
     found = members(network)
     nodes = {node.node_id: node for node in network.registry.nodes()}
@@ -214,7 +216,8 @@ async def _findings(network: AgentNetwork, addresses: Sequence[str]) -> AsyncIte
     of_jobs = [] if is_absent else await jobs(network)
     for finding in (*await problems(network, is_store_absent=is_absent), *of_jobs, *await unserved_groups(network)):
         yield finding
-    for finding in (*await other_policies(network), *await blocked_ports(network)):
+    outdated = [Finding(False, warning) for warning in node_of(network).policy.version_warnings()]
+    for finding in (*await other_policies(network), *outdated, *await blocked_ports(network)):
         yield finding
     wanted = None if network.is_alone else network.info().discovery.get("bootstrap", "").replace(",", " ").split()
     for incident in latest_incidents(network.past_incidents(), wanted):

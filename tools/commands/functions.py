@@ -29,7 +29,7 @@ from zmesh.errors import (
     UsageError,
 )
 from zmesh.gateway.schemas import alternatives, linked
-from zmesh.gateway.services.functions import describe_timeout
+from zmesh.gateway.services.functions import denial_of, describe_timeout
 from zmesh.gateway.services.jobs import ClientJobs, SpawnOptions
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -266,6 +266,8 @@ async def _described(context: CommandContext, name: str) -> FunctionInfo:
         await context.wait_for_sync()
     for info in await context.network.functions(name):
         return info
+    if denial := denial_of(context.network, name):
+        raise denial
     if any("function" in each.metadata for each in context.network.registry.agents(capability=name)):
         raise PeerError(f"the nodes that serve {name!r} are not responding: run 'zmesh doctor' to find out why")
     if context.has_agent(Capability(name)):

@@ -141,7 +141,7 @@ class IncidentKind(enum.StrEnum):
     POLICY_NOT_UNDERSTOOD = "policy_not_understood"
     """A new policy needs a newer zmesh, so the old policy applies."""
     PAUSED_BY_POLICY = "paused_by_policy"
-    """A watch or subscription is paused, because the policy forbids it."""
+    """A function, actor, subscription or watch is paused, because the policy forbids it."""
 
     # The audit log
     AUDIT_FAILED = "audit_failed"

@@ -336,7 +336,7 @@ class Coordination(Locks):
             self._processes.has_ended,
             self._runtime,
         )
-        if factory is not None:
+        if factory is not None and cls is not KeyRouter:  # A forbidden actor is paused instead.
             self._runtime.access.check(Act.OFFER, name)
         self._keyed[name] = keyed
         self._watch_nodes_once()
@@ -449,7 +449,7 @@ async def start_router(
 ) -> tuple[KeyRouter, Agent]:
     """Host keyed agents like ``Coordination.keyed``, but pass their requests to ``handler``.
 
-    Returns the router, and the agent that receives the requests. Raises the same errors as ``keyed``.
+    Returns the router, and the agent that receives the requests. Raises ``UsageError``.
     """
     if name in coordination._keyed:
         raise UsageError(

@@ -364,7 +364,7 @@ class Singleton:
                 adaptive_lease = await self._begin(term)
                 failure = await self._hold(term, adaptive_lease)
             except NetworkError as error:
-                if isinstance(error, MinorityPartition):
+                if isinstance(error, MinorityPartition) or (isinstance(error, Refused) and self._is_known.done()):
                     self._report_blocked(self._store.absence or str(error))
                 if self._is_known.done():
                     await retry.pause(error)

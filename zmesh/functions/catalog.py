@@ -19,6 +19,7 @@ from zmesh.base.model import Capability, NodeStatus
 from zmesh.errors import InvalidArguments, NetworkError, RequestTimeout, UnknownAgent, UnknownFunction, UsageError
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
+from zmesh.messaging.denials import why_denied
 from zmesh.messaging.pending_requests import DEADLINE, without_deadline
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
@@ -141,8 +142,13 @@ class Catalog:
         new = {each.node_id for each in self.workers(name) if abs(now_ms - each.since_ms) < 1000 * within_s}
         return any(self._registry.table.nodes[node_id].status is NodeStatus.ACTIVE for node_id in new)
 
+    def denied(self, name: str) -> UnknownFunction | None:
+        """The error for a function that has no worker, if that is because the policy has paused one."""
+        reason = why_denied(self._runtime, self._registry, name)
+        return UnknownFunction(f"the function {name!r:.200} is paused, because {reason}") if reason else None
+
     def unknown(self, name: str) -> UnknownFunction:
-        error = unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
+        error = self.denied(name) or unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
         why = self._registry.table.why_missing()
         if why:
             error = UnknownFunction(f"{error} ({why})")

@@ -45,6 +45,7 @@ from zmesh.errors import (
     UnknownAgent,
     UsageError,
 )
+from zmesh.messaging.denials import Denials
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.durable.service import DurableMessages
@@ -524,6 +525,7 @@ class Agent:
         """
         self._manager.check_open(self)
         await self._groups.leave(self, group)
+        self._manager.denials.leave(self.agent_id, group)
         await self._manager.recipients.announce_membership(self, group, None, is_present=False)
 
     @property
@@ -722,6 +724,7 @@ class AgentManager:
             runtime, registry, self.router, plane.requests, plane.dispatcher.delivery_status, self._append
         )
         self.groups = Groups(plane, signer, self.queues, self.announce, own_record, peers)
+        self.denials = Denials(runtime, registry, self.groups)
         self.pacer = SendPacer(plane, self.groups.publisher)
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}
@@ -933,6 +936,7 @@ class AgentManager:
         self._announcing = None
         self._announced_at = self._runtime.clock()
         self._agents_changed(self.records())
+        self.denials.reconcile()
 
     def forget_routes(self) -> None:
         """Discard all cached routes and access decisions, because the mesh has changed."""
@@ -953,6 +957,7 @@ class AgentManager:
         self.forget_routes()
         self.groups.policy_changed()
         self._mailboxes.policy_changed()
+        self.denials.reconcile()
 
     def _on_mailbox_full(self, agent_id: int) -> None:
         """Drop the cached routes to an agent whose mailbox is full, so that senders take the slow path and wait."""

@@ -163,7 +163,7 @@ class Administrator:
             status.missing, "refused", "has not applied the policy: run 'zmesh doctor' for the reason"
         )
         warnings = await self._inventory.warnings() if text else ()
-        return replace(status, reach=reach, warnings=warnings)
+        return replace(status, reach=reach, warnings=(*warnings, *self._policy.version_warnings()))
 
     def _policy_changed(self) -> None:
         if term_of(self._policy.number):

@@ -247,6 +247,8 @@ class AgentNetwork(RemoteFactory, Messenger):
     ) -> Agent:
         """Serve a function, a subscriber or an actor on this node: ``await network.serve(greet)``.
 
+        If the access policy forbids it, it is paused until a policy allows it, and ``problems`` names the missing rule.
+
         Args:
             function: A function, bound method or generator, a ``@zmesh.subscriber``, or a ``@zmesh.actor`` class. A
                 plain ``def`` runs in its own threads. An actor takes no option except ``middleware``.
@@ -267,14 +269,10 @@ class AgentNetwork(RemoteFactory, Messenger):
             if any(option is not None for option in (name, concurrency, agent_id, health)):
                 raise UsageError(f"{actor.name} is an actor, for which serve() has only the option middleware=")
             warn_of_subscribers_in_actor(function)
-            host = await self._functions.serve_actor(function, actor, middleware)
-            self._node_on_loop.policy.warn_of([str(options.name) for _, options in actor.methods])
-            return host
+            return await self._functions.serve_actor(function, actor, middleware)
         if subscriber_options_of(function) is not None:
             return await serve_subscriber(self, function, agent_id, health, middleware, name, concurrency)
-        agent = self._functions.serve(function, name, concurrency, agent_id, health, middleware)
-        self._node_on_loop.policy.warn_of(agent.capabilities)
-        return agent
+        return self._functions.serve(function, name, concurrency, agent_id, health, middleware)
 
     def _remote_for(self, callee: Callee, options: CallOptions) -> BaseRemote:
         return remote_for(LocalCalls(self._functions, callee, options))
@@ -344,7 +342,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             AgentExists: This node already has an agent with that id.
             ConfigurationError: An argument is invalid.
         """
-        agent = self._node_on_loop.agent_manager.register(
+        return self._node_on_loop.agent_manager.register(
             agent_id,
             capabilities,
             handler,
@@ -356,8 +354,6 @@ class AgentNetwork(RemoteFactory, Messenger):
             payload_views=payload_views,
             concurrency=concurrency,
         )
-        self._node_on_loop.policy.warn_of(agent.capabilities)
-        return agent
 
     async def unregister_agent(self, agent_id: int) -> None:
         """Remove an agent of this node from the mesh. Raises ``UnknownAgent``, ``NotJoined``."""

@@ -108,6 +108,7 @@ from zmesh.security.crypto.keys import (
 from zmesh.security.crypto.tls_certificates import is_local
 from zmesh.security.encryption_at_rest import EncryptedFiles, check_key, encrypt_mesh
 from zmesh.security.policy.dry_run import split_text
+from zmesh.security.policy.parser import restore_new_rules
 from zmesh.security.protocol.chains import (
     MAX_DELEGATED_LIFE_MS,
     NAME_PATTERN,
@@ -193,7 +194,7 @@ class Keystore:
     def policy(self) -> bytes:
         """Return the text of the latest policy that this machine knows. An empty result means no restrictions."""
         policy = self.rulings().policy
-        return split_text(policy.order.text)[0] if policy is not None else b""
+        return restore_new_rules(split_text(policy.order.text)[0]) if policy is not None else b""
 
     def open_rulings(self) -> Rulings:
         """Load a new, uncached copy of the CA's signed decisions.

@@ -12,6 +12,7 @@ from zmesh.errors import UsageError
 from zmesh.messaging.validation import checked_group, checked_queue
 
 NO_JOURNAL: Final = "durable events are stored on a node's disk, which a client lacks: start zmesh-node on this machine"
+FORBIDDEN_GAP: Final = "because the mesh policy did not allow this node to subscribe at the time"
 # The topic, the payload, its encoding, the key, whether it was retained, and the id if the event is durable.
 EncodedEvent = tuple[str, bytes, int, str, bool, str]
 
@@ -99,6 +100,8 @@ class EventBatch(Struct, omit_defaults=True):
     """The first batch names the subscription's agent, unless the node runs version 0.6."""
     sources: list[tuple[int, str, int, str]] = []
     """Runs of consecutive events: their count, publisher, time and classes. A node of version 0.6 sends none."""
+    was_forbidden: bool = False
+    """The policy is why events were missed. A node of version 0.6 does not say so."""
 
 
 class EventRejection(Struct):

@@ -21,9 +21,8 @@ from zmesh.errors import NetworkError
 from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.outbox import Origin, ReceivedMessage
-from zmesh.security.policy.rules import Act
 from zmesh.topics.backend import SubscribeOptions
-from zmesh.topics.local import join
+from zmesh.topics.local import join_when_allowed
 
 logger = logging.getLogger("zmesh.topics")
 
@@ -124,13 +123,12 @@ class Handover:
         self._pause_timer: asyncio.TimerHandle | None = None
 
     async def start(self, node: NodeParts, agent: Agent, function: str = "") -> None:
-        """Subscribe the agent, unless it has to wait for its predecessor. Raises ``Refused``."""
+        """Subscribe the agent, unless it has to wait for its predecessor."""
         self._node = node
         self._agent = agent
         self._function = function
         self._mailbox = node.plane.mailboxes[agent.agent_id]
         if self.has_predecessor:
-            node.plane.runtime.access.check(Act.SUBSCRIBE, self.subscription.topic, agent.agent_id)
             self._mailbox.pause()
         if not self.has_predecessor or follows_state(self.subscription):
             await self._subscribe()
@@ -197,7 +195,7 @@ class Handover:
     async def _subscribe(self) -> None:
         if not self._is_subscribed:
             self._is_subscribed = True
-            await join(self._node, self._agent, self.subscription, self._function, self.former_pattern)
+            await join_when_allowed(self._node, self._agent, self.subscription, self._function, self.former_pattern)
 
     async def _unsubscribe(self) -> None:
         self._is_subscribed = False

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable
+from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -164,18 +165,26 @@ async def join(
         await agent.join_group(options.topic, queue=options.queue, newest=options.newest)
 
 
+async def join_when_allowed(
+    node: NodeParts, agent: Agent, options: SubscribeOptions, function: str, former_pattern: str | None = None
+) -> None:
+    """Like ``join``, for a served subscriber, which is paused instead of refused while the policy forbids it."""
+    start = partial(join, node, agent, options, function, former_pattern)
+    await node.agent_manager.denials.join_when_allowed(agent.agent_id, options.topic, options.queue, start)
+
+
 class MailboxReader:
     """Takes the events of one subscription from its mailbox, and knows where among them the gaps are."""
 
     def __init__(self, mailbox: Mailbox) -> None:
         self._mailbox = mailbox
         self._taken = 0
-        # For each gap, how many messages the mailbox had received before it, and how many are missing.
-        self._gaps: deque[tuple[int, int]] = deque()
+        # For each gap, how many messages the mailbox had received before it, and what is missing.
+        self._gaps: deque[tuple[int, MissedMessages]] = deque()
 
     def record_gap(self, missed: MissedMessages) -> None:
         if missed.group is not None:
-            self._gaps.append((self._mailbox.delivered, missed.count))
+            self._gaps.append((self._mailbox.delivered, missed))
 
     async def next_message(self) -> ReceivedMessage | None:
         """Wait for a published message. Every agent also receives broadcasts, which are dropped here."""
@@ -189,10 +198,11 @@ class MailboxReader:
                 return cast("ReceivedMessage | None", message)
 
     def batch_from(self, first: ReceivedMessage, *, is_alone: bool) -> EventBatch:
-        missed = 0
+        result = EventBatch()
         while self._gaps and self._gaps[0][0] < self._taken:
-            missed += self._gaps.popleft()[1]
-        result = EventBatch(missed=missed)
+            _, gap = self._gaps.popleft()
+            result.missed += gap.count
+            result.was_forbidden |= gap.was_forbidden
         _add_event(result, first, first.message_id if first.is_durable else "")
         if not is_alone:
             self._add_waiting(result, BATCH_BYTES - len(first.payload))

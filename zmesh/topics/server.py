@@ -25,9 +25,10 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import Handler, is_coroutine_function
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.registry.health import HealthCheck
+from zmesh.topics.backend import FORBIDDEN_GAP
 from zmesh.topics.class_names import decode_event
 from zmesh.topics.decorator import SubscriberOptions, subscriber_options_of
-from zmesh.topics.local import QUEUE_LIMIT, join, queue_member_id, report_stalls
+from zmesh.topics.local import QUEUE_LIMIT, join_when_allowed, queue_member_id, report_stalls
 from zmesh.topics.topic import Event
 
 if typing.TYPE_CHECKING:
@@ -100,7 +101,7 @@ class SubscriberServer:
         self._agent.on_missed(self._report_gap)
         try:
             if self._handover is None:
-                await join(self._node, self._agent, subscription, self._qualified_name())
+                await join_when_allowed(self._node, self._agent, subscription, self._qualified_name())
             else:
                 await self._handover.start(self._node, self._agent, self._qualified_name())
         except BaseException:
@@ -116,7 +117,8 @@ class SubscriberServer:
     def _report_gap(self, missed: MissedMessages) -> None:
         if missed.group is not None:
             self._has_gap = True
-            logger.warning("the subscriber %s has missed %d events of %r", self.name, missed.count, missed.group)
+            why = f", {FORBIDDEN_GAP}" if missed.was_forbidden else ""
+            logger.warning("the subscriber %s has missed %d events of %r%s", self.name, missed.count, missed.group, why)
 
     async def _handle(self, message: ReceivedMessage) -> None:
         handover = self._handover

@@ -22,6 +22,7 @@ from zmesh.messaging.validation import check_seconds, checked_group, checked_gro
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
     CLEAR,
+    FORBIDDEN_GAP,
     NO_JOURNAL,
     PLAIN,
     RETAIN,
@@ -407,10 +408,11 @@ class Subscription(Generic[T]):
         if batch.missed:
             self.missed += batch.missed
             self._has_gap = True
-            self._warn(
-                f"has missed {batch.missed:,} events, because it was read too slowly or the network was interrupted: "
-                "subscribe with newest=True to skip old events, or publish with durable=True to keep them all"
+            too_slow = (
+                "because it was read too slowly or the network was interrupted: subscribe with newest=True to skip old "
+                "events, or publish with durable=True to keep them all"
             )
+            self._warn(f"has missed {batch.missed:,} events, {FORBIDDEN_GAP if batch.was_forbidden else too_slow}")
 
     def _warn(self, text: str) -> None:
         import logging  # Clients start faster without it.

@@ -149,3 +149,31 @@ async def test_a_plain_handler_exchanges_values_with_a_python_call_and_bytes_wit
     request = asyncio.ensure_future((await desk.network.register_agent()).request(zmesh.Capability("add"), b"\x80"))
     await client.send(op="answer", id=(await next_call(client))["id"], text="7")
     assert (await request).payload == b"7"
+
+
+@pytest.mark.parametrize("party", ["desk", "the role guest"])
+@at_desk
+async def test_function_that_the_policy_forbids_is_paused_and_everybody_is_told_the_missing_line(desk, party):
+    def paused():
+        return [each.reason for each in desk.network.problems() if each.kind == "paused_by_policy"]
+
+    desks = b'[desks]\nnodes = ["desk"]\nmay.ask = [">"]\nmay.offer = ["shout", "%b"]\n'
+    guests = b'[guests]\nroles = ["guest"]\nmay.offer = ["%b"]\n'
+    if party == "desk":
+        await desk.network.apply_policy(desks % b"other" + guests % b"add")
+    client = await Client(desk).begin(token=desk.token(roles=["guest"]))
+    assert (await client.ask("serve", name="add"))["op"] == "serving"
+    if party != "desk":
+        await desk.network.apply_policy(desks % b"add" + guests % b"other")
+    await asyncio.sleep(0.1)
+    reason = f'does not allow {party} to offer add: it needs the line may.offer = ["add"]'
+    assert [reason in each for each in paused()] == [True]
+    with pytest.raises(zmesh.UnknownFunction) as caught:
+        await desk.network.remote(add)(3, 4)
+    assert reason in str(caught.value)
+    status, body = await desk.call("POST", "/v1/request/add", desk.token(), b"{}")
+    assert (status, json.dumps(reason)[1:-1] in body.decode()) == (404, True)
+    await desk.network.apply_policy(desks % b"add" + guests % b"add")
+    await asyncio.sleep(0.1)
+    assert paused() == []
+    await answered(client, desk.network.remote(add)(3, 4), {"text": "7"})

@@ -308,6 +308,20 @@ async def test_a_key_has_only_the_rights_of_its_token(front):
     assert not any(front.tokens.find(key.decode(), now_ms()) for key in keys.values())
 
 
+@pytest.mark.parametrize("terms", [{"may": ["watch news"]}, {"roles": ["screen"]}])
+@with_frontend
+async def test_a_key_that_may_watch_cannot_join_a_queue_group(front, terms):
+    policy = b'[a]\nnodes = ["desk"]\nmay.do = "everything"\n[b]\nroles = ["screen"]\nmay.watch = ["news"]\n'
+    await front.network.apply_policy(policy)
+    keys = front.keys("wall", **terms)
+    member = front.program(keys)
+    await member.send(b"MDPC02", b"\x01", b"zmesh.subscribe", {"topic": "news", "queue": "workers"})
+    assert (await member.receive())[-3:-1] == [ERROR, b"Refused"]
+    screen = await front.program(keys).subscribe("news")
+    await front.network.topic("news", int).publish(7)
+    assert (await screen.part())["value"] == 7
+
+
 @with_frontend
 async def test_revoking_a_key_ends_only_its_subscriptions_and_functions(front, caplog):
     keys = front.keys("old")

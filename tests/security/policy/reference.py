@@ -24,6 +24,7 @@ KEYS = {
     "send-to": Act.SEND,
     "publish-to": Act.PUBLISH,
     "subscribe-to": Act.SUBSCRIBE,
+    "watch": Act.WATCH,
     "read": Act.READ,
     "write": Act.WRITE,
     "lock": Act.LOCK,
@@ -83,7 +84,8 @@ class Reference:
             if may.get("do") == "everything" or (act is Act.ADMINISTER and may.get("administer")):
                 return True
             for key, listed in may.items():
-                if KEYS.get(key) is act and any(is_covered(pattern, target) for pattern in listed):
+                is_relevant = KEYS.get(key) is act or (act is Act.WATCH and key == "subscribe-to")
+                if is_relevant and any(is_covered(pattern, target) for pattern in listed):
                     return True
         return False
 

@@ -8,7 +8,14 @@ from pathlib import Path
 import pytest
 
 from zmesh.errors import ConfigurationError
-from zmesh.security.policy.parser import PolicyError, read_policy
+from zmesh.security.policy.parser import (
+    MAX_POLICY_BYTES,
+    NEW_RULE,
+    PolicyError,
+    comment_out_new_rules,
+    read_policy,
+    restore_new_rules,
+)
 from zmesh.security.policy.rules import Act
 from zmesh.security.policy.sentences import ask_policy, parse_sentence
 
@@ -96,7 +103,7 @@ def test_administration_and_everything_are_given_in_words_alone() -> None:
     assert problems('[a]\nroles = ["a"]\nmay.administer = false\n')[0][0] == 3
     assert problems('[a]\nroles = ["a"]\nmay.do = true\n')[0][0] == 3
     policy = read_policy(b'[a]\nroles = ["a"]\nmay.do = "everything"\n')
-    assert {grant.act for grant in policy.grants} == set(Act)
+    assert {grant.act for grant in policy.grants} == set(Act) - {Act.WATCH}  # ``SUBSCRIBE`` includes it.
 
 
 ALL = '[everyone]\nmay.do = "everything"\n'
@@ -229,3 +236,41 @@ def test_what_may_be_asked_in_part_is_no_example_of_what_may_not(tmp_path: Path)
         (16, "the example 'guests may not ask clean' fails: line 15 says that guests may send to robots")
     ]
     assert read_policy(text.encode(), is_signed=True).examples == 1  # an earlier version has put it in force
+
+
+WATCHERS = """screens.may.watch = "a"
+screens.roles = ["screen"]
+[walls]
+roles = ["wall"]
+may."watch" = [  # a comment
+  "b",
+  "c.>"
+]
+may.publish-to = ["watch"]
+[panels]
+roles = ["panel"]
+[panels.may]
+watch = ["d"]"""
+
+
+@pytest.mark.parametrize("start", [b"", b"\xef\xbb\xbf"])
+@pytest.mark.parametrize("ending", ["\n", "\r\n", "\r"])
+def test_watch_rules_are_comments_for_earlier_versions(start: bytes, ending: str) -> None:
+    text = start + WATCHERS.replace("\n", ending).encode()
+    signed = comment_out_new_rules(text)
+    assert (restore_new_rules(signed), comment_out_new_rules(signed)) == (text, signed)
+    assert read_policy(signed).grants == read_policy(text).grants
+    assert list(map(str, read_policy(signed.replace(NEW_RULE, b"# ")).grants)) == ["walls may publish to watch"]
+
+
+def test_watch_rule_that_earlier_versions_could_not_skip_is_an_error() -> None:
+    assert "its own line" in problems('[everyone]\nmay = { watch = ["a"], publish-to = ["a"] }\n')[0][1]
+    assert "nothing to watch" in problems('[everyone]\nmay.watch = ["a"]\n')[0][1]
+    with pytest.raises(PolicyError, match="at most"):
+        comment_out_new_rules(f"{WATCHERS}\n".encode().ljust(MAX_POLICY_BYTES, b"#"))
+
+
+def test_subscribing_includes_watching_but_not_the_reverse() -> None:
+    examples = ["a may watch x", "a may not subscribe to x", "a may watch y.z", "a may not watch z"]
+    text = f'[a]\nroles = ["a"]\nmay.watch = ["x"]\nmay.subscribe-to = ["y.>"]\nexamples = {examples}\n'
+    assert read_policy(text.encode()).examples == 4

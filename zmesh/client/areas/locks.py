@@ -13,7 +13,7 @@ from msgspec import Struct
 
 from zmesh.base.process.portability import clock_with_sleep
 from zmesh.client.sender import BlockingSender, ReplyStream, RequestSender, run_blocking
-from zmesh.errors import LockLost, NetworkError, PeerLost, RequestTimeout, UsageError
+from zmesh.errors import LockLost, NetworkError, PeerLost, Refused, RequestTimeout, UsageError
 from zmesh.node.clients.messages import Op, Options, decode
 from zmesh.node.clients.state_messages import state_request
 from zmesh.state.api.locks import IN_USE, Locks, LockSettings
@@ -47,6 +47,9 @@ class AttachedLocks:
         return AttachedLock(self._sender, settings)
 
 
+NOT_RENEWED: Final = "no node could renew its lease in time"
+
+
 class AttachedLock:
     """A client's ``LockBackend``.
 
@@ -62,6 +65,7 @@ class AttachedLock:
         self._sender = sender
         self._settings = settings
         self._name = settings.prefix.split("/")[1]
+        self._denial = ""
         self._in_use = threading.Lock()
         self._lease: _Lease | None = None
         self._wait_for_follower: Callable[[], Awaitable[object]] | None = None
@@ -77,6 +81,9 @@ class AttachedLock:
     def is_lost(self) -> bool:
         return not self.held_until
 
+    def why_denied(self) -> str:
+        return self._denial
+
     async def lost(self) -> None:
         while self._wait_for_follower is not None and not self.is_lost:
             await self._wait_for_follower()
@@ -91,6 +98,7 @@ class AttachedLock:
             stream = self._sender.open(request)
             fence, ends_at = await self._wait_for_grant(stream)
             lost_fences.discard(fence)
+            self._denial = ""
             self.fence = fence
             self.fencing_token = fence.revision
             self._lease = _Lease(fence, ends_at, os.getpid())
@@ -116,14 +124,16 @@ class AttachedLock:
     async def _follow(self, stream: ReplyStream, lease: _Lease) -> None:
         """Read the renewals until the lock is released or lost."""
         try:
-            with suppress(NetworkError):
+            try:
                 while await self._read_renewals(stream, lease) and self._lease is lease:
                     lease.is_resuming = True
                     await stream.aclose()
                     stream = self._resume(lease)
+            except NetworkError as error:
+                self._denial = str(error) if isinstance(error, Refused) else ""
             if self._lease is lease:
                 lost_fences.add(lease.fence)
-                logger.warning("the lock %r is lost: no node could renew its lease in time", self._name)
+                logger.warning("the lock %r is lost: %s", self._name, self._denial or NOT_RENEWED)
         finally:
             lease.is_lost = True
             await stream.aclose()

@@ -121,7 +121,7 @@ class KeyedHost:
                 self.reconcile()
                 await term.lost()
                 logger.warning(
-                    "this node could not renew its lease, so it has stopped its keyed agents (virtual actors) of %r",
+                    "this node has lost its lease, so it has stopped its keyed agents (virtual actors) of %r",
                     self._name,
                 )
             except NetworkError as error:

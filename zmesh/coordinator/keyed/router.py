@@ -9,7 +9,8 @@ from zmesh.coordinator.keyed.client import ABSENT_S, WAIT_S, KeyedAgents
 from zmesh.coordinator.keyed.runner import KeyedRunner
 from zmesh.coordinator.keyed.table import slot_of
 from zmesh.coordinator.keyed.turns import Cycle, DeadlockProbe
-from zmesh.errors import InternalError, MinorityPartition, UnknownAgent
+from zmesh.errors import InternalError, MinorityPartition, Refused, UnknownAgent
+from zmesh.messaging.agent import Agent
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.strong.store import StrongStore
 
@@ -29,6 +30,11 @@ class KeyRouter(KeyedAgents):
     @property
     def store(self) -> StrongStore:
         return self._store
+
+    async def begin(self, agent: Agent, *, is_resting: bool) -> None:
+        """A refusal is not raised. The table and the host try again whenever the policy changes."""
+        with suppress(Refused):
+            await super().begin(agent, is_resting=is_resting)
 
     def owner_of(self, key: bytes) -> int:
         """The agent that receives the requests for a key, or 0 if no live node owns the key."""

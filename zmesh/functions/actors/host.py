@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from types import MethodType
 from typing import Any, Final, NamedTuple
@@ -45,9 +46,11 @@ from zmesh.functions.encoding import PACKED_MARK
 from zmesh.functions.middleware import MiddlewareChain
 from zmesh.functions.server import BROADCAST, FunctionServer, MakeContext
 from zmesh.messaging.agent import Agent
+from zmesh.messaging.denials import mark_denied
 from zmesh.messaging.mailboxes.handlers import CANCELLED
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.pending_requests import STORE_FULL_DETAILS
+from zmesh.security.policy.rules import Act
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 
@@ -113,6 +116,7 @@ class ActorHost:
             server = MethodServer(MethodType(function, cls), marks, self._runtime, context, network, middleware)
             self._methods[server.name] = _Method(server, marks.read_only)
         self.agents: dict[FunctionServer, Agent] = {}
+        self._denial = ""  # why the policy does not let this node serve the actor
 
     async def start(self) -> Agent:
         """Take a share of the keys, and announce the methods. Closing the returned agent stops both."""
@@ -132,11 +136,27 @@ class ActorHost:
         except NetworkError:
             await self._agent.close()
             raise
+        self._runtime.access.on_policy.append(self._apply_policy)
+        self._apply_policy()
         return self._agent
+
+    def _apply_policy(self) -> None:
+        """Withdraw the methods while this node may not offer the actor, since it can neither run nor forward calls."""
+        access = self._runtime.access
+        is_allowed = access.may_offer(self._runtime.node_id, self.name)
+        denial = "" if is_allowed else access.explain(self._runtime.node_id, Act.OFFER, self.name)
+        if denial != self._denial:
+            self._denial = denial
+            for server, agent in self.agents.items():
+                with suppress(NetworkError):  # The agent may be closed.
+                    agent.capabilities = [server.name] if is_allowed else []
+                    mark_denied(agent.metadata, self.name, denial)
 
     async def _stop_when_closed(self) -> None:
         async for _ in self._node.registry.watch():
             if self._agent.agent_id not in self._node.plane.mailboxes:
+                with suppress(ValueError):  # The start has failed.
+                    self._runtime.access.on_policy.remove(self._apply_policy)
                 for agent in self.agents.values():
                     await agent.close()
                 await stop_router(self._node.coordination, self._router)
@@ -156,6 +176,8 @@ class ActorHost:
         call = ActorCall(key, message.sender_node or "", method.is_read_only)
         waiting_since = None
         while True:
+            if self._denial:
+                raise self._not_applied(call, UnknownAgent(self._denial))
             owner = self._router.owner_of(encoded_key)
             try:
                 if owner == self._agent.agent_id:

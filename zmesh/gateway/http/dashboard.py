@@ -230,7 +230,7 @@ async def topics(request: Request, params: TopicParams) -> Response:
 @operation("GET", "/v1/tail", TailParams, {"messages": TailBatch})
 async def tail(request: Request, params: TailParams) -> Response:
     """Watch summaries of a topic's messages without slowing its publishers. The first event confirms the start."""
-    caller_of(request).check(Act.SUBSCRIBE, params.pattern)
+    caller_of(request).check(Act.WATCH, params.pattern)
     return await event_stream(request, _tail_events(request, params))
 
 

@@ -424,7 +424,7 @@ async def publish(request: Request, params: PublishParams) -> Response:
 async def listen(request: Request, params: ListenParams) -> Response:
     """Receive the messages that are published to a group, or to all groups that match a pattern: ``sensors.>``."""
     group = request.path_params["group"]
-    caller_of(request).check(Act.SUBSCRIBE, group)
+    caller_of(request).check(Act.WATCH, group)
     return await event_stream(request, _group_events(request, group, params))
 
 

@@ -39,6 +39,7 @@ TOKEN_POLL_S: Final = 1.0
 # This many revoked tokens are remembered, so that the audit log can name them.
 MAX_REVOKED: Final = 1000
 SUBSCRIBE: Final = "subscribe to"
+WATCH: Final = "watch"
 # This matches the names that ``zmesh token`` generates when the user does not name a token.
 GENERATED_NAME: Final = re.compile(r"token-\d+")
 NODE_RULE: Final = "the rights of the gateway's machine"
@@ -106,7 +107,7 @@ class ClientRights:
         The node checks other actions itself, but checks a subscription only at the start. This method lets the gateway
         end a running subscription when a new policy forbids it.
         """
-        return act != SUBSCRIBE or self.network.allows_roles(None, zmesh.security.Act(act), target)
+        return act not in (SUBSCRIBE, WATCH) or self.network.allows_roles(None, zmesh.security.Act(act), target)
 
     def decide(self, act: str, target: str | int) -> None:
         """Raise ``Refused`` if the action is forbidden.
@@ -117,7 +118,7 @@ class ClientRights:
             try:
                 self.network.check_roles(None, zmesh.security.Act(act), target)
             except Refused as error:
-                self._record(error, "node", f"{act} {target}", NODE_RULE)
+                self._record(error, "node", _described(act, target), NODE_RULE)
                 raise
 
     def check(self, act: str, target: str | int) -> None:
@@ -256,7 +257,7 @@ class Caller(ClientRights):
 
     def decide(self, act: str, target: str | int) -> None:
         if self._limits is not None and not self._is_within_limits(act, target):
-            what = f"{act} agent {target}" if isinstance(target, int) else f"{act} {target}"
+            what = _described(act, target)
             text = (
                 f"the token {self.name!r} does not allow you to {what}: create one with {_missing_right(act, target)}"
             )
@@ -268,7 +269,7 @@ class Caller(ClientRights):
                 # ``check_roles`` has already written this refusal to the audit log.
                 self._record(error, "policy")
                 raise
-        if act == SUBSCRIBE:
+        if act in (SUBSCRIBE, WATCH):
             super().decide(act, target)
 
     def _is_within_limits(self, act: str, target: str | int) -> bool:
@@ -323,11 +324,21 @@ class Caller(ClientRights):
         return stop_both
 
 
+def act_to_join(queue: str | None) -> str:
+    """Return the permission that a subscription needs: in this queue group, or in none."""
+    return WATCH if queue is None else SUBSCRIBE
+
+
+def _described(act: str, target: str | int) -> str:
+    return f"{act} agent {target}" if isinstance(target, int) else f"{SUBSCRIBE if act == WATCH else act} {target}"
+
+
 def _missing_right(act: str, target: str | int) -> str:
     """Return the option of ``zmesh token`` that would allow an action."""
     if isinstance(target, int):
         return "--may 'ask CAPABILITY', for a capability of this agent"
-    return f"--may {shlex.quote(act if act == 'administer' else f'{act} {target}')}"
+    option = f"--may {shlex.quote(act if act == 'administer' else f'{act} {target}')}"
+    return f"{_missing_right(SUBSCRIBE, target)}, or the narrower {option}" if act == WATCH else option
 
 
 def _advice(frontend: Frontend) -> str:

@@ -137,7 +137,7 @@ async def function_named(rights: ClientRights, name: str) -> FunctionInfo:
     rights.check(ASK, name)
     for info in filter(_is_well_formed, await rights.network.functions(name)):
         return info
-    if function_at(rights.network, Capability(name)) is not None:
+    if function_at(rights.network, Capability(name)) is not None and not denial_of(rights.network, name):
         raise UnknownFunction(
             f"cannot get the schema of {name!r}: no worker is responding, or {rights.network.node_id} is not allowed "
             "to call it"
@@ -148,7 +148,14 @@ async def function_named(rights: ClientRights, name: str) -> FunctionInfo:
 def unknown_function(rights: ClientRights, name: str) -> UnknownFunction:
     """The error for a name that nobody serves, with the nearest ones that the caller may ask."""
     advice = suggestions(rights, name, _served(rights)) + _one_way_hint(rights)
-    return UnknownFunction(f"no node serves the function {name!r:.200}{advice}")
+    return denial_of(rights.network, name) or UnknownFunction(f"no node serves the function {name!r:.200}{advice}")
+
+
+def denial_of(network: AgentNetwork, name: str) -> UnknownFunction | None:
+    """The error for a function that has no worker, if that is because the policy has paused one."""
+    from zmesh.node.network import functions_of  # ``zmesh mcp`` starts before the node is imported.
+
+    return functions_of(network).catalog.denied(name)
 
 
 def _one_way_hint(rights: ClientRights) -> str:
@@ -194,6 +201,8 @@ def with_suggestions(rights: ClientRights, capability: str, error: NetworkError)
     known = {name for agent in present for name in agent.capabilities}
     if capability in known and ALL_KNOWN not in str(error):  # it says why its agents get no work
         return error
+    if denial := denial_of(rights.network, capability):
+        return UnknownAgent(str(denial))
     why = _one_way_hint(rights) or (ALONE_HINT if rights.network.registry.has_met_nobody else "")
     return UnknownAgent(
         f"no active agent has the capability {capability!r:.200}{suggestions(rights, capability, known)}{why}"

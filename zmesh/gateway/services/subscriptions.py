@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from zmesh.base.wildcards import matches
 from zmesh.errors import HandledElsewhere, NetworkError, Refused
-from zmesh.gateway.services.authorization import SUBSCRIBE
+from zmesh.gateway.services.authorization import SUBSCRIBE, WATCH, act_to_join
 
 if TYPE_CHECKING:
     from zmesh import Agent
@@ -69,13 +70,13 @@ class ClientSubscriptions:
         """Add a group that ``join`` has just refused, as paused."""
         self._groups[group] = _JoinOptions(None, last_values=False)
         self._left.add(group)
-        self._pause(SUBSCRIBE, group, refusal)
+        self._pause(WATCH, group, refusal)
 
     async def join(
         self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None, newest: bool = False
     ) -> None:
         """See ``Agent.join_group``. Raises ``Refused``."""
-        self._rights.decide(SUBSCRIBE, group)
+        self._rights.decide(act_to_join(queue), group)
         before = self._groups.get(group)
         had_left = group in self._left
         # Recorded first, because the agent is in the group even if the join is cancelled.
@@ -93,17 +94,22 @@ class ClientSubscriptions:
                 if had_left:
                     self._left.add(group)
             raise
+        if before is not None:
+            self.paused.pop((act_to_join(before.queue), group), None)
 
     async def leave(self, group: str) -> None:
         """See ``Agent.leave_group``."""
-        self._groups.pop(group, None)
+        if group in self._groups:
+            self.paused.pop(self._need_of(group), None)
+            del self._groups[group]
         self._left.discard(group)
-        self.paused.pop((SUBSCRIBE, group), None)
         await self._agent.leave_group(group)
 
     def may_receive(self, group: str | None) -> bool:
         """Whether a message may be passed on. Those of a paused group arrive until its publishers know."""
-        return group is None or not self.paused or self._rights.may(SUBSCRIBE, group)
+        if group is None or not self.paused or self._rights.may(SUBSCRIBE, group):
+            return True
+        return any(matches(name, group) and self._need_of(name) not in self.paused for name in self._groups)
 
     def wants_newest(self, group: str | None) -> bool:
         """Whether the client gets only the latest messages of this group."""
@@ -138,7 +144,10 @@ class ClientSubscriptions:
         self._update_agent()
 
     def _requested(self) -> Sequence[tuple[str, str]]:
-        return [(OFFER, each) for each in self._capabilities] + [(SUBSCRIBE, each) for each in self._groups]
+        return [(OFFER, each) for each in self._capabilities] + list(map(self._need_of, self._groups))
+
+    def _need_of(self, group: str) -> tuple[str, str]:
+        return act_to_join(self._groups[group].queue), group
 
     def _pause(self, act: str, target: str, refusal: Refused) -> None:
         reason = self.paused[act, target] = (
@@ -153,13 +162,22 @@ class ClientSubscriptions:
         offered = tuple(each for each in self._capabilities if not self._is_absent and (OFFER, each) not in self.paused)
         if offered != self._agent.capabilities:
             self._agent.capabilities = offered
+        self._mark_denied()
         if any(self._belongs_in(group) == (group in self._left) for group in self._groups):
             self._tasks.spawn(self._sync_groups(), "joining and leaving the groups of a client")
+
+    def _mark_denied(self) -> None:
+        """Tell the node's operator and the callers why a capability is missing."""
+        from zmesh.messaging.denials import mark_denied  # It imports the node, which ``--help`` does not need.
+
+        denied = ((name, reason) for (act, name), reason in self.paused.items() if act == OFFER and reason)
+        with suppress(NetworkError):  # The client's own metadata may leave no room.
+            mark_denied(self._agent.metadata, *next(denied, ("", "")))
 
     def _belongs_in(self, group: str) -> bool:
         """The last member of a queue stays while it is absent, so that the messages wait for its return."""
         queue = self._groups[group].queue
-        if (SUBSCRIBE, group) in self.paused:
+        if self._need_of(group) in self.paused:
             return False
         if queue is None or not self._is_absent:
             return True
@@ -175,7 +193,7 @@ class ClientSubscriptions:
                     if group in self._groups:
                         self._left.add(group)
                         if isinstance(error, Refused):
-                            self._pause(SUBSCRIBE, group, error)
+                            self._pause(*self._need_of(group), error)
 
     async def _sync_group(self, group: str) -> None:
         if self._belongs_in(group):

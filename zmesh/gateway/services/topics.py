@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from zmesh import Agent, AgentMessage, AgentNetwork, LossCause, MissedMessages, NetworkError, Overflow
 from zmesh.base.wildcards import WildcardIndex, is_pattern, overlaps
-from zmesh.gateway.services.authorization import SUBSCRIBE, ClientRights
+from zmesh.gateway.services.authorization import WATCH, ClientRights
 from zmesh.gateway.services.durable_groups import DurableGroupSummary, list_durable_groups
 from zmesh.gateway.services.events import BufferedMessage, EventBuffer
 from zmesh.messaging.protocol.frames import ReportedPublisher
@@ -82,7 +82,7 @@ async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> T
     slow_links: set[tuple[str, str]] = set()
     for node_id, reported in entries.items():
         for each in reported:
-            if not rights.may(SUBSCRIBE, each.group):
+            if not rights.may(WATCH, each.group):
                 continue
             if isinstance(each, ReportedPublisher):
                 names = [_agent_name(rights.network, agent_id) for agent_id in each.agents]
@@ -106,7 +106,7 @@ async def list_topics(rights: ClientRights, pattern: str, timeout_s: float) -> T
 async def add_durable_groups(rights: ClientRights, listing: TopicListing, pattern: str, timeout_s: float) -> None:
     """Add each durable group to the matching topics of a listing. If none matches, add an entry for its pattern."""
     groups = await list_durable_groups(rights.network, timeout_s)
-    groups = [each for each in groups if overlaps(pattern, each.pattern) and rights.may(SUBSCRIBE, each.pattern)]
+    groups = [each for each in groups if overlaps(pattern, each.pattern) and rights.may(WATCH, each.pattern)]
     index: WildcardIndex[DurableGroupSummary] = WildcardIndex()
     for each in groups:
         index.add(each.pattern, each)

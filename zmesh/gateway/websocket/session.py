@@ -35,7 +35,7 @@ from zmesh.base.process.tasks import cancel_and_wait, is_cancelled
 from zmesh.gateway.errors import GONE, ClientError, ClientGone, ExternalWorkerLost
 from zmesh.gateway.json_input import outline
 from zmesh.gateway.services import agents
-from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
+from zmesh.gateway.services.authorization import AuthorizedRequest, Caller, act_to_join
 from zmesh.gateway.services.external_functions import ExternalFunction
 from zmesh.gateway.services.functions import name_function, problem_of, visible_events, with_suggestions
 from zmesh.gateway.services.gateway import Gateway
@@ -171,7 +171,7 @@ class ClientSession:
         """Whether the client may still get an op that has waited. Answers stay: their requests were allowed."""
         outgoing = msgspec.msgpack.decode(line, type=_WaitingOp) if isinstance(line, bytes) else _decode_waiting(line)
         if outgoing.op == "published":
-            return outgoing.group is None or self.caller.may(Act.SUBSCRIBE, outgoing.group)
+            return outgoing.group is None or self.caller.may(Act.WATCH, outgoing.group)
         is_watched = outgoing.op == "value" and outgoing.id in self._watches and bool(outgoing.seen or outgoing.other)
         return not is_watched or self._state.may_read(outgoing.key)
 
@@ -426,8 +426,9 @@ class ClientSession:
         return op.DoneOp(request.id, receipt.message_id)
 
     async def _join(self, request: op.JoinOp) -> Reply:
-        if not self.caller.may(Act.SUBSCRIBE, request.group):  # a client that is refused needs no agent
-            self.caller.decide(Act.SUBSCRIBE, request.group)
+        act = act_to_join(request.queue)
+        if not self.caller.may(act, request.group):  # a client that is refused needs no agent
+            self.caller.decide(act, request.group)
         await self.register_agent()
         subscriptions = cast("ClientSubscriptions", self._subscriptions)
         await subscriptions.join(

@@ -35,6 +35,7 @@ from zmesh.base.model import AgentMessage, encoded_answer
 from zmesh.functions.encoding import is_json, write
 from zmesh.gateway.errors import ClientError, KeyNotFound
 from zmesh.gateway.services import agents, functions
+from zmesh.gateway.services.authorization import act_to_join
 from zmesh.gateway.services.events import EventBuffer, message_numbers
 from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.gateway.services.payloads import expects_packed, for_message, for_request, pack_text
@@ -352,7 +353,7 @@ class MajordomoOperations:
         given = decode_map(request.arguments, SubscribeArguments, SUBSCRIBE.decode())
         if not given.topic:
             raise UsageError("a topic is not a prefix, as it is for a SUB socket: subscribe to '>' for all topics")
-        self._caller.check(Act.SUBSCRIBE, given.topic)
+        self._caller.check(act_to_join(given.queue), given.topic)
         subscription = self._subscriptions[request] = ZeromqSubscription(self._caller, given, self._numbers)
         self._buffers.append(subscription.buffer)
         try:

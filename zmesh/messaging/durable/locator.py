@@ -95,8 +95,8 @@ class AgentLocator(Protocol):
     def may_forward(self, work: StoredSpan, to_agent: int) -> bool:
         """Whether the policy lets this node give another node's work items to that agent."""
 
-    def may_hear(self, agent_id: int, group: str) -> bool:
-        """Whether the policy still lets a member receive the messages of a group."""
+    def may_hear(self, agent_id: int, group: str, queue: str) -> bool:
+        """Whether the policy still lets a member receive a group's messages, in a ``queue`` unless that is ""."""
 
     def may_send(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
         """Whether the policy lets that agent send to ``to_agent``, or publish to ``group``. None: not known yet."""

@@ -38,7 +38,7 @@ from zmesh.messaging.validation import checked_payload
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.policy.enforcer import NOBODY
-from zmesh.security.policy.rules import Act
+from zmesh.security.policy.rules import Act, subscription_act
 
 MS: Final = 1000
 TRANSIENT_S: Final = 3600.0  # how long a copy waits for an agent with a random id, which never returns
@@ -63,7 +63,7 @@ class PublishPlan(NamedTuple):
     """Who gets an agent's durable messages to a topic. Finding that out takes 250 calls, so it is cached."""
 
     choices: list[list[MemberCopy]]  # For each copy, the least busy of these receivers is chosen.
-    forbidden: set[int]  # The policy does not let these agents receive the topic.
+    forbidden: set[MemberCopy]  # The policy does not let the receivers of these copies have them.
     older: list[str]  # subscribing nodes that do not support durable publishing
     nodes: list[str]
     directory_version: int
@@ -177,7 +177,8 @@ class Recipients:
         for key in self._heirs(queue):
             for members in (self._listed(key), self._members_to_serve(key)):
                 present = (one for one in members if self.reachability(one) is Reachability.PRESENT)
-                if allowed := [one for one in present if one != from_agent and self.may_hear(one, queue.pattern)]:
+                others = (one for one in present if one != from_agent)
+                if allowed := [one for one in others if self.may_hear(one, queue.pattern, queue.name)]:
                     return allowed
         return []
 
@@ -218,7 +219,8 @@ class Recipients:
             # Allowing this would let a publisher send to any agent. The answer is open, because the agent may join
             # soon.
             return None
-        if node_id != self._runtime.node_id and not access.may_here(Act.SUBSCRIBE, group, to_agent):
+        is_checked = access.policy is not None and node_id != self._runtime.node_id
+        if is_checked and not access.may_here(access.receiving_act(to_agent, group), group, to_agent):
             return False
         if not is_sealed and not access.may_publish_unsealed(node_id, group):
             return False
@@ -260,7 +262,7 @@ class Recipients:
             check_sealable(group, has_queues=any(one.target for one in copies), older=listed)
             copies = dict(self._sealed(from_agent, group, copies, data))
             older = []
-        unsent = {copy: copies.pop(copy) for copy in list(copies) if copy.to_agent in plan.forbidden}
+        unsent = {copy: copies.pop(copy) for copy in list(copies) if copy in plan.forbidden}
         if not (copies or older):
             raise UnknownAgent(
                 f"cannot publish a durable message to group {group!r}: it has no other subscriber that the policy "
@@ -345,7 +347,7 @@ class Recipients:
             self._plans.clear()
         plan = self._plans[from_agent, group] = PublishPlan(
             choices,
-            forbidden={copy.to_agent for each in choices for copy in each if not self.may_hear(copy.to_agent, group)},
+            forbidden={one for each in choices for one in each if not self.may_hear(one.to_agent, group, one.target)},
             older=[node_id for node_id in nodes if not self._knows_members(node_id)],
             nodes=nodes,
             directory_version=self._directory.table.version,
@@ -382,19 +384,18 @@ class Recipients:
         present = (one for one in members if one in leaving and self.reachability(one) is Reachability.PRESENT)
         return any(outbox.has_unsent(one, copy.target) for one in present)
 
-    def may_hear(self, agent_id: int, group: str) -> bool:
+    def may_hear(self, agent_id: int, group: str, queue: str) -> bool:
         """Whether the policy lets an agent receive this group. An absent agent may, as it was checked on joining."""
         node_id = self.home_of(agent_id)
-        return node_id is None or self._runtime.access.may(node_id, Act.SUBSCRIBE, group, agent_id) is not False
+        act = subscription_act(queue)
+        return node_id is None or self._runtime.access.may(node_id, act, group, agent_id) is not False
 
     def _fallbacks(self, queue: GroupQueue, from_agent: int, target: str) -> list[int]:
         """The ids for a queue that has no available member: a durable group's address, or members that may return."""
         key = queue.pattern, queue.name
         if key not in self._directory.table.records:
             return [one for one in self._members_to_serve(key) if one != from_agent]
-        # The copy for a member that the policy now forbids becomes a dead letter.
-        forbidden = [one for one, _, _ in self._registry.members(key) if not self.may_hear(one, queue.pattern)]
-        return forbidden or [address_of(target)]
+        return [address_of(target)]
 
     def _listed(self, key: tuple[str, str]) -> list[int]:
         """The members of a queue that take work now: they are healthy, and their nodes are not in maintenance."""
@@ -565,7 +566,7 @@ class Recipients:
             one
             for one in report.members
             if self._registry.home_of(one.agent_id) in (node_id, None)
-            and not (one.is_present and may(node_id, Act.SUBSCRIBE, one.group) is False)
+            and not (one.is_present and may(node_id, subscription_act(one.queue), one.group) is False)
         )
         if report.is_last:
             self._asked[node_id][1].set()

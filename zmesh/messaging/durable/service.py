@@ -72,7 +72,7 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import check_agent_id, check_destination, check_options, checked_letters
 from zmesh.security.auditing.log import AuditEvent, record_file_change
-from zmesh.security.policy.rules import Act
+from zmesh.security.policy.rules import subscription_act
 
 INBOX_FULL: Final = "the durable inbox is full (durable_inbox_limit_bytes)"
 RETRY_S: Final = 5.0  # the interval between attempts to open the journal
@@ -399,7 +399,8 @@ class DurableMessages:
             encoding=encoding,
             node=node_id,
         )
-        return self.inbox.dead_letter_unsent(message, runtime.access.explain(node_id, Act.SUBSCRIBE, group))
+        reason = runtime.access.explain(node_id, subscription_act(copy.target), group)
+        return self.inbox.dead_letter_unsent(message, reason)
 
     def work_of(self, agent_id: int) -> int:
         """How many unfinished work items an agent has from this node."""
@@ -574,7 +575,7 @@ class DurableMessages:
             letter: span
             for letter, spans in zip(letters, found, strict=True)
             for span in spans
-            if span.node and self.locator.may_hear(span.to_agent, span.group)
+            if span.node and self.locator.may_hear(span.to_agent, span.group, span.target)
         }
         await asyncio.gather(*map(outbox.send_unsent, allowed.values()))
         return await inbox.purge(list(allowed)) if allowed else 0

@@ -334,7 +334,7 @@ class ConflatingSubscriber:
                 feed, message, LossCause.REFUSED, "the policy does not allow the sending agent to publish to this group"
             )
             return
-        if not access.may_here(Act.SUBSCRIBE, group):
+        if not access.may_here(Act.WATCH, group):
             self._record_loss(
                 feed, message, LossCause.REFUSED, "the policy does not allow this node to subscribe to the group"
             )

@@ -99,7 +99,7 @@ def may_observe(runtime: NodeRuntime, node_id: str, group: str) -> bool:
     access = runtime.access
     if access.is_suspended or access.must_wait(node_id):
         return False
-    return access.enforced is None or access.enforced.find(access.actor_of(node_id), Act.SUBSCRIBE, group) is not None
+    return access.enforced is None or access.enforced.find(access.actor_of(node_id), Act.WATCH, group) is not None
 
 
 class ObserverFeed:

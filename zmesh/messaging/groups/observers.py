@@ -86,7 +86,7 @@ class Observer:
             self._skip(origin, frame.first, frame.count)
 
     def policy_changed(self) -> None:
-        self._forbidden.update(key for key in self._expected if not self._runtime.access.allows(Act.SUBSCRIBE, key[2]))
+        self._forbidden.update(key for key in self._expected if not self._runtime.access.allows(Act.WATCH, key[2]))
 
     async def read_mailbox(self, mailbox: AsyncIterable[AgentMessage], *, keeps_durable: bool) -> None:
         """Queue the messages from the agent's mailbox, so that ``read`` yields them too.

@@ -79,8 +79,7 @@ from zmesh.messaging.validation import (
 )
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.security.crypto.sealing import purpose_of_publication
-from zmesh.security.policy.enforcer import PausedWatches
-from zmesh.security.policy.rules import EVERYONE, Act
+from zmesh.security.policy.rules import EVERYONE, Act, subscription_act
 from zmesh.transport.interfaces import BroadcastSigning, PeerAddress
 
 logger = logging.getLogger("zmesh.publish")
@@ -222,7 +221,6 @@ class Groups:
         self._published = self.publisher.published
         self._retentions: RetentionRules[Retention] = RetentionRules()
         self._on_retained: dict[str, OnRetained] = {}
-        self._pauses = PausedWatches(runtime.incidents)
         # This maps an agent id to ``{group name: queue name}``, for the queue groups that the agent has joined.
         self._in_queues: dict[int, dict[str, str]] = {}
         self._is_wide = False
@@ -463,18 +461,6 @@ class Groups:
         self.subscriptions.policy_changed()
         for observer in self._observers.by_id.values():
             observer.policy_changed()
-        self._reconcile_pauses()
-
-    def _reconcile_pauses(self) -> None:
-        """Report each group that a local agent has joined, but that the policy forbids this node to subscribe to."""
-        access = self._runtime.access
-        own = self._runtime.node_id
-        joined = [group for group, _ in self.memberships()]
-        joined += [group for queues in self._in_queues.values() for group in queues]
-        forbidden = dict.fromkeys(group for group in joined if not access.allows(Act.SUBSCRIBE, group))
-        self._pauses.end_all_but(forbidden)
-        for group in forbidden:
-            self._pauses.begin(group, f"membership in the group {group}", access.explain(own, Act.SUBSCRIBE, group))
 
     def _record_queues(self, agent_id: int, queues: dict[str, str]) -> None:
         for group, queue in self._in_queues.get(agent_id, {}).items():
@@ -483,8 +469,6 @@ class Groups:
         self._in_queues[agent_id] = queues
         if not queues:
             del self._in_queues[agent_id]
-        if self._pauses:
-            self._reconcile_pauses()
 
     async def broadcast_message(self, message: AgentMessage, payload: bytes) -> Receipt:
         """Broadcast an existing ``AgentMessage``, keeping its id, timestamp and type. Raises ``UsageError``."""
@@ -597,7 +581,7 @@ class Groups:
             raise UsageError(f"newest={is_conflated!r:.60} must be True or False")
         if is_conflated and queue is not None:
             raise UsageError("queue= and newest=True cannot be combined: a queue group receives every message")
-        self._runtime.access.check(Act.SUBSCRIBE, checked_group(group), agent.agent_id)
+        self._runtime.access.check(subscription_act(queue), checked_group(group), agent.agent_id)
         if hint := mqtt_hint(group):
             logger.warning("%s", hint)
         if queue is not None:
@@ -692,7 +676,7 @@ class Groups:
         The subscription lasts until the agent is closed. Raises ``Refused`` or ``UsageError``.
         """
         for group in groups:
-            self._runtime.access.check(Act.SUBSCRIBE, checked_group(group), agent_id)
+            self._runtime.access.check(Act.WATCH, checked_group(group), agent_id)
         observer = self._observers.add(agent_id, groups, last)
         for group in groups:
             self.subscriptions.replay(topic_of(group), agent_id, last, is_observer=True)
@@ -756,8 +740,6 @@ class Groups:
         return self._release_topic(topic)
 
     def _release_topic(self, topic: bytes) -> list[str]:
-        if self._pauses:
-            self._reconcile_pauses()
         to_notify = self.subscriptions.unsubscribe_unused(topic)
         self._connections.left(topic)
         return to_notify
@@ -1153,7 +1135,7 @@ class Publisher:
         return [
             node_id
             for node_id, groups in self._granted.items()
-            if not all(policy.find(access.actor_of(node_id), Act.SUBSCRIBE, group) for group in groups)
+            if not all(policy.find(access.actor_of(node_id), Act.WATCH, group) for group in groups)
         ]
 
     def disconnect(self, node_id: str) -> None:
@@ -1163,7 +1145,7 @@ class Publisher:
 
     def _may_subscribe(self, node_id: str, group: str | None) -> bool:
         """Whether the policy lets a peer subscribe to a group or pattern. Broadcasts (None) are always allowed."""
-        return group is None or bool(self._runtime.access.may(node_id, Act.SUBSCRIBE, group))
+        return group is None or bool(self._runtime.access.may(node_id, Act.WATCH, group))
 
     def policy_changed(self) -> None:
         """End the subscriptions that the new policy forbids, and disconnect their peers.

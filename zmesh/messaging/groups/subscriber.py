@@ -299,7 +299,7 @@ class Subscriptions:
         may = self._runtime.access.may_here
         for peer in self.peers.values():
             for feed in peer.feeds.values():
-                if feed.origin.group is not None and not may(Act.SUBSCRIBE, feed.origin.group):
+                if feed.origin.group is not None and not may(Act.WATCH, feed.origin.group):
                     feed.was_forbidden = True
             if any(feed.was_forbidden for feed in peer.feeds.values()):
                 peer.ask_again()
@@ -856,7 +856,7 @@ class PeerSubscription:
         A forbidden subscription is not retried, because the refusals would fill the peer's audit log.
         """
         group = group_of(topic)
-        return group is not None and not self._runtime.access.allows(Act.SUBSCRIBE, group)
+        return group is not None and not self._runtime.access.allows(Act.WATCH, group)
 
     def ask_again(self) -> None:
         """Send all subscription requests again, and retry until the peer confirms them.

@@ -209,7 +209,8 @@ class Router:
         offered = [one for one in found if self._access.may_offer(one[1], capability)]
         if not offered:
             raise UnknownAgent(
-                f"no active agent has the capability {capability!r} on a node that the policy allows to serve it"
+                f"no active agent has the capability {capability!r} on a node that the policy allows to serve it: "
+                + self._access.explain(found[0][1], Act.OFFER, capability)
             )
         return offered
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -33,7 +33,6 @@ from zmesh.security.policy.enforcer import (
     NodePolicy,
     PolicyStatus,
     Refusal,
-    explain_refusal,
     machine_of,
 )
 from zmesh.security.policy.history import MAX_VERSIONS, changes_among
@@ -42,6 +41,7 @@ from zmesh.security.policy.rules import Act, Policy
 from zmesh.security.policy.sentences import PolicyAnswer, PolicySentence, ask_policy, parse_sentence
 from zmesh.security.policy.signed import PolicyOrder
 from zmesh.security.policy.terms import is_discarded, is_valid
+from zmesh.security.propagation import some_of
 from zmesh.security.rulings_file import Rulings
 
 logger = logging.getLogger("zmesh.policy")
@@ -89,7 +89,6 @@ class MeshPolicy:
         self._runtime = plane.runtime
         self._access = plane.runtime.access
         self._registry = registry
-        self._agent_manager = agent_manager
         self._rpc = rpc
         self._rulings = rulings
         self._order: PolicyOrder | None = None
@@ -98,7 +97,7 @@ class MeshPolicy:
         self._to_read: PolicyOrder | None = None  # the newest order, while one is being read
         plane.dispatcher.register_control(AskPolicy, self._handle_request)
         plane.dispatcher.register_control(RefusalsLeft, self._inherit)
-        self._access.on_policy.append(self._rights_changed)
+        self._access.on_policy.append(agent_manager.policy_changed)
 
     async def start(self, order: PolicyOrder | None) -> None:
         """Put the policy in force that this machine has stored, before the node accepts anything."""
@@ -165,20 +164,6 @@ class MeshPolicy:
         beside = ", and another is observed" if enforced and observed else ""
         logger.info("policy %d, signed by %s, %s%s", order.number, order.by, what, beside)
 
-    def _rights_changed(self) -> None:
-        self._agent_manager.policy_changed()
-        for agent in self._registry.agents_of(self._runtime.node_id).values():
-            self.warn_of(agent.capabilities)
-
-    def warn_of(self, capabilities: Iterable[str]) -> None:
-        """Warn if the policy forbids this node to offer these capabilities, since its agents then get no requests."""
-        own = self._runtime.node_id
-        for capability in capabilities:
-            if not self._access.may_offer(own, capability):
-                logger.warning(
-                    "agents on this node will receive no requests: %s", explain_refusal(own, Act.OFFER, capability)
-                )
-
     @property
     def number(self) -> int:
         """The number of this node's policy, or 0 if it has none."""
@@ -188,6 +173,15 @@ class MeshPolicy:
     def is_in_force(self) -> bool:
         """Whether a policy is in force that can refuse requests."""
         return self._access.enforced is not None
+
+    def version_warnings(self) -> list[str]:
+        """A sentence about the nodes that enforce the policy without its ``may.watch`` rules, if there are any."""
+        policies = filter(None, (self._access.enforced, self._access.observed))
+        older = [each.node_id for each in self._registry.records_up() if each.has_policies and not each.is_revision_7]
+        if not older or not any(policy.has_watchers for policy in policies):
+            return []
+        effect = f"watchers can neither run on nor get events from {some_of(older)}"
+        return [f"zmesh before 0.7 ignores may.watch, so {effect}: upgrade zmesh there"]
 
     def explain(self, question: str) -> tuple[PolicySentence, PolicyAnswer]:
         """See ``AgentNetwork.explain_policy``."""

@@ -82,7 +82,8 @@ class LockOperations:
         store = node.state_host.backend.strong
         if given.is_lost:
             name = describe_lock(f"{LOCK}/{request.function}/")
-            reason = f"the client with the process id {given.pid} has lost {name} before it had finished: raise ttl_s"
+            advice = store.why_denied(fence.key) or "raise ttl_s"
+            reason = f"the client with the process id {given.pid} has lost {name} before it had finished: {advice}"
             node.plane.runtime.incidents.report(IncidentKind.LEASE_LOST, source=name, reason=reason)
         is_intact = True
         if (store, fence) in _endings:

@@ -41,7 +41,7 @@ from zmesh.security.crypto.keys import parse_fingerprint, show_fingerprint
 from zmesh.security.inventory_file import LABEL_DIGITS, InventoryRecords
 from zmesh.security.policy.dry_run import join_texts, split_text, texts_of
 from zmesh.security.policy.history import changes_among
-from zmesh.security.policy.parser import MAX_PROBLEMS, PolicyError, PolicyProblem, read_policy
+from zmesh.security.policy.parser import MAX_PROBLEMS, PolicyError, PolicyProblem, comment_out_new_rules, read_policy
 from zmesh.security.policy.rules import Policy
 from zmesh.security.policy.signed import MAX_NUMBER, PolicyOrder, sign_policy
 from zmesh.security.policy.terms import TERM_SIZE, current_term, is_valid, position_of, term_of, term_starts
@@ -504,6 +504,7 @@ class Administration:
         text = split_text(text)[0]  # earlier versions show the observed policy as a part of the file
         if text:
             self._check_nodes(read_policy(text), present, now_ms)
+            text = comment_out_new_rules(text)
         known = self._rulings.policy
         book = self._rulings.book()
         number = known.order.number + 1 if known is not None else 1
@@ -514,7 +515,7 @@ class Administration:
             if term > current_term(book) and self._authority.share is None:
                 self._begin_term(number, b"", now_ms)  # or else no delegate could sign the next policy
         elif known is not None:
-            in_force, _ = texts_of(known.order)
+            in_force = comment_out_new_rules(texts_of(known.order)[0])
             if in_force and known.signer is not None and not is_valid(known, book):
                 raise UsageError(
                     f"the policy on this machine was signed by {self._rulings.name_of(known.signer)}, whose delegation "

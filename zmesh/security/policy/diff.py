@@ -6,9 +6,8 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from zmesh.base.public import exported_from
-from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Grant, Party, PatternIndex, Policy, Words
+from zmesh.security.policy.rules import EVERYONE, EVERYTHING, Act, Actor, Grant, Party, PatternIndex, Policy, Words
 
-EVERYTHING: Final = {(act, EVERYONE if act is Act.SEND else ANYTHING) for act in Act}
 NO_POLICY: Final = Policy((), [Grant(EVERYONE, act, target) for act, target in sorted(EVERYTHING)])
 
 
@@ -38,7 +37,7 @@ def _rights(one: Policy, other: Policy, verb: str) -> Iterator[str]:
     for party, rights in granted.items():
         member = Actor("", party=party)
         lacking = [right for right in rights if other.find(member, *right) is None]
-        if lacking and rights.keys() >= EVERYTHING:
+        if lacking and rights.keys() >= set(EVERYTHING):
             yield f"{party} {verb} do everything"
             continue
         for act, target in lacking:

@@ -13,7 +13,7 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta
 
-from zmesh.security.policy.parser import MAX_POLICY_BYTES, PolicyError, PolicyProblem
+from zmesh.security.policy.parser import MAX_POLICY_BYTES, PolicyError, PolicyProblem, restore_new_rules
 from zmesh.security.policy.signed import PolicyOrder
 
 MARK: Final = b"\n# zmesh observes another policy beside this one: "
@@ -26,7 +26,8 @@ _decode_pieces = msgspec.msgpack.Decoder(list[Piece]).decode
 
 def texts_of(order: PolicyOrder) -> tuple[bytes, bytes]:
     """The text of the policy that an order puts in force, and of the one that it observes; b"" for none."""
-    return (b"", order.text) if order.is_observed else split_text(order.text)
+    in_force, observed = (b"", order.text) if order.is_observed else split_text(order.text)
+    return restore_new_rules(in_force), restore_new_rules(observed)
 
 
 def split_text(text: bytes) -> tuple[bytes, bytes]:

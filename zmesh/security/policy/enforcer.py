@@ -19,6 +19,7 @@ from msgspec import Struct
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord
+from zmesh.base.wildcards import matches
 from zmesh.errors import Refused
 from zmesh.security.crypto.certificates import Verifier, decode_chain, is_ephemeral
 from zmesh.security.crypto.keys import holder_of, z85_encode
@@ -342,7 +343,8 @@ class AccessControl:
         if self.is_suspended or self.must_wait(node_id):
             return None
         if node_id == self._own:
-            return True
+            # A forbidden member of a queue group would take this node's messages from the allowed members.
+            return act is not Act.SUBSCRIBE or self.allows(act, target, agent_id)
         if agent_id is not None and self._is_anothers(node_id, agent_id):
             return None
         if self.policy is None:
@@ -437,11 +439,17 @@ class AccessControl:
             return explain_refused_message(node_id, to_agent)
         if node_id != self._own and not self._rule(node_id, from_agent, Act.PUBLISH, group)(policy):
             return self.explain(node_id, Act.PUBLISH, group)
-        if not self.allows(Act.SUBSCRIBE, group, to_agent):
-            return self.explain(self._own, Act.SUBSCRIBE, group)
+        if not self.allows(act := self.receiving_act(to_agent, group), group, to_agent):
+            return self.explain(self._own, act, group)
         if policy.needs_sealed_messages(group):
             return explain_unsealed_message(group)
         return explain_refused_message(node_id, to_agent)
+
+    def receiving_act(self, agent_id: int, group: str) -> Act:
+        """The permission that an agent of this node needs to receive a group's messages, given its queue groups."""
+        agent = self._directory.agents_of(self._own).get(agent_id)
+        is_queued = agent is not None and any(matches(pattern, group) for pattern, _ in agent.queues)
+        return Act.SUBSCRIBE if is_queued else Act.WATCH
 
     def explain_ended(self, node_id: str, to_agent: int) -> str:
         """Why a stream of an agent of this node has ended. Its requester knows the agent, so the line is named."""
@@ -573,7 +581,8 @@ class AccessControl:
 
 
 def _words(act: Act, target: str) -> str:
-    return str(act) if act is Act.ADMINISTER else f"{act} {target}"
+    """Refusals and the audit log have the same words for all subscriptions, whichever permission is missing."""
+    return str(act) if act is Act.ADMINISTER else f"{Act.SUBSCRIBE if act is Act.WATCH else act} {target}"
 
 
 def _claims_of(agent: AgentRecord) -> tuple[str, ...]:
@@ -596,7 +605,11 @@ def explain_refusal(who: str, act: Act, target: str, policy: Policy | None = Non
     other = other_lines_for(policy, act, target) if policy is not None else ""
     needs = f"in addition to {other}, it needs" if other else "it needs"
     what = _words(act, shown or target)
-    line = line_for(act, target)
+    # ``may.watch`` is advised only where it is in use, since all nodes must be upgraded for it.
+    has_watchers = policy is not None and policy.has_watchers
+    if act is Act.SUBSCRIBE and has_watchers:
+        what += " in a queue group"
+    line = line_for(Act.SUBSCRIBE if act is Act.WATCH and not has_watchers else act, target)
     return f"the mesh policy does not allow {machine_of(who)} to {what}: {needs} the line {line}"
 
 

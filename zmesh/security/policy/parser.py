@@ -29,6 +29,7 @@ from zmesh.errors import ConfigurationError, UsageError
 from zmesh.security.policy.rules import (
     ANYTHING,
     EVERYONE,
+    EVERYTHING,
     NODE_ACTS,
     STATE_ACTS,
     Act,
@@ -43,6 +44,9 @@ from zmesh.security.protocol.chains import MAX_ROLE_LENGTH, NAME_PATTERN
 
 MAX_POLICY_BYTES: Final = 256 * 1024  # 5,000 lines; each node keeps it, and sends it to others in one message
 MAX_PROBLEMS: Final = 20  # shown at a time
+# In a signed policy, this prefix turns a line into a comment for earlier versions: see ``comment_out_new_rules``.
+NEW_RULE: Final = b"#[zmesh 0.7+] "
+_NEW_RULE_PREFIXES: Final = re.compile(rb"(?<![^\r\n])(?:%b)+" % re.escape(NEW_RULE))
 
 
 @exported_from("zmesh.security")
@@ -100,12 +104,32 @@ def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = Fal
 # -- bytes and lines ---------------------------------------------------------------------------------------------------
 
 
+def comment_out_new_rules(data: bytes) -> bytes:
+    """The text to sign for a valid policy, with each ``may.watch`` as a comment. Raises ``PolicyError``.
+
+    A node before version 0.7 cannot parse that rule. It would keep its previous policy, and have none at all after a
+    restart. Without the rule, it enforces everything else, and grants less than the policy does.
+    """
+    statements = _scan(_decode(data, "policy.toml")).statements
+    numbers = {number for path, span in statements.items() if path[1:] == ("may", "watch") for number in span}
+    lines = restore_new_rules(data).splitlines(keepends=True)
+    data = b"".join(NEW_RULE + line if number in numbers else line for number, line in enumerate(lines, 1))
+    _decode(data, "policy.toml")  # This checks the new size.
+    return data
+
+
+def restore_new_rules(data: bytes) -> bytes:
+    """The inverse of ``comment_out_new_rules``."""
+    return _NEW_RULE_PREFIXES.sub(b"", data) if NEW_RULE in data else data
+
+
 def _decode(data: bytes, file: str) -> str:
     if len(data) > MAX_POLICY_BYTES:
         reason = f"the file has {len(data):,} bytes, but a policy can have at most {MAX_POLICY_BYTES:,}"
         raise PolicyError(file, [PolicyProblem(0, reason)])
     if data.startswith((b"\xff\xfe", b"\xfe\xff")) or b"\0" in data:
         raise PolicyError(file, [PolicyProblem(0, "the file is not UTF-8, but probably UTF-16: save it as UTF-8")])
+    data = restore_new_rules(data)
     try:
         text = data.decode("utf-8-sig")
     except UnicodeDecodeError as error:
@@ -156,16 +180,21 @@ def find_lines(text: str) -> dict[Path, int]:
 
     Everything in an inline table has the line of its statement.
     """
+    return _scan(text).lines
+
+
+def _scan(text: str) -> _LineFinder:
     finder = _LineFinder()
     for token in _TOKENS.finditer(text):
         finder.take(token.lastgroup or "", token[0])
     finder.take("newline", "\n")
-    return finder.lines
+    return finder
 
 
 class _LineFinder:
     def __init__(self) -> None:
         self.lines: dict[Path, int] = {}
+        self.statements: dict[Path, range] = {}  # all lines of each key and its value
         self._table: Path = ()
         self._key: list[str] = []  # of the present header or statement
         self._items = 0
@@ -190,6 +219,9 @@ class _LineFinder:
         if self._key and not self._is_value:  # it was a header
             self._table = tuple(self._key)
             self._record_line(self._table)
+        elif self._key:
+            path = (*self._table, *self._key)
+            self.statements[path] = range(self.lines[path], self._line + 1)
         self._key = []
         self._is_value = False
         self._items = 0
@@ -275,6 +307,8 @@ class _Reader:
                 f"the policy is empty, so it would deny everything: add a section such as [{EVERYONE}] with a rule "
                 "such as may.ask",
             )
+        elif all(grant.act is Act.WATCH for grant in self._grants) and not self.problems:
+            self._report((), "the policy has only may.watch, so there would be nothing to watch: add may.publish-to")
         self._check_names()
         policy = Policy(
             list(self._parties.values()),
@@ -402,6 +436,8 @@ class _Reader:
                 self._grant_everything(party, at, value)
             elif key not in KEYS:
                 self._report(at, _unknown(written, [*KEYS, "do"], "", "may."))
+            elif key == "watch" and at not in self._lines:  # ``comment_out_new_rules`` works on whole lines.
+                self._report(at, 'may.watch cannot be inside { }: give each rule its own line: may.watch = ["..."]')
             elif key == "administer":
                 self._grant_administration(party, at, value)
             else:
@@ -421,9 +457,7 @@ class _Reader:
                 path, 'the only value of may.do is "everything"; to grant less, name the action: may.ask = ["..."]'
             )
             return
-        line = self._line(path)
-        for act in Act:
-            self._grants.append(Grant(party, act, EVERYONE if act is Act.SEND else ANYTHING, line))
+        self._grants += [Grant(party, act, target, self._line(path)) for act, target in EVERYTHING]
 
     def _grant_administration(self, party: str, path: Path, value: Any) -> None:
         if value is not True:

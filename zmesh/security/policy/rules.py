@@ -38,7 +38,9 @@ class Act(enum.StrEnum):
     PUBLISH = "publish to"
     """Publish to a topic."""
     SUBSCRIBE = "subscribe to"
-    """Subscribe to a topic."""
+    """Subscribe to a topic, also as a member of a queue group. This includes ``WATCH``."""
+    WATCH = "watch"
+    """Subscribe to a topic, but not as a member of a queue group, which would take events from the other members."""
     READ = "read"
     """Read keys of the shared state."""
     WRITE = "write"
@@ -49,9 +51,15 @@ class Act(enum.StrEnum):
     """Perform administrative operations."""
 
 
-GROUP_ACTS: Final = (Act.PUBLISH, Act.SUBSCRIBE)
+GROUP_ACTS: Final = (Act.PUBLISH, Act.SUBSCRIBE, Act.WATCH)
 STATE_ACTS: Final = (Act.READ, Act.WRITE, Act.LOCK)
 NODE_ACTS: Final = (Act.OFFER, Act.ADMINISTER)  # granted to nodes alone, since an agent's capabilities depend on OFFER
+EVERYTHING: Final = tuple((act, EVERYONE if act is Act.SEND else ANYTHING) for act in Act if act is not Act.WATCH)
+
+
+def subscription_act(queue: str | None) -> Act:
+    """The permission that a subscription needs: in this queue group, or in none."""
+    return Act.SUBSCRIBE if queue else Act.WATCH
 
 
 @exported_from("zmesh.security")
@@ -355,6 +363,11 @@ class Policy:
         named += [Actor("", (role,)) for party in self.parties.values() for role in party.roles]
         return any(map(self.keeps_state, dict.fromkeys((Actor(""), *named))))
 
+    @property
+    def has_watchers(self) -> bool:
+        """Whether the policy uses ``may.watch``, which versions before 0.7 do not know."""
+        return any(act is Act.WATCH for _, act in self._granted)
+
     def find_for_message(self, sender: Actor, receiver: Actor) -> Grant | None:
         """The grant by which one agent may send to another: for a capability of the receiver, or for its party."""
         key = (sender, receiver)
@@ -389,7 +402,8 @@ class Policy:
     def _rights_of(self, actor: Actor, act: Act) -> list[Grants]:
         rights = self._rights.get((actor, act))
         if rights is None:
-            keys = ((party.name, act) for party in self.parties_of(actor))
+            acts = (act, Act.SUBSCRIBE) if act is Act.WATCH else (act,)
+            keys = ((party.name, each) for party in self.parties_of(actor) for each in acts)
             rights = [self._granted[key] for key in keys if key in self._granted]
             _remember(self._rights, (actor, act), rights)
         return rights

@@ -32,6 +32,7 @@ KEYS: Final = {  # the keys that follow ``may.`` in the file
     "send-to": Act.SEND,
     "publish-to": Act.PUBLISH,
     "subscribe-to": Act.SUBSCRIBE,
+    "watch": Act.WATCH,
     "read": Act.READ,
     "write": Act.WRITE,
     "lock": Act.LOCK,
@@ -60,8 +61,8 @@ class PolicySentence(Struct, frozen=True):
 
 
 _SENTENCE: Final = re.compile(
-    r"(?P<who>\S+)\s+(?:may\s+(?P<no>not\s+)?)?(?P<act>ask|offer|send|publish|subscribe|read|write|lock|administer)"
-    r"(?:\s+to)?(?:\s+(?P<target>.+))?",
+    r"(?P<who>\S+)\s+(?:may\s+(?P<no>not\s+)?)?"
+    r"(?P<act>ask|offer|send|publish|subscribe|watch|read|write|lock|administer)(?:\s+to)?(?:\s+(?P<target>.+))?",
     re.DOTALL,
 )
 _ACTS: Final = {act.partition(" ")[0]: act for act in Act}

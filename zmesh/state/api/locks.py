@@ -79,6 +79,9 @@ class LockBackend(Protocol):
     def held_until(self) -> float: ...
     @property
     def is_lost(self) -> bool: ...
+    def why_denied(self) -> str:
+        """The rule that the policy lacks, if that is why the lock was lost; otherwise ""."""
+
     async def lost(self) -> None: ...
     async def acquire(self) -> None: ...
     async def release(self) -> bool:
@@ -151,7 +154,7 @@ class Lock:
         return self._backend.fence
 
     async def lost(self) -> None:
-        """Wait until the lock is lost, because its lease could not be renewed in time."""
+        """Wait until the lock is lost, because its lease could not be renewed in time, or the policy forbids it."""
         await self._backend.lost()
 
     async def acquire(self) -> Self:
@@ -174,9 +177,10 @@ class Lock:
     async def _release(self, *, may_raise: bool) -> None:
         if await self._backend.release() or not self._prefix.startswith((LOCK, LEADER)):
             return
+        advice = self._backend.why_denied() or "raise ttl_s, or protect the work with the fencing token"
         reason = (
             f"{describe_lock(self._prefix)} was lost before its holder had finished, so another holder may have worked "
-            "at the same time: raise ttl_s, or protect the work with the fencing token"
+            f"at the same time: {advice}"
         )
         if may_raise and self._raise_if_lost:
             raise LockLost(reason)

@@ -108,6 +108,10 @@ class StrongStore(ABC):
         await asyncio.sleep(REFUSED_RETRY.first_s)
         return 0.0
 
+    def why_denied(self, key: str) -> str:
+        """Why the mesh's policy does not let this node hold the lock with this key or prefix; "" if it does."""
+        return ""
+
     def report_absence(self, incidents: IncidentLog, *, is_quiet: bool) -> None:
         """Pass on a change of ``absence``. Call this regularly; ``is_quiet`` on a node that does not need the store."""
         absence = self.absence
@@ -485,7 +489,7 @@ class HeldLeases:
         self._held: dict[int, tuple[HeldLease, Callable[[], None]]] = {}
         self._incidents = incidents
         self._tasks = Tasks(incidents)
-        self._names: dict[int, str] = {}  # of the leases whose loss the user must hear of
+        self._names: dict[int, tuple[str, Callable[[], str]]] = {}  # of the leases whose loss the user must hear of
         self._renewing: asyncio.Task[None] | None = None
         self._to_revoke: dict[int, None] = {}  # leases to revoke
         self._ending: asyncio.Task[None] | None = None
@@ -510,10 +514,10 @@ class HeldLeases:
         lease.set_validity(trust_s)
         self._has_changed.set()
 
-    def name(self, lease: int, name: str) -> None:
-        """Say what a lease holds, so that its loss is an incident."""
+    def name(self, lease: int, name: str, why_denied: Callable[[], str] = str) -> None:
+        """Say what a lease holds, so that its loss is an incident. ``why_denied`` says if the policy is the cause."""
         if lease in self._held:
-            self._names[lease] = name
+            self._names[lease] = name, why_denied
 
     def stop_renewing(self, lease: int) -> None:
         """Stop renewing a lease, and do not call ``lost``. The lease expires."""
@@ -599,8 +603,9 @@ class HeldLeases:
 
     def _drop(self, leases: list[int], why: str) -> None:
         for lease in leases:
-            if name := self._names.pop(lease, ""):
-                reason = f"this node has lost {name}, because {why}"
+            if lease in self._names:
+                name, why_denied = self._names.pop(lease)
+                reason = f"this node has lost {name}, because {why_denied() or why}"
                 if not self._incidents.report(IncidentKind.LEASE_LOST, source=name, reason=reason):
                     logger.warning("%s", reason)
             found = self._held.pop(lease, None)
@@ -691,6 +696,7 @@ class LocalLock:
         self._client = client
         self._prefix, self._ttl_s, self._timeout_s, self._value, self._queued, self._validity_s, self._label = settings
         self._name = describe_lock(self._prefix)
+        self._denial = ""
         self._long_wait_at: float | None = None  # by the event loop's clock
         self._lost = asyncio.Event()
 
@@ -701,6 +707,11 @@ class LocalLock:
     @property
     def is_lost(self) -> bool:
         return self._lease is None or self._lost.is_set()
+
+    def why_denied(self) -> str:
+        """The answer is kept, because the policy may be undone before the holder notices its loss."""
+        self._denial = self._denial or self._client.why_denied(self._prefix)
+        return self._denial
 
     async def lost(self) -> None:
         await self._lost.wait()
@@ -754,13 +765,16 @@ class LocalLock:
                 logger.warning("still waiting for a lock after %g s: %s", LONG_WAIT_S, await self._describe_holder())
 
     def _begin_to_hold(self, lease: HeldLease, key: str) -> None:
+        self._denial = ""
         self._client.held_leases.rely_on(lease, self._validity_s)
         if self._name:
-            self._client.held_leases.name(lease.lease_id, self._name)
+            self._client.held_leases.name(lease.lease_id, self._name, self.why_denied)
         self.fence = Fence(key, self.fencing_token)
 
     async def resume(self, fence: Fence) -> None:
-        """Take over a lock that another process of a node has renewed until now. Raises ``LockLost``."""
+        """Take over a lock that another process of a node has renewed until now. Raises ``LockLost``, ``Refused``."""
+        if self.why_denied():
+            raise Refused(self._denial)
         is_ending = self._client.held_leases.is_ending(lease_in(fence))
         entry = None if is_ending else await self._client.value(fence.key, ANSWER_S)
         asked_at = self.clock()

@@ -150,7 +150,7 @@ class RetainedFollower:
         return self._node.agent_manager.groups.is_member(self.mailbox.agent_id, topic)
 
     def _may_subscribe(self, topic: str) -> bool:
-        return self._runtime.access.allows(Act.SUBSCRIBE, topic, self.mailbox.agent_id)
+        return self._runtime.access.allows(Act.WATCH, topic, self.mailbox.agent_id)
 
     # -- reading the store ---------------------------------------------------------------------------------------------
 

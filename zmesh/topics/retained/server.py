@@ -176,7 +176,7 @@ class RetainedServer:
                 self._report_size(use.number)
 
     async def _read(self, node_id: str, request: ReadValues) -> ServerReply:
-        if not self._runtime.access.may(node_id, Act.SUBSCRIBE, request.pattern):
+        if not self._runtime.access.may(node_id, Act.WATCH, request.pattern):
             return self._refusal(request)
         await self._open(request.cursors)
         now_ms = self._runtime.wall_ms()

@@ -14,7 +14,7 @@ from zmesh.base.config import nearest
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.limits import DefaultTimeout
 from zmesh.base.process.tasks import sliding_timeout
-from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, UsageError
+from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.state.flow_control import LARGE_BYTES, ByteWindow
 from zmesh.state.protocol.kv_codec import (
     DEFERRED,
@@ -437,6 +437,13 @@ class StrongClient(StrongStore):
         changed = self._new_rights
         self._new_rights = asyncio.Event()
         changed.set()
+
+    def why_denied(self, key: str) -> str:
+        try:
+            self._check(Txn((), (Put(key, b""),)))
+        except Refused as refusal:
+            return str(refusal)
+        return ""
 
     async def wait_after_refusal(self, last_s: float) -> float:
         """The waits grow, since new rights end them. Only those that come with a new capability do not."""

@@ -1,0 +1,114 @@
+"""``Denials``: pauses, reports and resumes whatever the policy forbids this node to serve."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, MutableMapping
+from typing import Final
+
+from zmesh.errors import Refused
+from zmesh.messaging.groups.publisher import Groups
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.registry.registry import Registry
+from zmesh.security.policy.enforcer import PausedWatches
+from zmesh.security.policy.rules import Act, subscription_act
+
+# An agent that has withdrawn its capabilities has this key in its metadata (docs/spec/14-functions.md).
+DENIED_KEY: Final = "zmesh.denied"
+# Every zmesh-node has an agent with this capability, which a policy need not mention.
+ECHO: Final = "echo"
+
+Join = Callable[[], Awaitable[None]]
+
+
+def mark_denied(metadata: MutableMapping[str, str], name: str, reason: str) -> None:
+    """Record why an agent does not offer ``name``, or with "" that it does again.
+
+    This is for a rule that callers cannot infer from the agent's capabilities: that of an actor's class, or of a token.
+    """
+    denial = f"{name}\n{reason}"
+    if reason and metadata.get(DENIED_KEY) != denial:
+        metadata[DENIED_KEY] = denial
+    elif not reason and DENIED_KEY in metadata:
+        del metadata[DENIED_KEY]
+
+
+class Denials:
+    """Compares what the agents of this node serve with what the policy allows. Used on the event loop's thread.
+
+    A forbidden part gets no work, because callers and publishers pass it over. It is a problem in ``zmesh doctor``
+    until it is allowed again or closed. That is derived from the agents' records and memberships, so it is the same
+    for every kind of agent, whether the agent or the policy came first.
+    """
+
+    def __init__(self, runtime: NodeRuntime, registry: Registry, groups: Groups) -> None:
+        self._runtime = runtime
+        self._access = runtime.access
+        self._registry = registry
+        self._groups = groups
+        self._pauses = PausedWatches(runtime.incidents)
+        self._waiting: dict[tuple[int, str], tuple[str | None, Join]] = {}  # by agent id and topic, with the queue
+
+    async def join_when_allowed(self, agent_id: int, topic: str, queue: str | None, join: Join) -> None:
+        """Call ``join`` now. If the policy forbids the subscription, return at once, and call it again later."""
+        try:
+            await join()
+        except Refused:
+            if self._access.allows(subscription_act(queue), topic, agent_id):
+                raise
+            self._waiting[agent_id, topic] = queue, join
+            self.reconcile()
+
+    def leave(self, agent_id: int, topic: str) -> None:
+        """Record that an agent has left a topic, or no longer waits to join it."""
+        self._waiting.pop((agent_id, topic), None)
+        if self._pauses:
+            self.reconcile()
+
+    def reconcile(self) -> None:
+        """Call this when the policy or an agent of this node has changed."""
+        if self._access.policy is None and not self._pauses:
+            return
+        agents = self._registry.agents_of(self._runtime.node_id)
+        for (agent_id, topic), (queue, join) in list(self._waiting.items()):
+            if agent_id not in agents:
+                del self._waiting[agent_id, topic]
+            elif self._access.allows(subscription_act(queue), topic, agent_id):
+                del self._waiting[agent_id, topic]
+                self._runtime.tasks.spawn(self.join_when_allowed(agent_id, topic, queue, join), f"joining {topic}")
+        denied = dict(self._denied())
+        self._pauses.end_all_but(denied)
+        for what, reason in denied.items():
+            self._pauses.begin(what, what, reason)
+
+    def _denied(self) -> Iterator[tuple[str, str]]:
+        """Yield a description of each paused part, with the reason."""
+        access = self._access
+        own = self._runtime.node_id
+        for agent in self._registry.agents_of(own).values():
+            for name in agent.capabilities:
+                if not access.may_offer(own, name) and (name != ECHO or "function" in agent.metadata):
+                    yield f"service {name}", access.explain(own, Act.OFFER, name)
+            if DENIED_KEY in agent.metadata:
+                name, _, reason = agent.metadata[DENIED_KEY].partition("\n")
+                yield f"service {name}", reason
+        # Publishers authorize the members of a queue group by agent, and other subscribers by node.
+        joined = [(topic, queue, member if queue else None) for topic, member, _, queue in self._groups.subscribers()]
+        joined += [(topic, queue or "", agent_id) for (agent_id, topic), (queue, _) in self._waiting.items()]
+        for topic, queue, subject in joined:
+            if not access.allows(subscription_act(queue), topic, subject):
+                yield f"membership in the group {topic}", access.explain(own, subscription_act(queue), topic)
+
+
+def why_denied(runtime: NodeRuntime, registry: Registry, name: str) -> str:
+    """For a caller that has found no worker: the rule that a paused one lacks, or "" if none is paused."""
+    if runtime.access.enforced is None:
+        return ""
+    for _, node_id in registry.table.index.offering(name):
+        if not runtime.access.may_offer(node_id, name):
+            return runtime.access.explain(node_id, Act.OFFER, name)
+    for record in registry.records_up():
+        for agent in registry.agents_of(record.node_id).values():
+            denied, _, reason = agent.metadata.get(DENIED_KEY, "").partition("\n")
+            if reason and denied in (name, name.rpartition(".")[0]):
+                return reason
+    return ""
