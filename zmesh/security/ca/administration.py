@@ -543,7 +543,8 @@ class Administration:
         term, position = divmod(current.order.number, TERM_SIZE)
         for order in changes_among(each.order for each in past):
             if order.number in own and term_of(order.number) < term and position_of(order.number) > position:
-                return self._sign_policy(replace(order, number=term * TERM_SIZE + position_of(order.number)))
+                number = term * TERM_SIZE + position_of(order.number)
+                return self._sign_policy(replace(order, number=number, text=comment_out_new_rules(order.text)))
         return None
 
     def _check_nodes(self, policy: Policy, present: Collection[str], now_ms: int) -> None:
