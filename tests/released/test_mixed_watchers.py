@@ -26,8 +26,8 @@ may.subscribe-to = ["news"]
 RELEASED = """
 import asyncio, sys, pathlib, zmesh
 
-async def main(home, join):
-    settings = {"node_id": "old", "listen": "tcp://127.0.0.1:0", "mdns": False, "preset": "patient"}
+async def main(preset, home, join):
+    settings = {"node_id": "old", "listen": "tcp://127.0.0.1:0", "mdns": False, "preset": preset}
     config = zmesh.NetworkConfig(home=pathlib.Path(home), join=join or None, **settings)
     async with zmesh.AgentNetwork(config) as network:
         print(zmesh.__file__, flush=True)
@@ -50,6 +50,7 @@ asyncio.run(main(*sys.argv[1:]))
 @in_loop
 async def test_released_node_enforces_the_rest_of_a_policy_with_watchers(tmp_path, commit):
     source = source_of(commit, tmp_path)
+    preset = "wan" if VERSIONS[commit] == "0.3.0" else "patient"
 
     async def allowed(old):
         old.stdin.write(b"\n")
@@ -59,7 +60,7 @@ async def test_released_node_enforces_the_rest_of_a_policy_with_watchers(tmp_pat
     async with Mesh(tmp_path / "new") as mesh, asyncio.timeout(2 * PATIENCE_S):
         new = await mesh.node("new")
         for join in new.invite(), "":
-            old = start([sys.executable, "-P", "-c", RELEASED, str(tmp_path / "old"), join], source)
+            old = start([sys.executable, "-P", "-c", RELEASED, preset, str(tmp_path / "old"), join], source)
             try:
                 assert (await asyncio.to_thread(old.stdout.readline)).decode().startswith(str(source))
                 if join:
