@@ -9,7 +9,8 @@ from tests.released.releases import VERSIONS
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
-from zmesh.tools.commands import doctor
+from zmesh.tools.commands.doctor import doctor
+from zmesh.tools.framework.context import CommandContext
 
 POLICY = b"""
 [hubs]
@@ -69,7 +70,10 @@ async def test_released_node_enforces_the_rest_of_a_policy_with_watchers(tmp_pat
                         status = await new.apply_policy(text, observe=observe, timeout_s=PATIENCE_S)
                         assert status.missing == []
                         assert ["may.watch" in each and "from old" in each for each in status.warnings] == [True]
-                    assert status.warnings[0] in [each.text async for each in doctor._findings(new, [])]
+                    context = CommandContext(new, PATIENCE_S, print, agent=await new.register_agent())
+                    assert f"!!  {status.warnings[0]}" in [
+                        line async for each in doctor(context) for line in each.lines
+                    ]
                 assert await allowed(old) == ["news"]
             finally:
                 await asyncio.to_thread(old.communicate)

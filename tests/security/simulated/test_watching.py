@@ -79,6 +79,20 @@ async def test_publisher_gives_a_watcher_no_events_of_a_queue_group(mesh, watche
 
 
 @simulated
+async def test_publisher_stores_no_copy_for_a_former_member_that_ignores_the_policy(mesh):
+    hub, phone = await pair(mesh)
+    taken = []
+    await (await phone.register_agent(7, handler=taken.append)).join_group("news", queue="q")
+    speaker = await hub.register_agent()
+    await (await speaker.publish("news", b"", durable=True)).handled()
+    await hub.apply_policy(WATCH)
+    node_of(phone).access.install(None)
+    with pytest.raises(zmesh.UnknownAgent):
+        await speaker.publish("news", b"", durable=True)
+    assert len(taken) == 1
+
+
+@simulated
 async def test_text_of_a_policy_with_watchers_is_shown_as_it_was_written(mesh):
     hub, _ = await pair(mesh, WATCH)
     tried = WATCH.replace(b"news", b"weather")
