@@ -23,7 +23,7 @@ may.watch = [
 ]
 may.subscribe-to = ["news"]
 """
-# For each line of its input, the released node prints which subscriptions it is allowed, and its problems.
+# For each line of its input, the released node prints which subscriptions it is allowed, and any parse error.
 RELEASED = """
 import asyncio, sys, pathlib, zmesh
 
@@ -40,7 +40,7 @@ async def main(preset, home, join):
                     allowed.append(topic)
                 except zmesh.Refused:
                     pass
-            print(*allowed, *(each.kind for each in network.problems() if "policy" in each.kind), flush=True)
+            print(*allowed, *(each.kind for each in network.past_incidents() if "understood" in each.kind), flush=True)
 
 asyncio.run(main(*sys.argv[1:]))
 """
