@@ -10,6 +10,7 @@ import zmesh
 from tests.gateway.zeromq.test_frontend import ERROR, with_frontend
 from tests.support.real_meshes import Mesh, until
 from zmesh import AgentMessage, Capability, Encoding, MessagePriority, MessageType
+from zmesh.gateway.services.state import KeyState
 from zmesh.gateway.zeromq import agents, operations, session
 
 HEARTBEAT = {"heartbeat": True}
@@ -330,3 +331,9 @@ async def test_a_strong_key_is_watched_with_its_writer(front):
         "conflicts": [],
     }
     assert "ValueChanged" in await agent.call("put", key="door", consistency="strong", value=1, seen={})
+
+
+def test_the_clock_of_a_key_covers_the_conflicts_from_other_nodes():
+    clocks = {"desk": 3, "rack": 1}, {"desk": 2, "rack": 4}
+    value, conflict = (zmesh.DistributedState(state_id="k", agent_id=0, vector_clock=clock) for clock in clocks)
+    assert KeyState("k", value, [conflict]).seen == {"desk": 3, "rack": 4}
