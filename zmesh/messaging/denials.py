@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterator, MutableMapping
 from typing import Final
 
+from zmesh.base.model import ECHO
 from zmesh.errors import Refused
 from zmesh.messaging.groups.publisher import Groups
 from zmesh.messaging.runtime import NodeRuntime
@@ -14,8 +15,6 @@ from zmesh.security.policy.rules import Act, subscription_act
 
 # An agent that has withdrawn its capabilities has this key in its metadata (docs/spec/14-functions.md).
 DENIED_KEY: Final = "zmesh.denied"
-# Every zmesh-node has an agent with this capability, which a policy need not mention.
-ECHO: Final = "echo"
 
 Join = Callable[[], Awaitable[None]]
 
@@ -86,6 +85,7 @@ class Denials:
         own = self._runtime.node_id
         for agent in self._registry.agents_of(own).values():
             for name in agent.capabilities:
+                # Every zmesh-node has a built-in echo agent, which a policy need not mention.
                 if not access.may_offer(own, name) and (name != ECHO or "function" in agent.metadata):
                     yield f"service {name}", access.explain(own, Act.OFFER, name)
             if DENIED_KEY in agent.metadata:

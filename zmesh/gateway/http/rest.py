@@ -58,7 +58,7 @@ from zmesh.gateway.services.functions import (
 )
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.state import STRONG, ClientState
-from zmesh.gateway.services.topics import TopicFeed, join_topic, prepare_publish
+from zmesh.gateway.services.topics import ClientFeed, join_topic, prepare_publish
 from zmesh.gateway.services.values import MEDIA_TYPES, Format, encoding_of, json_of, value_fields
 from zmesh.node.network import node_of
 from zmesh.security import Act
@@ -429,7 +429,7 @@ async def listen(request: Request, params: ListenParams) -> Response:
 
 
 async def _group_events(request: Request, group: str, params: ListenParams) -> Events:
-    feed = TopicFeed(caller_of(request), Overflow.DROP_OLDEST, message_numbers(), sorts_by_priority=True)
+    feed = ClientFeed(caller_of(request), Overflow.DROP_OLDEST, message_numbers(), sorts_by_priority=True)
 
     def add(message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
         # The handler of a conflating listener lasts until its message is sent, so that the next one is the latest.

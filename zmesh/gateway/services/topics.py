@@ -178,7 +178,7 @@ async def join_topic(
         await agent.join_group(topic, last=last, last_values=last_values, queue=queue, newest=newest)
 
 
-class TopicFeed:
+class ClientFeed:
     """The agent and the buffer of a subscription that lasts as long as its client's connection.
 
     If the client sends no acknowledgements, a durable event counts as handled once it is sent. The feed remembers such

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final, NoReturn
 from zmesh import AgentMessage, Encoding, Overflow
 from zmesh.errors import HandledElsewhere
 from zmesh.functions.encoding import write
-from zmesh.gateway.services.topics import TopicFeed, join_topic
+from zmesh.gateway.services.topics import ClientFeed, join_topic
 from zmesh.gateway.zeromq.messages import SendPart, SubscribeArguments, content_fields
 
 if TYPE_CHECKING:
@@ -69,7 +69,7 @@ class ZeromqSubscription:
     def __init__(self, caller: Caller, given: SubscribeArguments, numbers: Iterator[int]) -> None:
         self._caller = caller
         self._given = given
-        self._feed = TopicFeed(caller, Overflow.DROP_NEWEST, numbers)
+        self._feed = ClientFeed(caller, Overflow.DROP_NEWEST, numbers)
         self.buffer = self._feed.buffer
         self._window = ConfirmationWindow(self._has_other_members)
 
