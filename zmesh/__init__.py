@@ -67,7 +67,6 @@ else:
         "zmesh.client.topics.blocking": "BlockingSubscription BlockingTopic",
         "zmesh.functions.callee": "CallOptions",
         "zmesh.functions.decorator": "actor function lifespan",
-        "zmesh.functions.encoding": "pack unpack",
         "zmesh.functions.jobs.handle": "Job Jobs",
         "zmesh.functions.jobs.status": (
             "JobAttempt JobCounts JobLogRecord JobOutput JobSchedule JobState JobStatus JobStep"
@@ -76,6 +75,7 @@ else:
         "zmesh.functions.signatures": "FunctionInfo",
         "zmesh.messaging.protocol.progress": "Progress",
         "zmesh.node.context": "Context StepCaller",
+        "zmesh.serialization.encoding": "pack unpack",
         "zmesh.state.api.locks": "Lock Locks",
         "zmesh.state.api.shared_state": "Counter Fence Flag MultiRegister Register SharedKey SharedMap SharedSet "
         "SharedState StrongValue Transaction",

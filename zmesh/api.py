@@ -71,7 +71,6 @@ from zmesh.errors import (
 )
 from zmesh.functions.callee import CallOptions
 from zmesh.functions.decorator import actor, function, lifespan
-from zmesh.functions.encoding import pack, unpack
 from zmesh.functions.jobs.wrappers.functions import as_step
 from zmesh.functions.jobs.wrappers.http import step_transport
 from zmesh.functions.middleware import CallInfo, middleware
@@ -100,6 +99,7 @@ from zmesh.node.network import AgentNetwork
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.member_table import RegistryEvent, RegistryEventKind
 from zmesh.registry.registry import Registry, RegistryView
+from zmesh.serialization.encoding import pack, unpack
 from zmesh.topics.decorator import subscriber
 from zmesh.topics.topic import Event, Subscription, Topic
 

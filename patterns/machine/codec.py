@@ -111,7 +111,7 @@ class ValueCodec(FrameCodec):
     has_values = True
 
     def __init__(self, max_frame_bytes: int, kind: object, *, as_json: bool) -> None:
-        from zmesh.functions import encoding  # The lazy import speeds up programs that send only bytes.
+        from zmesh.serialization import encoding  # The lazy import speeds up programs that send only bytes.
 
         super().__init__(max_frame_bytes)
         self._encoding = encoding

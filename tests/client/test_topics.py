@@ -17,7 +17,7 @@ import zmesh
 from tests.client.test_programs import output_of
 from tests.support.real_meshes import PATIENCE_S, config
 from zmesh.client.connection import OpenCall
-from zmesh.functions.values.mismatch import warn_once
+from zmesh.serialization.mismatch import warn_once
 
 POLICY = b'[everyone]\nmay.publish = ["open"]\nmay.administer = true\n'
 with_own_nodes = pytest.mark.parametrize(

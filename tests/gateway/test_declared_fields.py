@@ -10,16 +10,16 @@ import pytest
 
 import zmesh
 from tests.client.conftest import Worker
-from tests.functions.values.test_subclasses import ADA, BOB, CASES, STORED, Model, Objection, Proposal, User
 from tests.gateway.support.clients import Client
 from tests.gateway.support.gateways import gateway, new_token
 from tests.gateway.support.simulated import at_desk
 from tests.gateway.test_every_protocol import Protocols, durable, use_tool
+from tests.serialization.test_subclasses import ADA, BOB, CASES, STORED, Model, Objection, Proposal, User
 from tests.support.real_meshes import config, in_loop, until
 from tests.support.typed_values import signature_for
-from zmesh.functions.values.wire import as_declared_only
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.websocket.messages import MSGPACK_PROTOCOL
+from zmesh.serialization.wire import as_declared_only
 
 NAMED = zmesh.pack({"user": ADA, "model": BOB})
 MARKED = b"\xdf\x00\x00\x00\x00"

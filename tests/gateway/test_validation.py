@@ -4,8 +4,8 @@ import jsonschema
 import pytest
 
 from zmesh import UsageError
-from zmesh.functions.encoding import Mismatch
 from zmesh.gateway.validation import SchemaValidator
+from zmesh.serialization.encoding import Mismatch
 
 INTEGER = {"type": "integer"}
 TREE = {"$ref": "#/$defs/tree"}

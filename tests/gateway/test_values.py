@@ -11,16 +11,16 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.functions.values.test_subclasses import ADA, User
 from tests.gateway.support.clients import Client
 from tests.gateway.support.gateways import gateway, new_token
 from tests.gateway.support.simulated import at_desk
 from tests.gateway.websocket.test_zmesh_js import LIBRARY, node
+from tests.serialization.test_subclasses import ADA, User
 from tests.support.real_meshes import PATIENCE_S, in_loop
 from zmesh import Encoding
-from zmesh.functions.encoding import Mismatch, decode_payload, reader_of
 from zmesh.gateway.services.values import MAX_VALUE_BYTES
 from zmesh.gateway.websocket.messages import MSGPACK_PROTOCOL
+from zmesh.serialization.encoding import Mismatch, decode_payload, reader_of
 
 BYTES, JSON, PACKED = Encoding
 

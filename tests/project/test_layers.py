@@ -53,6 +53,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "base/wildcards.py": PURE | {"msgspec"},
     "security": frozenset({"*", "cryptography", "msgspec", "nacl", "spake2"}),
     "security/protocol": PROTOCOL,
+    "serialization": frozenset({"*", "msgspec"}),  # neither numpy nor pydantic
     "transport": frozenset({"*", "msgspec", "zmq"}),
     "transport/relay/codec.py": PROTOCOL,
     "registry": frozenset({"*", "msgspec"}),
@@ -65,7 +66,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "state/strong": frozenset({"*", "msgspec"}),
     "state/strong/etcd_store.py": frozenset({"*"}),
     "coordinator": frozenset({"*", "msgspec"}),
-    "functions": frozenset({"*", "cronsim", "msgspec"}),  # neither numpy nor pydantic
+    "functions": frozenset({"*", "cronsim", "msgspec"}),
     "node": frozenset({"*", "msgspec", "zmq"}),
     "node/admin": frozenset({"*", "msgspec"}),
     "client": frozenset({"*", "msgspec"}),
@@ -91,7 +92,7 @@ BROKEN_ON_PURPOSE = {
     "only security imports cryptography, nacl and spake2": ("base/planted.py", "import nacl"),
     "only base.process imports uvloop": ("base/planted.py", "import uvloop"),
     "only the gateway imports starlette, uvicorn and prometheus_client": ("base/planted.py", "import uvicorn"),
-    "patterns work without a mesh: they import only errors, base, messaging.protocol and functions.encoding": (
+    "patterns work without a mesh: they import only errors, base, messaging.protocol and serialization": (
         "patterns/planted.py",
         "import zmesh.security",
     ),

@@ -20,7 +20,7 @@ TESTS_BY_DEPENDENCY = {
     "dnspython": "registry/discovery/test_dns.py",
     "h11 starlette uvicorn": "gateway/test_tls.py::test_the_mesh_issues_a_certificate_that_browsers_can_trust",
     "msgpack pyzmq": "client/test_job_management.py::test_jobs_are_spawned_listed_and_changed_in_bulk",
-    "msgspec": "functions/test_encoding.py",
+    "msgspec": "serialization/test_encoding.py",
     "opentelemetry-api": "functions/jobs/test_trace.py",
     "prometheus-client": "gateway/test_metrics.py::test_a_problem_is_a_metric_for_as_long_as_it_lasts",
     "pycrdt": "state/real/test_state.py::test_two_nodes_write_one_document",

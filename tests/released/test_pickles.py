@@ -24,6 +24,11 @@ from tests.released.surface import PUBLIC, public_names
 
 pytestmark = pytest.mark.computes
 
+# The set {"b", "a"}, as a resumed job of version 0.6 gets it and pickles it.
+REPLAYED_SET = (
+    b"czmesh.functions.values.recording.set_order\nReplayedSet\n((lVa\naVb\natR(dVranks\n(dVa\nI1\nsVb\nI0\nssb."
+)
+
 
 def loaded(data: bytes):
     return pickle.loads(data)  # noqa: S301 - written by pickles.py
@@ -69,6 +74,10 @@ def test_policy_of_an_earlier_release_still_decides():
     assert policy.find(zmesh.security.Actor("", party=grant.party), grant.act, grant.target) == grant
 
 
+def test_a_set_that_a_resumed_job_has_pickled_keeps_its_order():
+    assert list(loaded(REPLAYED_SET)) == ["b", "a"]
+
+
 @pytest.mark.slow
 def test_a_pickle_is_loaded_by_a_program_that_has_not_imported_zmesh():
     """Each time zmesh is imported by the way: below a package that has gone, and below one that is a file now."""
@@ -95,6 +104,7 @@ def test_former_modules_hide_no_file_and_each_is_needed():
             asked.add(f"{module}.")
             return super().find_class(module, name)
 
+    Noting(io.BytesIO(REPLAYED_SET)).load()
     for pickled in map(pickled_by, RELEASES):
         for data in [*pickled["references"].values(), *(data for _, data, _ in pickled["values"])]:
             Noting(io.BytesIO(data)).load()

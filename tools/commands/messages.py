@@ -18,8 +18,8 @@ from zmesh.base.config import positive
 from zmesh.base.model import AgentMessage, Capability, Encoding, MissedMessages, destination, payload_fields, show_count
 from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import JournalError, RequestTimeout, UsageError
-from zmesh.functions.values.json_syntax import describe_json_error
 from zmesh.gateway.services.summaries import summarize
+from zmesh.serialization.json_syntax import describe_json_error
 from zmesh.tools.commands.durable_groups import DELETE, group_reports
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext

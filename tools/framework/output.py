@@ -221,7 +221,7 @@ def value_fields(message: AgentMessage) -> dict[str, object]:
         return fields
     if len(message.payload) > MAX_VALUE_BYTES:
         return fields | {"value_error": f"payloads above {MAX_VALUE_BYTES:,} bytes are not decoded"}
-    from zmesh.functions.encoding import Mismatch, payload_as_json  # Most commands decode no values.
+    from zmesh.serialization.encoding import Mismatch, payload_as_json  # Most commands decode no values.
 
     try:
         value = msgspec.json.decode(payload_as_json(message.payload, message.encoding))

@@ -22,14 +22,14 @@ import msgspec
 
 from zmesh.base.config import nearest
 from zmesh.errors import InvalidArguments
-from zmesh.functions.values.json_syntax import (
+from zmesh.gateway.schemas import alternatives, linked
+from zmesh.serialization.json_syntax import (
     INSPECTED_CHARS,
     LEADING_COMMENTS,
     describe_json_error,
     first_key,
     looks_like_json,
 )
-from zmesh.gateway.schemas import alternatives, linked
 from zmesh.tools.framework.json_arguments import parse_json, unknown_fields
 from zmesh.tools.framework.number_tables import parse_number, parse_table
 from zmesh.tools.framework.options import check_utf_8, duration

@@ -14,7 +14,7 @@ FORMER_MODULES = {
     "zmesh": "agent blocking blocking.client blocking.remotes config coordinator.coordinator "
     "coordinator.dial_check coordinator.keyed_runner coordinator.pairing core core.life core.life.ledger "
     "core.strong core.strong.results durable durable.once durable.stored functions.calls "
-    "functions.marking health incidents info listing loop maintenance messaging.delivery_status "
+    "functions.encoding functions.marking health incidents info listing loop maintenance messaging.delivery_status "
     "messaging.durable.messages messaging.groups.retentions messaging.handlers messaging.requester "
     "messaging.requests messaging.routing messaging.streams messaging.why model network options ports "
     "process process.loop receipt retention routing runtime runtime.agents runtime.agents.deadlines "
@@ -31,6 +31,8 @@ FORMER_MODULES = {
     "policy_file policy_order policy_sentences reach rulings sealing seals tls_certificates verifier "
     "zmesh.core.membership zmesh.core.membership.messages zmesh.core.rulings zmesh.core.trust "
     "zmesh.core.trust.certificate",
+    # A resumed job gets these sets in place of ordinary ones, and may have pickled them.
+    "zmesh.serialization.recording.set_order": "zmesh.functions.values.recording.set_order",
     "zmesh.testing": "checkers clocks coroutines delays disk faults holding host process randomness shrink "
     "streams trial",
     "zmesh.testing.histories": "calls causality isolation linearizability models operation recording verdict",

@@ -18,10 +18,8 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``plain_values``: checksums of a step's arguments, without their timestamps and random ids.
 - ``catalog``: which functions the mesh has, who serves them, and their descriptions.
 - ``signatures``: encodes and validates the arguments and the result of one function.
-- ``encoding``: reads and writes the values of one type, as MessagePack or JSON.
-- ``schemas``: the JSON schemas of those types.
+- ``schemas``: the JSON schemas of those arguments and results.
 - ``introspection/``: what agent frameworks and language models learn about a function.
-- ``values/``: resolves annotations, and validates and encodes values by their types.
 - ``exceptions``: how an exception in ``raises`` is serialized and rebuilt.
 - ``actors/``: serves the classes with ``@zmesh.actor``.
 - ``jobs/``: durable jobs. It is imported only when a program first uses one.

@@ -19,13 +19,13 @@ from zmesh.base.model import Capability, MessagePriority
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of, is_unbound
-from zmesh.functions.encoding import UNREADABLE, read_untyped, write
 from zmesh.functions.jobs.options import JOB_ONLY_OPTIONS, checked_job_options
 from zmesh.functions.signatures import FunctionInfo, Signature, pack_named
-from zmesh.functions.values.sending import accepts_class_names, has_instances, with_likely_names, write_with_class_names
-from zmesh.functions.values.wire import NAMES_CLASSES
 from zmesh.messaging.protocol.progress import Progress
 from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
+from zmesh.serialization.encoding import UNREADABLE, read_untyped, write
+from zmesh.serialization.sending import accepts_class_names, has_instances, with_likely_names, write_with_class_names
+from zmesh.serialization.wire import NAMES_CLASSES
 
 OnProgress = Callable[[Progress], object]
 Target = Callable[..., Any] | FunctionInfo | str

@@ -14,7 +14,6 @@ import msgspec
 
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.errors import NetworkError, UsageError
-from zmesh.functions.encoding import Reader
 from zmesh.functions.exceptions import Classes
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
 from zmesh.functions.steps import Step
@@ -22,6 +21,7 @@ from zmesh.functions.thread_pool import ThreadPool, raise_as_failure
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.protocol.frames import encode_progress
 from zmesh.messaging.routes.router import has_room
+from zmesh.serialization.encoding import Reader
 
 T = TypeVar("T")
 StoreJob = Callable[[str | None, bytes], Awaitable[tuple[str, bool]]]

@@ -18,7 +18,7 @@ import msgspec
 from zmesh.base.limits import MAX_FAILURE_DETAILS_BYTES
 from zmesh.base.process.tracebacks import text_of
 from zmesh.errors import ExpectedError, HandlerFailed, UsageError
-from zmesh.functions.encoding import pack, unpack
+from zmesh.serialization.encoding import pack, unpack
 
 Classes = tuple[type[Exception], ...]
 MAX_CLASSES: Final = 32  # in the ancestry of one exception

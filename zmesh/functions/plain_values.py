@@ -23,10 +23,10 @@ from enum import Enum, auto
 from itertools import chain, islice
 from typing import Any, Final
 
-from zmesh.functions.encoding import Mismatch
-from zmesh.functions.values.recording.canonical import canonical, defaults_of
-from zmesh.functions.values.recording.contents import SCALARS, ObjectKind, kind_of
-from zmesh.functions.values.wire import fields_of
+from zmesh.serialization.encoding import Mismatch
+from zmesh.serialization.recording.canonical import canonical, defaults_of
+from zmesh.serialization.recording.contents import SCALARS, ObjectKind, kind_of
+from zmesh.serialization.wire import fields_of
 
 # This checksum stands for a value that cannot be compared. It agrees with every other checksum.
 WILDCARD: Final = 0

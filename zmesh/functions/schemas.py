@@ -19,12 +19,12 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.encoding import Reader, Writer
 from zmesh.functions.introspection.docstrings import parameter_descriptions
-from zmesh.functions.values import graph
-from zmesh.functions.values.constraints import Constraint
-from zmesh.functions.values.declared import as_in_schema, has_own_serializer
-from zmesh.functions.values.graph import (
+from zmesh.serialization import graph
+from zmesh.serialization.constraints import Constraint
+from zmesh.serialization.declared import as_in_schema, has_own_serializer
+from zmesh.serialization.encoding import Reader, Writer
+from zmesh.serialization.graph import (
     TIME_EXAMPLES,
     Alternatives,
     Array,
@@ -39,10 +39,10 @@ from zmesh.functions.values.graph import (
     Scalar,
     Type,
 )
-from zmesh.functions.values.loading import Loader
-from zmesh.functions.values.mismatch import Mismatch
-from zmesh.functions.values.references import PREFIX, Schema, copied, referenced_name, subschemas
-from zmesh.functions.values.wire import NAMES_CLASSES, Decoded, write
+from zmesh.serialization.loading import Loader
+from zmesh.serialization.mismatch import Mismatch
+from zmesh.serialization.references import PREFIX, Schema, copied, referenced_name, subschemas
+from zmesh.serialization.wire import NAMES_CLASSES, Decoded, write
 
 MAX_REPEATED_BYTES: Final = 32 * 1024  # that writing out the definitions may add to a schema
 MAX_INLINED_LEVELS: Final = 16  # of definitions within definitions

@@ -19,7 +19,6 @@ from zmesh.errors import InvalidArguments, MessageTooLarge, UsageError
 from zmesh.functions.catalog import AS_JSON, DESCRIBE, DESCRIPTION_HASH_KEY, hash_of
 from zmesh.functions.context import Invocation, PlainCall
 from zmesh.functions.decorator import JOB_OPTIONS, FunctionOptions, check_durable_name
-from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.diagnostics.visibility import register_source
 from zmesh.functions.jobs.options import checked_retry_policy
@@ -40,6 +39,7 @@ from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.routes.router import CONCURRENCY_KEY
 from zmesh.messaging.rpc.slots import Slots
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.serialization.encoding import Mismatch, is_json
 
 logger = logging.getLogger("zmesh.handlers")
 # A plain ``def`` without a ``concurrency`` option runs in at most this many threads.

@@ -20,7 +20,11 @@ from zmesh.base.lazy import cached_property
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of
-from zmesh.functions.encoding import (
+from zmesh.functions.jobs.options import JobOptions
+from zmesh.serialization import graph, wire
+from zmesh.serialization.checks import check_constraints
+from zmesh.serialization.constraints import is_field_info
+from zmesh.serialization.encoding import (
     ARGUMENTS_MODULE,
     MISSING,
     UNKNOWN,
@@ -36,11 +40,7 @@ from zmesh.functions.encoding import (
     reduce_to_declared,
     write,
 )
-from zmesh.functions.jobs.options import JobOptions
-from zmesh.functions.values import graph, wire
-from zmesh.functions.values.checks import check_constraints
-from zmesh.functions.values.constraints import is_field_info
-from zmesh.functions.values.resolver import evaluated, resolve, with_field_info, without_aliases
+from zmesh.serialization.resolver import evaluated, resolve, with_field_info, without_aliases
 
 MAX_DESCRIBED_BYTES: Final = 1_000_000  # other nodes discard a description of more than 1 MiB
 MAX_OUTLINED_TEXT_CHARS: Final = 10_000

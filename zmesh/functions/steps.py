@@ -17,18 +17,18 @@ from weakref import WeakKeyDictionary
 
 from zmesh.base.lazy import cached_property
 from zmesh.errors import UsageError
-from zmesh.functions.encoding import Mismatch, Reader, reader_of, write_in_order
 from zmesh.functions.introspection.proxies import FunctionProxy
 from zmesh.functions.jobs.diagnostics.differences import MAX_PATHS, checksums_of
 from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
 from zmesh.functions.jobs.replay.mutations.baselines import TrackedArgument
 from zmesh.functions.plain_values import WILDCARD, abridged, plain_checksum
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
-from zmesh.functions.values.mismatch import warn_once
-from zmesh.functions.values.recording.canonical import canonical, qualified_name
-from zmesh.functions.values.recording.contents import SCALARS, ContentsCheckpoint
-from zmesh.functions.values.wire import write_in_utc
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
+from zmesh.serialization.encoding import Mismatch, Reader, reader_of, write_in_order
+from zmesh.serialization.mismatch import warn_once
+from zmesh.serialization.recording.canonical import canonical, qualified_name
+from zmesh.serialization.recording.contents import SCALARS, ContentsCheckpoint
+from zmesh.serialization.wire import write_in_utc
 
 RESULT_ADVICE: Final = "For a stream or another live object, write a step that reads it and returns the data"
 # A larger collection is not compared with the recorded one, because that would block the event loop for too long.

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from zmesh.functions.values.json_syntax import describe_json_error
+from zmesh.serialization.json_syntax import describe_json_error
 
 MAX_LEVELS: Final = 500  # of a value that is shown: each takes one of the 1,000 calls that Python allows
 TOO_DEEP: Final = "nested too deeply"

@@ -14,9 +14,9 @@ import msgspec
 from msgspec import UNSET, Struct, field
 
 from zmesh.errors import UsageError
-from zmesh.functions.values.mismatch import MISSING, SHOWN_CHOICES, UNKNOWN, Mismatch, not_among, shown
-from zmesh.functions.values.references import subschemas
 from zmesh.gateway.schemas import DEFINITIONS
+from zmesh.serialization.mismatch import MISSING, SHOWN_CHOICES, UNKNOWN, Mismatch, not_among, shown
+from zmesh.serialization.references import subschemas
 
 # The limit of checks for one value. Unions that refer to each other can need exponentially many.
 BASE_STEPS: Final = 10_000

@@ -16,10 +16,10 @@ from zmesh.base.lazy import forward_reference
 from zmesh.base.model import is_number
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
-from zmesh.functions.encoding import Mismatch, name_of, reader_of
 from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy, checked_retry_policy
 from zmesh.functions.schemas import answer_schema
 from zmesh.functions.signatures import ContextParameter
+from zmesh.serialization.encoding import Mismatch, name_of, reader_of
 
 if TYPE_CHECKING:
     from zmesh.functions.context import ActorCall, Invocation

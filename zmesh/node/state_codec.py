@@ -13,8 +13,8 @@ from typing import Any
 import msgspec
 
 from zmesh.errors import UsageError
-from zmesh.functions.encoding import PACKED_MARK, UNREADABLE, Mismatch, as_json, is_json, name_of, reader_of, write
-from zmesh.functions.values import checks, graph, wire
+from zmesh.serialization import checks, graph, wire
+from zmesh.serialization.encoding import PACKED_MARK, UNREADABLE, Mismatch, as_json, is_json, name_of, reader_of, write
 from zmesh.state.api.codec import UNTYPED, ValueCodec, decode_value, encode_value
 from zmesh.state.protocol.kv_store import VALUE_BYTES
 

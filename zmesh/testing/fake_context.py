@@ -15,11 +15,11 @@ import msgspec
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.functions.context import Invocation, Question
-from zmesh.functions.encoding import Mismatch
 from zmesh.functions.steps import Step
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 from zmesh.messaging.protocol.frames import checked_progress
 from zmesh.node.context import DONE, Context
+from zmesh.serialization.encoding import Mismatch
 
 
 @exported_from("zmesh.testing")

@@ -12,9 +12,9 @@ from functools import lru_cache
 from typing import Annotated, Any, Final, TypeGuard, Union, get_args, get_origin
 
 from zmesh.base.model import Encoding
-from zmesh.functions.encoding import UNREADABLE, Reader, decode_payload, reader_of, warn_of_guesses
-from zmesh.functions.values import classes, graph, wire
-from zmesh.functions.values.resolver import CACHED_TYPES, resolve
+from zmesh.serialization import classes, graph, wire
+from zmesh.serialization.encoding import UNREADABLE, Reader, decode_payload, reader_of, warn_of_guesses
+from zmesh.serialization.resolver import CACHED_TYPES, resolve
 
 # Every frame repeats the header, so a longer one is left out.
 MAX_HEADER_CHARS: Final = 2048

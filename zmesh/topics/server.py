@@ -16,7 +16,6 @@ from zmesh.errors import HandledElsewhere, UsageError
 from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.context import PlainCall
 from zmesh.functions.decorator import FunctionOptions, check_function_options, is_decorated, is_unbound
-from zmesh.functions.encoding import Mismatch, name_of, reader_of
 from zmesh.functions.middleware import CallInfo, Middleware, MiddlewareChain
 from zmesh.functions.server import DEFAULT_THREADS, MakeContext
 from zmesh.functions.signatures import Signature
@@ -25,6 +24,7 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import Handler, is_coroutine_function
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.registry.health import HealthCheck
+from zmesh.serialization.encoding import Mismatch, name_of, reader_of
 from zmesh.topics.backend import FORBIDDEN_GAP
 from zmesh.topics.class_names import decode_event
 from zmesh.topics.decorator import SubscriberOptions, subscriber_options_of

@@ -16,9 +16,9 @@ from msgspec import Struct
 from zmesh.base.public import exported_from
 from zmesh.base.wildcards import is_pattern
 from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
-from zmesh.functions.encoding import UNREADABLE, UNWRITABLE, Mismatch, Reader, name_of, reader_of
-from zmesh.functions.values import graph
 from zmesh.messaging.validation import check_seconds, checked_group, checked_group_name, checked_key
+from zmesh.serialization import graph
+from zmesh.serialization.encoding import UNREADABLE, UNWRITABLE, Mismatch, Reader, name_of, reader_of
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
     CLEAR,

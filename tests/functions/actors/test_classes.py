@@ -13,8 +13,8 @@ import zmesh
 from tests.functions.actors.test_calls import Log
 from tests.support.meshes import simulated
 from zmesh.functions.actors.state import Draft, StateCodec
-from zmesh.functions.encoding import PACKED_MARK
 from zmesh.functions.steps import Step
+from zmesh.serialization.encoding import PACKED_MARK
 
 pytestmark = pytest.mark.computes
 

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from tests.functions.actors.test_calls import Log
-from tests.functions.values.test_every_protocol import by_http, by_mcp, by_websocket
 from tests.gateway.support.simulated import at_desk
+from tests.serialization.test_every_protocol import by_http, by_mcp, by_websocket
 
 pytestmark = pytest.mark.computes
 

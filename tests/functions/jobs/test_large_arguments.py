@@ -22,7 +22,7 @@ from zmesh.functions.jobs.replay.mutations.baselines import (
 )
 from zmesh.functions.jobs.replay.mutations.changes import ArgumentWatch, Unrestorable, WatchedObjects
 from zmesh.functions.steps import Step
-from zmesh.functions.values.mismatch import warn_once
+from zmesh.serialization.mismatch import warn_once
 from zmesh.testing import FakeContext
 
 pytestmark = pytest.mark.computes

@@ -21,7 +21,7 @@ from zmesh.functions.jobs.replay.names import Names
 from zmesh.functions.jobs.status import JobStep
 from zmesh.functions.signatures import Signature
 from zmesh.functions.steps import Step
-from zmesh.functions.values.recording.canonical import qualified_name
+from zmesh.serialization.recording.canonical import qualified_name
 
 
 def identity(work, *args, **kwargs):

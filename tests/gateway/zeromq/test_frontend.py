@@ -17,12 +17,12 @@ import zmesh
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until
 from zmesh import Encoding
 from zmesh.base.model import now_ms
-from zmesh.functions.encoding import PACKED_MARK
 from zmesh.gateway.limits import MIB, Limits
 from zmesh.gateway.zeromq import session, workers
 from zmesh.gateway.zeromq.server import serving_zeromq
 from zmesh.patterns import AsyncMajordomoClient, AsyncMajordomoWorker
 from zmesh.security import Tokens
+from zmesh.serialization.encoding import PACKED_MARK
 from zmesh.tools.node_agents import echo_definition
 from zmesh.tools.node_lifecycle import register
 

@@ -14,9 +14,9 @@ from zmesh.base.model import Capability
 from zmesh.coordinator.keyed.turns import TURN, Cycle, DeadlockProbe, unless_deadlocked
 from zmesh.errors import NetworkError
 from zmesh.functions.catalog import DESCRIBE
-from zmesh.functions.encoding import is_json
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.serialization.encoding import is_json
 
 PROBE: Final = DESCRIBE + b"!"
 T = TypeVar("T")

@@ -42,7 +42,6 @@ from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.catalog import ACTOR_KEY, DESCRIBE
 from zmesh.functions.context import ActorCall, PlainCall
 from zmesh.functions.decorator import ActorOptions
-from zmesh.functions.encoding import PACKED_MARK
 from zmesh.functions.middleware import MiddlewareChain
 from zmesh.functions.server import BROADCAST, FunctionServer, MakeContext
 from zmesh.messaging.agent import Agent
@@ -51,6 +50,7 @@ from zmesh.messaging.mailboxes.handlers import CANCELLED
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.pending_requests import STORE_FULL_DETAILS
 from zmesh.security.policy.rules import Act
+from zmesh.serialization.encoding import PACKED_MARK
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 

@@ -20,9 +20,9 @@ from msgspec import UNSET, DecodeError, Raw, Struct, msgpack
 
 from zmesh.coordinator.keyed.states import KeyedStates
 from zmesh.errors import UsageError
-from zmesh.functions.encoding import PACKED_MARK, UNREADABLE, Mismatch, is_json, reader_of
-from zmesh.functions.values.checks import set_class_defaults
-from zmesh.functions.values.graph import CLASS_DEFAULTS, Record, Type
+from zmesh.serialization.checks import set_class_defaults
+from zmesh.serialization.encoding import PACKED_MARK, UNREADABLE, Mismatch, is_json, reader_of
+from zmesh.serialization.graph import CLASS_DEFAULTS, Record, Type
 from zmesh.state.api.strong_keys import StrongValue
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, Put, Relation

@@ -28,7 +28,6 @@ from zmesh.functions.actors.deadlocks import wait_for_actor
 from zmesh.functions.callee import Callee, CallOptions, checked_call_options
 from zmesh.functions.catalog import ACTOR_KEY, DESCRIPTION_HASH_KEY, timed_out
 from zmesh.functions.context import RUNNING_JOB
-from zmesh.functions.encoding import is_json
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.handle import JobBackend
 from zmesh.functions.jobs.options import JobOptions, call_refusal, spawn_options
@@ -40,6 +39,7 @@ from zmesh.functions.steps import Step
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S
 from zmesh.messaging.rpc.slot_requests import NO_SLOT, RESTARTS_TIMEOUT
+from zmesh.serialization.encoding import is_json
 
 T = TypeVar("T")
 Names = tuple[str, ...]

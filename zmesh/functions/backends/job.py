@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from zmesh.base.model import check_timeout
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import HandlerFailed, JobCancelled, MinorityPartition, RequestTimeout, UnknownJob, UsageError
-from zmesh.functions.encoding import is_json, read_untyped, write
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.children import cancel_descendants, list_children
 from zmesh.functions.jobs.dispatch.key_limiter import SLOW_KEY
@@ -23,8 +22,9 @@ from zmesh.functions.jobs.results import RESULT_JSON, StoredResult, json_of, unt
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.status import MAX_ID_CHARS, JobAttempt, JobOutput, JobState, JobStatus, JobStep
 from zmesh.functions.jobs.store import JobSnapshot, JobStore
-from zmesh.functions.values.sending import accepts_class_names
-from zmesh.functions.values.wire import CLASS_MARK
+from zmesh.serialization.encoding import is_json, read_untyped, write
+from zmesh.serialization.sending import accepts_class_names
+from zmesh.serialization.wire import CLASS_MARK
 from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import Get, KeyValue
 from zmesh.state.strong.access_check import JOB_ARGUMENTS, caller_of

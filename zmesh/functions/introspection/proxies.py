@@ -10,7 +10,7 @@ from typing import Annotated, Any, Final, Self
 
 from zmesh.base.lazy import cached_property
 from zmesh.functions.callee import Callee
-from zmesh.functions.values.references import Schema, copied, referenced_name, subschemas
+from zmesh.serialization.references import Schema, copied, referenced_name, subschemas
 
 _JSON_TYPES: Final = {"string": str, "integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
 _UNKNOWN_SIGNATURE: Final = inspect.signature(lambda *args, **kwargs: None)

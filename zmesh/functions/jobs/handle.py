@@ -18,7 +18,6 @@ from zmesh.base.model import MessagePriority
 from zmesh.base.public import exported_from
 from zmesh.errors import InvalidArguments, UsageError
 from zmesh.functions.decorator import check_durable_name
-from zmesh.functions.encoding import Mismatch, read_untyped, reader_of, write
 from zmesh.functions.exceptions import Classes
 from zmesh.functions.jobs.options import JobOptions, checked_job_options
 from zmesh.functions.jobs.queries.filters import JobFilter
@@ -33,7 +32,8 @@ from zmesh.functions.jobs.status import (
     JobStep,
     checked_id,
 )
-from zmesh.functions.values.sending import write_with_class_names
+from zmesh.serialization.encoding import Mismatch, read_untyped, reader_of, write
+from zmesh.serialization.sending import write_with_class_names
 
 R = TypeVar("R")
 MAX_LISTED: Final = 10_000

@@ -12,10 +12,10 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from zmesh.errors import HandlerFailed
-from zmesh.functions.encoding import Mismatch, as_json
 from zmesh.functions.signatures import Signature
-from zmesh.functions.values.wire import CLASS_MARK
 from zmesh.messaging.mailboxes.handlers import describe_error
+from zmesh.serialization.encoding import Mismatch, as_json
+from zmesh.serialization.wire import CLASS_MARK
 from zmesh.state.protocol.chunks import MAX_CHUNKS, checked_size
 from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 

@@ -23,7 +23,6 @@ from zmesh.functions.backends.job import LocalJob
 from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import FunctionOptions
-from zmesh.functions.encoding import Mismatch, is_json, reader_of
 from zmesh.functions.jobs.children import spawn_child
 from zmesh.functions.jobs.execution import current_scope
 from zmesh.functions.jobs.handle import Jobs
@@ -41,6 +40,7 @@ from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.workers.supervisor import WorkerSupervisor
 from zmesh.functions.server import FunctionServer
 from zmesh.security.policy.rules import Act
+from zmesh.serialization.encoding import Mismatch, is_json, reader_of
 from zmesh.state.budget import StoreUsage
 from zmesh.state.protocol.chunks import checked_size, needs_chunks
 from zmesh.state.protocol.kv_store import Get

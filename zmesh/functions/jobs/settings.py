@@ -15,7 +15,7 @@ from zmesh.functions.jobs.cron import Cron
 from zmesh.functions.jobs.cron_syntax import UNIT_S
 from zmesh.functions.jobs.options import checked_time_limit
 from zmesh.functions.signatures import Signature
-from zmesh.functions.values.recording.canonical import canonical
+from zmesh.serialization.recording.canonical import canonical
 
 logger = logging.getLogger("zmesh.jobs")
 MAX_RATE_PER_S: Final = 1000  # each start of a second has a key in the store

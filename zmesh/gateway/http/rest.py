@@ -37,7 +37,6 @@ from zmesh import (
 )
 from zmesh.base.model import Encoding, payload_fields
 from zmesh.base.wildcards import mqtt_hint
-from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.gateway.errors import KeyNotFound, Unauthenticated
 from zmesh.gateway.http.context import authenticate, caller_of, gateway_of
 from zmesh.gateway.http.openapi import add_functions
@@ -62,6 +61,7 @@ from zmesh.gateway.services.topics import ClientFeed, join_topic, prepare_publis
 from zmesh.gateway.services.values import MEDIA_TYPES, Format, encoding_of, json_of, value_fields
 from zmesh.node.network import node_of
 from zmesh.security import Act
+from zmesh.serialization.encoding import Mismatch, is_json
 
 Seconds = Annotated[float, Meta(gt=0)]
 BODY_IDLE_TIMEOUT_S: Final = 30.0  # the longest pause between two parts of a payload

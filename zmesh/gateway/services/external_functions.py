@@ -12,7 +12,6 @@ from msgspec import Meta, Struct
 from zmesh.base.model import AgentMessage
 from zmesh.errors import ExpectedError, InvalidArguments, UsageError
 from zmesh.functions.catalog import DESCRIBE, DESCRIPTION_HASH_KEY, MAX_DESCRIPTION_BYTES, hash_of
-from zmesh.functions.encoding import Mismatch, as_json, is_json, write
 from zmesh.gateway.errors import ClientError, ExternalWorkerLost
 from zmesh.gateway.json_input import decode_json
 from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions
@@ -20,6 +19,7 @@ from zmesh.gateway.validation import SchemaValidator
 from zmesh.messaging.routes.router import CONCURRENCY_KEY
 from zmesh.messaging.rpc.slots import Slots
 from zmesh.node.network import node_of
+from zmesh.serialization.encoding import Mismatch, as_json, is_json, write
 
 if TYPE_CHECKING:
     from zmesh.base.process.tasks import Tasks

@@ -13,8 +13,8 @@ import msgspec
 from zmesh.base.model import AgentMessage, Capability, Encoding
 from zmesh.errors import UnknownAgent
 from zmesh.functions.catalog import DESCRIBE
-from zmesh.functions.values import wire
 from zmesh.gateway.services.functions import function_at
+from zmesh.serialization import wire
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork

@@ -9,8 +9,8 @@ from typing import Any, Final
 import msgspec
 
 from zmesh.base.model import Encoding
-from zmesh.functions.values import arrays, wire
-from zmesh.functions.values.mismatch import Mismatch
+from zmesh.serialization import arrays, wire
+from zmesh.serialization.mismatch import Mismatch
 
 SHOWN_ITEMS: Final = 16
 SHOWN_FIELDS: Final = 50

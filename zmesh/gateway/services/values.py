@@ -9,9 +9,9 @@ import msgspec
 
 from zmesh.base.model import AgentMessage, Encoding
 from zmesh.errors import InvalidArguments
-from zmesh.functions.encoding import PACKED_MARK, UNREADABLE, Mismatch, as_json, is_json, payload_as_json, write
-from zmesh.functions.values.wire import CLASS_MARK, Decoded
 from zmesh.node.state_codec import readable_bytes
+from zmesh.serialization.encoding import PACKED_MARK, UNREADABLE, Mismatch, as_json, is_json, payload_as_json, write
+from zmesh.serialization.wire import CLASS_MARK, Decoded
 
 Format = Literal["bytes", "json", "packed"]  # This is an ``Encoding``. In HTTP, "encoding" already means base64 or not.
 

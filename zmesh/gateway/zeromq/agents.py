@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Final, NoReturn, Self
 from msgspec import Meta, Struct
 
 from zmesh import Encoding, MessageType, NetworkError, Overflow
-from zmesh.functions.encoding import write
 from zmesh.gateway.services.agents import message_details, register_agent
 from zmesh.gateway.services.events import BufferedMessage, EventBuffer
 from zmesh.gateway.services.external_functions import MAX_CONCURRENCY
 from zmesh.gateway.services.subscriptions import ClientSubscriptions
 from zmesh.gateway.zeromq.messages import SendPart, message_fields
+from zmesh.serialization.encoding import write
 
 if TYPE_CHECKING:
     from zmesh import Agent

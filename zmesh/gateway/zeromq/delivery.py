@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from zmesh import AgentMessage, Encoding, Overflow
 from zmesh.errors import HandledElsewhere
-from zmesh.functions.encoding import write
 from zmesh.gateway.services.topics import ClientFeed, join_topic
 from zmesh.gateway.zeromq.messages import SendPart, SubscribeArguments, content_fields
+from zmesh.serialization.encoding import write
 
 if TYPE_CHECKING:
     from zmesh.gateway.services.authorization import Caller

@@ -11,10 +11,10 @@ from msgspec import Raw
 
 from zmesh.base.model import AgentMessage, Encoding
 from zmesh.errors import InvalidArguments, NetworkError, UsageError
-from zmesh.functions.encoding import UNREADABLE, as_json, is_json, write
 from zmesh.gateway.json_input import decode_json
 from zmesh.gateway.services.functions import problem_of
 from zmesh.gateway.services.values import MAX_VALUE_BYTES, value_to_send
+from zmesh.serialization.encoding import UNREADABLE, as_json, is_json, write
 
 CLIENT_1: Final = b"MDPC01"
 CLIENT_2: Final = b"MDPC02"

@@ -32,7 +32,6 @@ from zmesh import (
     UsageError,
 )
 from zmesh.base.model import AgentMessage, encoded_answer
-from zmesh.functions.encoding import is_json, write
 from zmesh.gateway.errors import ClientError, KeyNotFound
 from zmesh.gateway.services import agents, functions
 from zmesh.gateway.services.authorization import act_to_join
@@ -55,6 +54,7 @@ from zmesh.gateway.zeromq.messages import (
     stored_fields,
 )
 from zmesh.security import Act
+from zmesh.serialization.encoding import is_json, write
 
 if TYPE_CHECKING:
     from zmesh.gateway.services.authorization import Caller

@@ -13,7 +13,6 @@ from zmesh.functions.backends.calls import LocalCalls
 from zmesh.functions.backends.job import LocalJob
 from zmesh.functions.callee import Callee, CallOptions
 from zmesh.functions.decorator import check_durable_name
-from zmesh.functions.encoding import is_json, read_untyped
 from zmesh.functions.jobs.options import NO_OPTIONS, JobOptions, checked_job_options
 from zmesh.functions.jobs.queries.filters import JobFilter
 from zmesh.functions.jobs.status import checked_id
@@ -21,6 +20,7 @@ from zmesh.functions.remote import NamedRemote
 from zmesh.functions.service import FunctionService
 from zmesh.functions.steps import Step
 from zmesh.node.clients.messages import Op, Request, encode
+from zmesh.serialization.encoding import is_json, read_untyped
 
 _FILTERS: Final = ("function", "state", "owner", "since", "until")
 

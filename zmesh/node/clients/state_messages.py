@@ -9,8 +9,8 @@ from msgspec import Struct
 from zmesh.base.limits import DefaultTimeout
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import UsageError
-from zmesh.functions.encoding import Mismatch, write
 from zmesh.node.clients.messages import Op, Options, Request
+from zmesh.serialization.encoding import Mismatch, write
 from zmesh.state.api.strong_keys import Fence
 from zmesh.state.protocol.crdt import ItemKind
 

@@ -377,7 +377,7 @@ class ControlStallDetector:
 
 BLOCKED_CHECKS: Final = 3  # idle checks without a tick of the event loop, after which the loop is reported
 FREE_S: Final = 30  # without such a block, after which the problem is over: nobody can ask a node while it is blocked
-CALLERS_OF_HANDLERS: Final = ("zmesh.messaging.", "zmesh.functions.", "zmesh.topics.")
+CALLERS_OF_HANDLERS: Final = ("zmesh.messaging.", "zmesh.functions.", "zmesh.serialization.", "zmesh.topics.")
 # By the id of a loop's thread: gets the duration and the stack of a block, at each idle check of the control thread.
 blocked_loop_callbacks: Final[dict[int, Callable[[float, FrameType | None], None]]] = {}
 

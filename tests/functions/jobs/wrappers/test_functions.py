@@ -14,7 +14,7 @@ import pytest
 import zmesh
 from tests.functions.jobs.test_jobs import until
 from tests.support.meshes import simulated
-from zmesh.functions.encoding import reader_of
+from zmesh.serialization.encoding import reader_of
 from zmesh.testing import FakeContext, restart_after_every_step
 
 T = TypeVar("T")

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
-from zmesh.functions.encoding import Mismatch
-from zmesh.functions.values.recording.canonical import canonical
-from zmesh.functions.values.wire import fields_of
+from zmesh.serialization.encoding import Mismatch
+from zmesh.serialization.recording.canonical import canonical
+from zmesh.serialization.wire import fields_of
 
 MAX_PATHS: Final = 64
 """The most checksums that are stored for one call. Beyond that, fields share the checksum of their parent."""

@@ -12,7 +12,7 @@ from typing import Final
 import msgspec
 
 from zmesh.errors import MessageTooLarge
-from zmesh.functions.encoding import Mismatch, write
+from zmesh.serialization.encoding import Mismatch, write
 
 JOB_OUTPUT: Final = "output "
 # A batch with one such value fits into one value of the store.

@@ -14,10 +14,10 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from zmesh.errors import InvalidArguments
-from zmesh.functions.encoding import UNREADABLE, Mismatch, is_json, reader_of, write
 from zmesh.functions.signatures import Signature
-from zmesh.functions.values.recording.contents import SCALARS
-from zmesh.functions.values.recording.set_order import record_set_orders, restore_set_orders
+from zmesh.serialization.encoding import UNREADABLE, Mismatch, is_json, reader_of, write
+from zmesh.serialization.recording.contents import SCALARS
+from zmesh.serialization.recording.set_order import record_set_orders, restore_set_orders
 from zmesh.state.protocol.chunks import MAX_VALUE_BYTES
 from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 

@@ -19,14 +19,14 @@ import msgspec
 
 from zmesh.base.lazy import load_small
 from zmesh.base.process.tracebacks import text_of
-from zmesh.functions.encoding import Mismatch, reader_of
 from zmesh.functions.exceptions import MAX_CLASSES, attribute_hints, attributes_of, blank, is_substitute, with_text
 from zmesh.functions.jobs.diagnostics.stacks import INNER_FRAMES, SourceLine, frames_of
 from zmesh.functions.jobs.replay.classes import ClassName, find_class, is_local, is_private_to, placeholder_class
 from zmesh.messaging.protocol.frames import encodable
+from zmesh.serialization.encoding import Mismatch, reader_of
 
 if TYPE_CHECKING:
-    from zmesh.functions.values.recording.snapshots import Snapshots
+    from zmesh.serialization.recording.snapshots import Snapshots
 
 MAX_TEXT_CHARS: Final = 4096
 # An exception's argument or attribute is recorded only up to this size.
@@ -236,7 +236,7 @@ def snapshots_of(hint: Any) -> Snapshots:
     kind = reader_of(Any).type
     with suppress(Mismatch):
         kind = reader_of(hint).type
-    snapshots: Snapshots = load_small("zmesh.functions.values.recording.snapshots").Snapshots(kind, is_exact=True)
+    snapshots: Snapshots = load_small("zmesh.serialization.recording.snapshots").Snapshots(kind, is_exact=True)
     return snapshots
 
 

@@ -21,7 +21,6 @@ from zmesh.base.process.tracebacks import release_locals
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import MessageTooLarge, MinorityPartition, NetworkError, PeerLost, UnknownAgent
 from zmesh.functions.context import Invocation, Question
-from zmesh.functions.encoding import Mismatch, is_json
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.history import OperationKind
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
@@ -30,8 +29,9 @@ from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import SERVED
-from zmesh.functions.values.wire import is_snapshot
 from zmesh.messaging.protocol.frames import encodable
+from zmesh.serialization.encoding import Mismatch, is_json
+from zmesh.serialization.wire import is_snapshot
 from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import KIB, Delete
 from zmesh.state.strong.access_check import JOB_ANSWER

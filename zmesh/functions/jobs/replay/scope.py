@@ -25,8 +25,8 @@ from zmesh.functions.jobs.replay.timing.clock import ScopeClock
 from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK, ScopeTask, TaskTree
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import as_failure
-from zmesh.functions.values.recording.set_order import record_set_orders, restore_set_orders
 from zmesh.messaging.protocol.frames import encodable
+from zmesh.serialization.recording.set_order import record_set_orders, restore_set_orders
 
 
 class Unstorable(Exception):

@@ -8,7 +8,7 @@ from heapq import heappop, heappush
 from itertools import chain, islice
 from typing import Any, Final
 
-from zmesh.functions.values.recording.contents import (
+from zmesh.serialization.recording.contents import (
     ABSENT,
     SCALARS,
     Contents,

@@ -23,11 +23,12 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.encoding import Mismatch
 from zmesh.functions.jobs.replay.mutations.baselines import UNKNOWN, Baseline, TrackedArgument
 from zmesh.functions.jobs.replay.mutations.edits import EDIT_ERRORS, EditReader, EditWriter, ObjectPath
-from zmesh.functions.values.recording.canonical import canonical
-from zmesh.functions.values.recording.contents import (
+from zmesh.messaging.protocol.frames import encodable
+from zmesh.serialization.encoding import Mismatch
+from zmesh.serialization.recording.canonical import canonical
+from zmesh.serialization.recording.contents import (
     ABSENT,
     Contents,
     ObjectKind,
@@ -40,8 +41,7 @@ from zmesh.functions.values.recording.contents import (
     set_contents,
     token_of,
 )
-from zmesh.functions.values.wire import fields_of
-from zmesh.messaging.protocol.frames import encodable
+from zmesh.serialization.wire import fields_of
 
 logger = logging.getLogger("zmesh.jobs")
 # When a synchronous step times out, its thread keeps running and may still modify the step's arguments. Checking for

@@ -14,12 +14,12 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.encoding import Mismatch, reader_of
 from zmesh.functions.jobs.replay.classes import loaded_object
 from zmesh.functions.jobs.replay.errors import snapshots_of
 from zmesh.functions.jobs.replay.mutations.baselines import UNKNOWN, Baseline
-from zmesh.functions.values.graph import Record
-from zmesh.functions.values.recording.contents import (
+from zmesh.serialization.encoding import Mismatch, reader_of
+from zmesh.serialization.graph import Record
+from zmesh.serialization.recording.contents import (
     ABSENT,
     Contents,
     ObjectKind,

@@ -17,14 +17,14 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from zmesh.functions.values import classes, graph, wire
-from zmesh.functions.values.graph import Alternatives, Array, Dictionary, Flavor, Record, Scalar, Type, is_instance
-from zmesh.functions.values.loading import Loader
-from zmesh.functions.values.mismatch import Mismatch, name_of, warn_once
-from zmesh.functions.values.references import Schema, subschemas
-from zmesh.functions.values.resolver import CACHED_TYPES
-from zmesh.functions.values.unions import member_name, member_of
-from zmesh.functions.values.wire import CLASS_KEY, UNDECLARED, VALUE_KEY, fields_of
+from zmesh.serialization import classes, graph, wire
+from zmesh.serialization.graph import Alternatives, Array, Dictionary, Flavor, Record, Scalar, Type, is_instance
+from zmesh.serialization.loading import Loader
+from zmesh.serialization.mismatch import Mismatch, name_of, warn_once
+from zmesh.serialization.references import Schema, subschemas
+from zmesh.serialization.resolver import CACHED_TYPES
+from zmesh.serialization.unions import member_name, member_of
+from zmesh.serialization.wire import CLASS_KEY, UNDECLARED, VALUE_KEY, fields_of
 
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque, KeysView, ValuesView, ItemsView)
 _PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})

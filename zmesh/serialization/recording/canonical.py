@@ -20,10 +20,10 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.values import wire
-from zmesh.functions.values.constraints import is_field_info
-from zmesh.functions.values.mismatch import Mismatch
-from zmesh.functions.values.wire import fields_of
+from zmesh.serialization import wire
+from zmesh.serialization.constraints import is_field_info
+from zmesh.serialization.mismatch import Mismatch
+from zmesh.serialization.wire import fields_of
 
 # MessagePack extension types, which keep these apart from lists.
 _SET: Final = 16

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Sized
 from numbers import Number
 from typing import Any, Final, NamedTuple
 
-from zmesh.functions.values.mismatch import Mismatch, shown
+from zmesh.serialization.mismatch import Mismatch, shown
 
 FLOAT_TOLERANCE: Final = 1e-9  # of a multiple, as a fraction of its factor
 

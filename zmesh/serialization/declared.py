@@ -12,12 +12,12 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-from zmesh.functions.values import graph, wire
-from zmesh.functions.values.classes import is_framework_base
-from zmesh.functions.values.graph import Alternatives, Container, Delegated, FixedTuple, Flavor, Record, Type, Wrapper
-from zmesh.functions.values.mismatch import Mismatch
-from zmesh.functions.values.sending import COLLECTIONS, as_data, custom_fields, has_serializer, with_parts
-from zmesh.functions.values.unions import candidates_for, member_of
+from zmesh.serialization import graph, wire
+from zmesh.serialization.classes import is_framework_base
+from zmesh.serialization.graph import Alternatives, Container, Delegated, FixedTuple, Flavor, Record, Type, Wrapper
+from zmesh.serialization.mismatch import Mismatch
+from zmesh.serialization.sending import COLLECTIONS, as_data, custom_fields, has_serializer, with_parts
+from zmesh.serialization.unions import candidates_for, member_of
 
 # The names of the fields that were left out, by the class of the value and the declared class.
 Dropped = dict[tuple[type, type], set[Any]]

@@ -17,7 +17,7 @@ from typing_extensions import TypeAliasType
 
 import zmesh
 from tests.support.typed_values import from_json, refusal, sent, signature_for
-from zmesh.functions.encoding import Mismatch, as_json
+from zmesh.serialization.encoding import Mismatch, as_json
 
 pytestmark = pytest.mark.computes
 

@@ -8,9 +8,9 @@ from contextlib import suppress
 from pathlib import PurePath
 from typing import Any, Final
 
-from zmesh.functions.values.arrays import EXACT_FLOAT_LIMIT, is_packed_array
-from zmesh.functions.values.classes import full_name, has_name, names_in
-from zmesh.functions.values.graph import (
+from zmesh.serialization.arrays import EXACT_FLOAT_LIMIT, is_packed_array
+from zmesh.serialization.classes import full_name, has_name, names_in
+from zmesh.serialization.graph import (
     SHAPES,
     TIME_EXAMPLES,
     Alternatives,
@@ -24,8 +24,8 @@ from zmesh.functions.values.graph import (
     Wrapper,
     members_for,
 )
-from zmesh.functions.values.mismatch import MISSING, Mismatch, name_of, not_among, shown
-from zmesh.functions.values.wire import CLASS_KEY
+from zmesh.serialization.mismatch import MISSING, Mismatch, name_of, not_among, shown
+from zmesh.serialization.wire import CLASS_KEY
 
 _QUALIFIER: Final = re.compile(r"(?:\w+|<locals>)\.(?=[\w<])")
 

@@ -20,10 +20,10 @@ from typing import Any, Final, cast
 
 import msgspec
 
-from zmesh.functions.values import classes, graph, wire
-from zmesh.functions.values.arrays import is_exact_as_float, is_packed_array, read_array
-from zmesh.functions.values.checks import check_constraints, may_have_rounded, set_class_defaults
-from zmesh.functions.values.graph import (
+from zmesh.serialization import classes, graph, wire
+from zmesh.serialization.arrays import is_exact_as_float, is_packed_array, read_array
+from zmesh.serialization.checks import check_constraints, may_have_rounded, set_class_defaults
+from zmesh.serialization.graph import (
     SHAPES,
     TIME_EXAMPLES,
     Alternatives,
@@ -40,10 +40,10 @@ from zmesh.functions.values.graph import (
     Type,
     Wrapper,
 )
-from zmesh.functions.values.mismatch import MISSING, UNKNOWN, Mismatch, Step, name_of, not_among, shown, warn_once
-from zmesh.functions.values.resolver import CACHED_TYPES, resolve
-from zmesh.functions.values.unions import candidates_for, is_whole, member_name, wrong_shape
-from zmesh.functions.values.wire import CLASS_KEY
+from zmesh.serialization.mismatch import MISSING, UNKNOWN, Mismatch, Step, name_of, not_among, shown, warn_once
+from zmesh.serialization.resolver import CACHED_TYPES, resolve
+from zmesh.serialization.unions import candidates_for, is_whole, member_name, wrong_shape
+from zmesh.serialization.wire import CLASS_KEY
 
 _PREPARED_TRAITS: Final = frozenset({graph.OVERLAPS, graph.STRICT})
 _BYTES: Final = (bytes, bytearray, memoryview)

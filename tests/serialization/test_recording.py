@@ -22,9 +22,9 @@ import pytest
 
 import zmesh
 from tests.support.typed_values import signature_for
-from zmesh.functions.encoding import Mismatch, reader_of
 from zmesh.functions.signatures import Signature
-from zmesh.functions.values.recording.canonical import canonical
+from zmesh.serialization.encoding import Mismatch, reader_of
+from zmesh.serialization.recording.canonical import canonical
 
 pytestmark = pytest.mark.computes
 

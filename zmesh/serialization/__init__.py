@@ -1,10 +1,10 @@
 """Typed values: a value arrives equal to what was sent, or is refused (docs/reference/types.md).
 
-An annotation is resolved once into a graph of ``Type`` nodes. Validation, the JSON schema and the checks before sending
-all follow that graph. msgspec encodes and decodes, and pydantic validates its own models and metadata. The entry points
-are ``Reader`` and ``Writer`` in ``zmesh.functions.encoding``, which leave a value to msgspec wherever msgspec preserves
-it exactly.
+Functions, jobs, topics, shared state and the patterns all use this package. An annotation is resolved once into a graph
+of ``Type`` nodes. Validation, the JSON schema and the checks before sending all follow that graph. msgspec encodes and
+decodes, and pydantic validates its own models and metadata.
 
+- ``encoding``: the entry points: ``pack``, ``unpack``, and the ``Reader`` and ``Writer`` of a type.
 - ``mismatch``: the error of this package, with the path of the wrong value, and its warnings.
 - ``graph``: the nodes of a resolved type, and how a value is traversed along them.
 - ``resolver``: turns an annotation into such a graph.

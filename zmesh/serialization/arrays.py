@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.values.mismatch import Mismatch
+from zmesh.serialization.mismatch import Mismatch
 
 ARRAY_BYTES: Final = 1  # the MessagePack extension type of an array's bytes
 MAX_EMPTY_ROWS: Final = 100_000  # in the JSON of one value: they take no room in MessagePack, but a list each in JSON

@@ -11,9 +11,9 @@ from typing import Any
 
 import msgspec
 
-from zmesh.functions.values import graph
-from zmesh.functions.values.arrays import EXACT_FLOAT_LIMIT
-from zmesh.functions.values.graph import (
+from zmesh.serialization import graph
+from zmesh.serialization.arrays import EXACT_FLOAT_LIMIT
+from zmesh.serialization.graph import (
     Alternatives,
     Array,
     Constrained,
@@ -27,7 +27,7 @@ from zmesh.functions.values.graph import (
     member_for,
     members_for,
 )
-from zmesh.functions.values.mismatch import Mismatch
+from zmesh.serialization.mismatch import Mismatch
 
 
 def may_have_rounded(kind: Type, value: object) -> bool:

@@ -16,8 +16,8 @@ from numpy.typing import NDArray
 
 import zmesh
 from tests.support.typed_values import exactly, from_json, refusal, sent, signature_for
-from zmesh.functions.encoding import as_json
-from zmesh.functions.values.arrays import is_exact_as_float
+from zmesh.serialization.arrays import is_exact_as_float
+from zmesh.serialization.encoding import as_json
 
 pytestmark = pytest.mark.computes
 

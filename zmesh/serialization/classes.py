@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from functools import lru_cache
 from typing import Any, Final
 
-from zmesh.functions.values.graph import Flavor, Record, Type, generic_origin
-from zmesh.functions.values.mismatch import Mismatch, shown, warn_once
-from zmesh.functions.values.resolver import CACHED_TYPES, resolve, specialized
-from zmesh.functions.values.wire import CLASS_KEY, UNDECLARED, field_names
+from zmesh.serialization.graph import Flavor, Record, Type, generic_origin
+from zmesh.serialization.mismatch import Mismatch, shown, warn_once
+from zmesh.serialization.resolver import CACHED_TYPES, resolve, specialized
+from zmesh.serialization.wire import CLASS_KEY, UNDECLARED, field_names
 
 MAX_CLASS_NAMES: Final = 32  # of an instance and its base classes
 MAX_SHOWN_FIELDS: Final = 50  # in a warning

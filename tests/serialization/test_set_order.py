@@ -13,8 +13,8 @@ import pydantic
 import pytest
 
 import zmesh
-from zmesh.functions.encoding import reader_of
-from zmesh.functions.values.recording.set_order import record_set_orders, restore_set_orders
+from zmesh.serialization.encoding import reader_of
+from zmesh.serialization.recording.set_order import record_set_orders, restore_set_orders
 
 pytestmark = pytest.mark.computes
 WORDS = [f"word {number}" for number in range(30)]
@@ -42,7 +42,7 @@ class Pair(NamedTuple):
 def elsewhere():
     """The words in the order of another process, and what it has recorded."""
     source = f"""
-from zmesh.functions.values.recording.set_order import record_set_orders
+from zmesh.serialization.recording.set_order import record_set_orders
 words = set({WORDS})
 print(record_set_orders(words).hex(), *words, sep=",", end="")
 """

@@ -1,6 +1,6 @@
 """``Reader`` and ``Writer``: typed values as MessagePack or JSON.
 
-msgspec does the work wherever it is exact, and ``zmesh.functions.values`` does the rest. Nothing is pickled: the
+msgspec does the work wherever it is exact, and the other modules do the rest. Nothing is pickled: the
 receiver's annotations decide which classes can be built: those that they name, and their loaded subclasses.
 """
 
@@ -22,16 +22,16 @@ from zmesh.base.lazy import cached_property, load_small
 from zmesh.base.model import Encoding
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, UsageError
-from zmesh.functions.values import checks, classes, declared, graph, loading, sending, wire
-from zmesh.functions.values.arrays import ARRAY_BYTES, ArrayBytes
-from zmesh.functions.values.graph import ARGUMENTS_MODULE, Flavor, Record, Type
-from zmesh.functions.values.loading import Loader
-from zmesh.functions.values.mismatch import MISSING, UNKNOWN, Mismatch, name_of, warn_once
-from zmesh.functions.values.resolver import CACHED_TYPES, resolve
-from zmesh.functions.values.wire import UNWRITABLE, Payload, is_json, write
+from zmesh.serialization import checks, classes, declared, graph, loading, sending, wire
+from zmesh.serialization.arrays import ARRAY_BYTES, ArrayBytes
+from zmesh.serialization.graph import ARGUMENTS_MODULE, Flavor, Record, Type
+from zmesh.serialization.loading import Loader
+from zmesh.serialization.mismatch import MISSING, UNKNOWN, Mismatch, name_of, warn_once
+from zmesh.serialization.resolver import CACHED_TYPES, resolve
+from zmesh.serialization.wire import UNWRITABLE, Payload, is_json, write
 
 if TYPE_CHECKING:
-    from zmesh.functions.values.recording.snapshots import Snapshots
+    from zmesh.serialization.recording.snapshots import Snapshots
 
 __all__ = [
     "ARGUMENTS_MODULE",
@@ -324,7 +324,7 @@ class Reader:
         except RecursionError:
             raise Mismatch("", "nested too deeply") from None
         except (msgspec.DecodeError, ValueError, TypeError, OverflowError) as error:
-            from zmesh.functions.values.json_syntax import describe_json_error  # Only errors need it.
+            from zmesh.serialization.json_syntax import describe_json_error  # Only errors need it.
 
             raise Mismatch("", describe_json_error(error, bytes(payload)) if as_json else str(error)) from None
 
@@ -432,7 +432,7 @@ class Reader:
     @cached_property
     def _snapshots(self) -> Snapshots:
         # Only jobs need this module.
-        module = load_small("zmesh.functions.values.recording.snapshots")
+        module = load_small("zmesh.serialization.recording.snapshots")
         snapshots: Snapshots = module.Snapshots(self.type, keeps_classes=self._keeps_classes)
         return snapshots
 

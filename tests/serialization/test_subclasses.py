@@ -21,10 +21,10 @@ from typing_extensions import TypedDict
 import zmesh
 from tests.gateway.support.simulated import at_desk
 from tests.support.typed_values import from_json, refusal, sent, signature_for
-from zmesh.functions.encoding import as_json, reader_of
 from zmesh.node.state_codec import TypedCodec
 from zmesh.patterns import Json
 from zmesh.patterns.machine.codec import codec_of
+from zmesh.serialization.encoding import as_json, reader_of
 
 pytestmark = pytest.mark.computes
 

@@ -1,6 +1,6 @@
 import pytest
 
-from zmesh.functions.values.mismatch import warn_once
+from zmesh.serialization.mismatch import warn_once
 
 
 @pytest.fixture

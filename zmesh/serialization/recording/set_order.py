@@ -14,9 +14,9 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.values.mismatch import Mismatch
-from zmesh.functions.values.recording.canonical import canonical
-from zmesh.functions.values.wire import ATOMS, fields_of
+from zmesh.serialization.mismatch import Mismatch
+from zmesh.serialization.recording.canonical import canonical
+from zmesh.serialization.wire import ATOMS, fields_of
 
 MAX_MEMBERS: Final = 10_000  # of the ordered sets of one value: a loop cannot record more steps than that
 MAX_ORDERS_BYTES: Final = 64 * 1024  # they are stored beside a value that may be as large as the store allows

@@ -20,9 +20,9 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from zmesh.functions.values import graph
-from zmesh.functions.values.arrays import is_array_type, scalar_type_of
-from zmesh.functions.values.constraints import (
+from zmesh.serialization import graph
+from zmesh.serialization.arrays import is_array_type, scalar_type_of
+from zmesh.serialization.constraints import (
     Constraint,
     constraints_of,
     flattened,
@@ -30,7 +30,7 @@ from zmesh.functions.values.constraints import (
     is_foreign,
     is_plain_constraint,
 )
-from zmesh.functions.values.graph import (
+from zmesh.serialization.graph import (
     Alternatives,
     Array,
     Constrained,
@@ -48,8 +48,8 @@ from zmesh.functions.values.graph import (
     Untyped,
     all_types,
 )
-from zmesh.functions.values.mismatch import SERIALIZABLE_TYPES, Mismatch, name_of
-from zmesh.functions.values.wire import ATOMS, is_model
+from zmesh.serialization.mismatch import SERIALIZABLE_TYPES, Mismatch, name_of
+from zmesh.serialization.wire import ATOMS, is_model
 
 Names = Mapping[str, Any]
 

@@ -19,7 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from zmesh.errors import UsageError
-from zmesh.functions.values.wire import is_model
+from zmesh.serialization.wire import is_model
 
 CHUNK_BYTES: Final = 1024  # of a buffer: the least that is recorded for a change
 CACHED_CLASSES: Final = 1024

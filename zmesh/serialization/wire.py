@@ -24,9 +24,9 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.functions.values import arrays
-from zmesh.functions.values.constraints import is_field_info
-from zmesh.functions.values.mismatch import SERIALIZABLE_TYPES, Mismatch, Step, shown, warn_once
+from zmesh.serialization import arrays
+from zmesh.serialization.constraints import is_field_info
+from zmesh.serialization.mismatch import SERIALIZABLE_TYPES, Mismatch, Step, shown, warn_once
 
 Payload = bytes | bytearray | memoryview
 

@@ -18,8 +18,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from zmesh.base.lazy import cached_property
-from zmesh.functions.values.constraints import Constraint
-from zmesh.functions.values.mismatch import Step
+from zmesh.serialization.constraints import Constraint
+from zmesh.serialization.mismatch import Step
 
 Column = tuple["Type", Collection[Any]]
 

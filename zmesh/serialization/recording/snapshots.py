@@ -24,12 +24,12 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from zmesh.base.lazy import cached_property
-from zmesh.functions.values import arrays, classes, wire
-from zmesh.functions.values.graph import Flavor, Opaque, Record, Scalar, Type, all_types, generic_origin
-from zmesh.functions.values.loading import Loader, new_instance
-from zmesh.functions.values.mismatch import MISSING, Mismatch, warn_once
-from zmesh.functions.values.resolver import resolve
-from zmesh.functions.values.wire import fields_of
+from zmesh.serialization import arrays, classes, wire
+from zmesh.serialization.graph import Flavor, Opaque, Record, Scalar, Type, all_types, generic_origin
+from zmesh.serialization.loading import Loader, new_instance
+from zmesh.serialization.mismatch import MISSING, Mismatch, warn_once
+from zmesh.serialization.resolver import resolve
+from zmesh.serialization.wire import fields_of
 
 _COLLECTIONS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (list, tuple, set, frozenset)}
 _MAPPINGS: Final[dict[str, Any]] = {cls.__name__: cls for cls in (dict, collections.OrderedDict, collections.Counter)}
