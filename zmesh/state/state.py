@@ -48,8 +48,9 @@ from zmesh.state.protocol.crdt import ItemKind
 from zmesh.state.protocol.placement import Epoch
 from zmesh.state.protocol.raft.messages import RaftSettings
 from zmesh.state.storage import StateHome
+from zmesh.state.strong.members import Announce
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
-from zmesh.state.strong.service import Announce, StrongService
+from zmesh.state.strong.service import StrongService
 from zmesh.state.strong.store import StrongStatus, StrongStore, limit_waits
 from zmesh.state.strong.voters import VoterSettings
 from zmesh.state.values import Document, LocalCrdt, Policy, Versioned, watch_key

@@ -13,7 +13,7 @@ from tests.support.real_meshes import PATIENCE_S, USUAL_WAITS, Mesh, config, in_
 from zmesh import ConsistencyLevel
 from zmesh.state.api.strong_keys import Transaction
 from zmesh.state.protocol.placement import EpochPlannerSettings
-from zmesh.state.strong import service
+from zmesh.state.strong import members
 from zmesh.state.weak import shard_map
 
 KEYS = [f"key-{number}" for number in range(16)]  # of as many shards, nearly
@@ -52,7 +52,7 @@ async def test_who_has_been_there_longest_begins_the_strong_store(
     home: Path, monkeypatch: pytest.MonkeyPatch, voter: bool | None, founder: str
 ) -> None:
     """Unless it wants no vote. The youngest may be a program of a second."""
-    monkeypatch.setattr(service, "SEEK_S", PATIENCE_S)  # or the other node is asked when the first one is slow
+    monkeypatch.setattr(members, "SEEK_S", PATIENCE_S)  # or the other node is asked when the first one is slow
     async with Mesh(home) as mesh:
         await mesh.node("a", voter=voter)
         b = await mesh.node("b")

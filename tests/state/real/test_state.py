@@ -213,7 +213,7 @@ async def test_a_quorum_read_sees_every_quorum_write_before_it(home: Path) -> No
 
 @in_loop
 async def test_if_all_voters_are_gone_the_error_names_them_at_once(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.state.strong.service.MEETING_S", 0.1)
+    monkeypatch.setattr("zmesh.state.strong.members.MEETING_S", 0.1)
     async with Mesh(home) as mesh:
         a = await mesh.node("a")
         client = await mesh.node("client", client=True)

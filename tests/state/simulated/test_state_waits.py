@@ -17,7 +17,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.state import consistency as levels
 from zmesh.state.protocol.anti_entropy import AntiEntropy, Message
 from zmesh.state.protocol.crdt import shard_of
-from zmesh.state.strong.service import StrongService
+from zmesh.state.strong.members import MemberSelector
 from zmesh.state.weak.replicator import Replicator
 from zmesh.state.weak.shard_map import ShardMap
 from zmesh.state.weak.usage import ShardUse
@@ -70,7 +70,7 @@ async def test_a_client_learns_of_a_minority_before_its_timeout(mesh: SimulatedM
 async def test_without_successors_the_only_vote_leaves_with_its_node(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(StrongService, "successors", lambda service: [])
+    monkeypatch.setattr(MemberSelector, "successors", lambda selector: [])
     a = await mesh.node("a")
     await a.state.strong("key", timeout_s=PATIENCE_S).put(b"1")
     b = await mesh.node("b")

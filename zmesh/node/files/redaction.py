@@ -1,6 +1,6 @@
 """Removes shared values that the policy forbids from the files of this machine's stopped nodes.
 
-A running node cleans its own files (``state/weak/redaction.py``, ``state/strong/service.py``). This applies the same
+A running node cleans its own files (``state/weak/redaction.py``, ``state/strong/members.py``). This applies the same
 two rules for a node that has ended. A value goes when a node that may store everything has reported it. The strong
 store goes when a leader has committed a group without the node. What must stay is reported.
 """

@@ -14,6 +14,7 @@ can replace the group. Raft and the key-value state machine are in ``state/proto
 - ``replica``: drives Raft, applies its log, and answers clients
 - ``replica_lifecycle``: starts and removes the replica, and keeps a damaged or rolled-back one from voting
 - ``histories``: saves and exchanges the data that reveals a rolled-back disk
+- ``members``: founds the group, changes and announces its members, and leaves it
 - ``voters``: which nodes should be members, and which should vote
 - ``access_check``: the mesh's policy for requests
 - ``authorized_store``: applies that policy above a store that does not, for jobs in etcd

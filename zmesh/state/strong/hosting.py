@@ -35,7 +35,7 @@ from zmesh.state.protocol.kv_codec import (
 from zmesh.state.strong.availability import QuorumMonitor, explain_locked
 from zmesh.state.strong.disk import ReplicaStorage
 from zmesh.state.strong.placement import PlacementCache, ReplicaPlacement, may_take_over
-from zmesh.state.strong.replica import StrongServer
+from zmesh.state.strong.replica import RaftReplica, StrongServer
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
 
 logger = logging.getLogger("zmesh.strong")
@@ -117,6 +117,7 @@ class ReplicaHost:
         self.hosted: dict[str, HostedReplica] = {}
         # If true, ``reconcile`` must be called again soon, because it is waiting for a lock, a file or a timeout.
         self.is_waiting = False
+        self.is_leaving = False
         # These replicas have reported damaged files. This node, as the leader, must remove them from the Raft group.
         self.damaged: dict[str, None] = {}
         self._settings = settings
@@ -151,7 +152,6 @@ class ReplicaHost:
         self._foreign: dict[str, None] = {}
         self._leaderless_since = inf
         self._reopen_at = 0.0
-        self._is_leaving = False
         channel.listen(Service.RAFT, self._receive_raft)
         channel.listen(Service.MEMBERS, self._receive_addressed)
 
@@ -168,12 +168,36 @@ class ReplicaHost:
         return running[0] if running else None
 
     @property
+    def replica(self) -> RaftReplica | None:
+        primary = self.primary
+        return primary.lifecycle.replica if primary is not None else None
+
+    @property
+    def member(self) -> str:
+        """The name of the primary replica in the group, or else this node's."""
+        primary = self.primary
+        return primary.name if primary is not None else self._own
+
+    @property
+    def group_id(self) -> bytes:
+        primary = self.primary
+        return primary.lifecycle.group_id if primary is not None else b""
+
+    @property
     def names(self) -> tuple[str, ...]:
         """The names of the replicas that this node announces to the mesh.
 
         Damaged replicas are included, because the Raft leader must be able to reach them in order to reset them.
         """
         return tuple(name for name, each in self.hosted.items() if each.lifecycle.has_file)
+
+    def host_of(self, member: str) -> str:
+        """The node that runs a member. This node knows of its own replicas before its record lists them."""
+        return self._own if member in self.names else self._placement.current.host_of(member)
+
+    def knows_members(self) -> bool:
+        """Whether this node, or another that is up, runs a replica."""
+        return self.primary is not None or bool(self.placement.member_records())
 
     # -- taking replicas -----------------------------------------------------------------------------------------------
 
@@ -188,7 +212,7 @@ class ReplicaHost:
             return self.hosted[name]
         self._locked_out.pop(name, None)
         storage = self._settings.storage if name == self._own else self._home.get(name)
-        if storage is None or self._is_leaving or len(self.hosted) >= MAX_VOTERS:
+        if storage is None or self.is_leaving or len(self.hosted) >= MAX_VOTERS:
             return None
         try:
             if not storage.try_lock(self._own):
@@ -254,7 +278,7 @@ class ReplicaHost:
         for hosted in list(self.hosted.values()):
             hosted.lifecycle.reconcile(now)
         own = placement.nodes.get(self._own)
-        if own is None or self._settings.storage is None or self._is_leaving:
+        if own is None or self._settings.storage is None or self.is_leaving:
             self.is_waiting = False
             return
         if not self._has_met():
@@ -417,7 +441,7 @@ class ReplicaHost:
             return
         offer.offer_again_s = OFFER_AGAIN.longer(offer.offer_again_s)
         offer.next_at = self._clock() + offer.offer_again_s
-        if self.hosted.get(hosted.name) is hosted and host in self.placement.nodes and not self._is_leaving:
+        if self.hosted.get(hosted.name) is hosted and host in self.placement.nodes and not self.is_leaving:
             self._begin_release(hosted)
 
     def _begin_release(self, hosted: HostedReplica) -> None:
@@ -460,7 +484,7 @@ class ReplicaHost:
             replica.perform(replica.machine.transfer(self._clock()))
             await hosted.server.wait_until_led_by_another(self._clock() + HAND_OVER_S)
         await hosted.lifecycle.leave()
-        if replica is not None and (not self._is_leaving or self._other_hosts(hosted.name)):
+        if replica is not None and (not self.is_leaving or self._other_hosts(hosted.name)):
             # Stop serving clients, so that they reopen their watches on the node that runs the replica next.
             hosted.server.stop()
 
@@ -481,7 +505,7 @@ class ReplicaHost:
 
     async def leave(self) -> None:
         """Stop all replicas. If another node can take a replica over, also release that replica's file lock."""
-        self._is_leaving = True
+        self.is_leaving = True
         for hosted in list(self.hosted.values()):
             hosted.lifecycle.refuse_work()
         for hosted in list(self.hosted.values()):

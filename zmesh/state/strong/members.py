@@ -1,0 +1,474 @@
+"""Which nodes form the Raft group: founding it, choosing its members, announcing them, and leaving it.
+
+``StrongService`` creates one object for each of these, and calls them on the event loop's thread. A *member* is a
+replica, which any node of its machine may run (see ``placement``). The rules for choosing members are in ``voters``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from math import inf
+from typing import Final, Protocol, Unpack
+
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import is_worker_node
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.process.threads import in_thread
+from zmesh.base.records import NodeRecord, RecordChanges, StrongPart, VoterPreference
+from zmesh.errors import KeystoreError, NetworkError
+from zmesh.registry.registry import Registry
+from zmesh.security.policy.enforcer import AccessControl
+from zmesh.state.api.strong_keys import StrongValue
+from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.channel import Service
+from zmesh.state.protocol.kv_codec import (
+    GroupAction,
+    ManageGroup,
+    MemberDamaged,
+    NotLeader,
+    Readmit,
+    StrongMessage,
+    encode_command,
+    encode_strong,
+)
+from zmesh.state.protocol.kv_store import Put, Range, ReadResult, Txn
+from zmesh.state.protocol.raft.leader import ChangeResult
+from zmesh.state.protocol.raft.messages import Configuration, RaftStatus
+from zmesh.state.strong.availability import MEETING_S, QuorumMonitor
+from zmesh.state.strong.client import StrongClient
+from zmesh.state.strong.hosting import HostedReplica, ReplicaHost
+from zmesh.state.strong.placement import PlacementCache
+from zmesh.state.strong.replica import RaftReplica
+from zmesh.state.strong.replica_lifecycle import ReplicaSettings
+from zmesh.state.strong.voters import (
+    PAST_VOTERS_KEY,
+    SHORTLIST,
+    VOTERS_PREFIX,
+    AvailableNode,
+    VoterPlan,
+    VoterPlanner,
+    available_nodes,
+    relayed_members,
+    shortlist,
+)
+
+logger = logging.getLogger("zmesh.strong")
+
+SHORTLIST_S: Final = 2.0  # A large mesh changes all the time, so changes of nodes without a replica wait this long.
+BOOTSTRAP_TICKET: Final = 0  # the ticket of a request to create the store
+SEEK_S: Final = 0.5  # between two requests to create the store
+GIVE_UP_VOTE_S: Final = 3.0  # how long a leaving voter tries to give up its vote, if the others need that
+GIVE_UP_STEP_S: Final = 0.02
+HESITATION_S: Final = 0.5  # before that: two heartbeats, in which nodes that are stopped with it decline the vote
+ERASE_S: Final = 1.0  # between two questions whether the group still needs a node that may not hold the store
+ERASE_LATE_S: Final = 30.0  # then it is reported
+STRONG_STORE: Final = "Raft store"  # the source of that incident
+LEAVING_PREFIX: Final = "~leaving-store/"  # then comes the name of a voter that leaves; the value is its incarnation
+LEAVING_S: Final = 10.0  # by then the other nodes have noticed that it is gone
+
+
+class Announce(Protocol):
+    """Changes this node's record."""
+
+    def __call__(self, **changes: Unpack[RecordChanges]) -> None: ...
+
+
+class GroupFounder:
+    """Creates the Raft group when the store is first used, or asks another node to.
+
+    Only the node where the mesh was founded may create the group. If that node is gone, it is reported as absent.
+    """
+
+    def __init__(
+        self,
+        settings: ReplicaSettings,
+        host: ReplicaHost,
+        registry: Registry,
+        quorum_monitor: QuorumMonitor,
+        has_met: Callable[[], bool],
+        send: Callable[[str, StrongMessage], None],
+        clock: Callable[[], float],
+        incidents: IncidentLog,
+        tasks: Tasks,
+    ) -> None:
+        self._settings = settings
+        self._host = host
+        self._registry = registry
+        self._quorum_monitor = quorum_monitor
+        self._has_met = has_met
+        self._send = send
+        self._clock = clock
+        self._incidents = incidents
+        self._tasks = tasks
+        self._began_at = clock()
+        self._seek_at = 0.0
+        self._sought = 0
+        self._founding: asyncio.Task[None] | None = None
+        self._absent_founder = ""  # while that is reported
+
+    def seek(self) -> None:
+        """Ask the node that is likeliest to stay to create the store. If it does not, ask the next one.
+
+        If no node can create it, ask all others in turn: they may know members that this node cannot reach. Workers
+        leave both to their supervisor: if they asked each other, a slow start would connect every pair of them.
+        """
+        now = self._clock()
+        if now < self._seek_at or not self._has_met():
+            return
+        self._seek_at = now + SEEK_S
+        others = [each for each in self._registry.records_up() if not (each.client or _is_worker(each))]
+        able = [each for each in others if each.strong is StrongPart.FOUNDER]
+        own = self._settings.own
+        asked = able or [each for each in others if each.node_id != own and not self._quorum_monitor.known]
+        if asked:
+            asked.sort(key=lambda record: (AvailableNode.of(record).rank, record.incarnation))
+            self._send(asked[self._sought % len(asked)].node_id, ManageGroup(BOOTSTRAP_TICKET, GroupAction.FOUND))
+            self._sought += 1
+
+    def bootstrap(self, node_id: str) -> None:
+        """Create the group if this node can. Otherwise answer with the known members, if there are any."""
+        if self._settings.founder is not None:
+            is_busy = self._founding is not None and not self._founding.done()
+            if self._has_met() and not is_busy and not self._host.is_leaving:  # the others may have the store
+                founding = self._bootstrap_group(self._settings.founder, node_id)
+                self._founding = self._tasks.spawn(founding, "creating the Raft store")
+        elif known := self._quorum_monitor.known:
+            self._send(node_id, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
+
+    async def _bootstrap_group(self, founder: Callable[[], tuple[bytes, str]], asked_by: str) -> None:
+        """Create the group if this node is its founder. If the founder is gone, answer with its name."""
+        try:
+            group_id, name = await in_thread(founder)
+            hosted = self._host.take_to_found(name)
+        except KeystoreError as error:
+            reason = f"this node cannot hold the Raft store: {error}"
+            self._incidents.begin(IncidentKind.STRONG_FAILED, source=str(self._settings.storage), reason=reason)
+            return
+        if hosted is not None:
+            hosted.lifecycle.begin(self._bootstrap_member(hosted, group_id, asked_by))
+        elif not self._may_return(name) and self._clock() - self._began_at > MEETING_S:
+            if not self._quorum_monitor.known:  # else the store's absence is reported, with the present voters
+                reason = f"no node with a replica of the Raft store is reachable: start {name}, which created the store"
+                reason = f"{reason}, or another node that has a replica"
+                self._incidents.begin(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
+                self._absent_founder = name
+            self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(self._quorum_monitor.known or [name])))
+
+    def _may_return(self, founder: str) -> bool:
+        return self._quorum_monitor.is_up(founder) or self._host.is_stored(founder)
+
+    async def _bootstrap_member(self, hosted: HostedReplica, group_id: bytes, asked_by: str) -> None:
+        is_member = await hosted.lifecycle.bootstrap(group_id)
+        known = self._quorum_monitor.known
+        if not is_member and known:
+            self._send(asked_by, NotLeader(BOOTSTRAP_TICKET, "", list(known)))
+
+    def reconcile(self) -> None:
+        """End the report of an absent founder once it is back, or the store exists."""
+        if self._absent_founder and (self._host.knows_members() or self._quorum_monitor.is_up(self._absent_founder)):
+            self._incidents.end(IncidentKind.STRONG_FOUNDER_ABSENT, source=self._absent_founder)
+            self._absent_founder = ""
+
+
+class MemberSelector:
+    """Tracks the nodes that could be members. On the leader, it makes the changes that ``VoterPlanner`` proposes."""
+
+    def __init__(
+        self,
+        own: str,
+        planner: VoterPlanner,
+        host: ReplicaHost,
+        placement: PlacementCache,
+        registry: Registry,
+        quorum_monitor: QuorumMonitor,
+        access: AccessControl,
+        clock: Callable[[], float],
+        incidents: IncidentLog,
+    ) -> None:
+        self._own = own
+        self._planner = planner
+        self._host = host
+        self._placement = placement
+        self._registry = registry
+        self._quorum_monitor = quorum_monitor
+        self._access = access
+        self._clock = clock
+        self._incidents = incidents
+        self._voter_plan = VoterPlan()  # as this node has last read it
+        self._available_nodes: list[AvailableNode] = []
+        self._available_inputs: object = None  # from which those were computed
+        self._available_version = -1
+        self._shortlisted_at = -inf
+
+    def candidates(self) -> list[AvailableNode]:
+        """The members and nodes that are up, and to which an operator may give a vote."""
+        nodes = self._available_of(self._placement.current.possible_members())
+        return [node for node in nodes if self._may_hold(node.name)]
+
+    def available(self) -> list[AvailableNode]:
+        """The nodes from which the leader chooses: one for each machine, and in a large mesh only the best."""
+        placement = self._placement.current
+        if not self._host.hosted and len(placement.nodes) > SHORTLIST:
+            # This node cannot become the leader before it has a replica, so it need not follow the other candidates.
+            return self._available_of(placement.member_records())
+        replica = self._host.replica
+        members = replica.status().configuration.members if replica is not None else ()
+        voters = self._quorum_monitor.voters
+        inputs = list(placement.involved.values()), voters, members, self._voter_plan
+        is_due = len(placement.nodes) <= SHORTLIST or self._clock() >= self._shortlisted_at + SHORTLIST_S
+        if inputs != self._available_inputs or (is_due and self._placement.version != self._available_version):
+            self._available_inputs = inputs
+            self._available_version = self._placement.version
+            self._shortlisted_at = self._clock()
+            records = placement.candidates(voters, members, self._voter_plan, self._access.may_replicate_state)
+            pinned = {*voters, *members, *placement.hosts}
+            self._available_nodes = shortlist(self._available_of(records), pinned, self._voter_plan, self._may_hold)
+        return self._available_nodes
+
+    def _available_of(self, records: Sequence[NodeRecord]) -> list[AvailableNode]:
+        return available_nodes(records, self._quorum_monitor.voters, self._is_direct)
+
+    def _may_hold(self, member: str) -> bool:
+        return self._access.may_replicate_state(self._host.host_of(member))
+
+    def _is_direct(self, member: str) -> bool:
+        node_id = self._host.host_of(member)
+        return node_id == self._own or bool(self._registry.table.direct_address_of(node_id))
+
+    def is_relayed(self, member: str) -> bool:
+        return bool(self._registry.table.address_of(self._host.host_of(member))) and not self._is_direct(member)
+
+    def successors(self) -> list[str]:
+        """The nodes that could hold the store without this one."""
+        return [node.name for node in self.available() if self._host.host_of(node.name) != self._own]
+
+    def trusted_successors(self, replica: RaftReplica, voters: Sequence[str]) -> list[str]:
+        available = self.available()
+        successors = self.successors()
+        own = AvailableNode.of(self._placement.current.up[self._own])
+        own = next((node for node in available if node.name == self._host.member), own._replace(name=self._host.member))
+        others = [node for node in available if node.name in successors]
+        return self._planner.trusted_successors(self._clock(), own, others, voters, _voter_plan_in(replica))
+
+    def observe(self, now: float, available: Sequence[AvailableNode], status: RaftStatus | None) -> None:
+        """Tell the planner which nodes are up, and report if this node is configured for another number of voters."""
+        self._planner.see(now, available, status.configuration.voters if status is not None else ())
+        count, name = self._planner.requested_count
+        record = self._placement.current.nodes.get(self._own)
+        own = record.voter_count if record is not None else 0
+        if own in (0, count) or not self._quorum_monitor.is_up(name):
+            self._incidents.end(IncidentKind.STRONG_VOTERS_DIFFER, source="")
+        else:
+            reason = (
+                f"this node is configured for {own} Raft voters, but {name} for {count}, and that setting takes "
+                "precedence: give all nodes the same voter count"
+            )
+            self._incidents.begin(IncidentKind.STRONG_VOTERS_DIFFER, source="", reason=reason)
+
+    def change_members(self, now: float, replica: RaftReplica, successors: Sequence[str] | None = None) -> None:
+        """As the leader, make the next change towards the members that the group should have."""
+        if replica.is_behind:
+            return
+        status = replica.status()
+        voter_plan = _voter_plan_in(replica)
+        self._voter_plan = voter_plan
+        if not status.configuration.is_joint:
+            self._readmit(status)
+        available = self.available()
+        is_ready = {peer.name: peer.is_ready_to_vote for peer in status.peers}
+        unfit = [*self._host.damaged, *(node.name for node in available if not self._may_hold(node.name))]
+        plan = self._planner.plan_next(now, status.configuration, available, is_ready, unfit, voter_plan, successors)
+        if (past_voters := self._planner.past_voters(voter_plan.past_voters)) != voter_plan.past_voters:
+            command = encode_command(Txn((), (Put(PAST_VOTERS_KEY, " ".join(past_voters).encode()),)))
+            replica.pending.propose([command], lambda _results: None)
+        if plan is None:
+            return
+        result, effects = replica.machine.change(now, plan.voters, plan.learners)
+        if result is ChangeResult.STARTED:
+            logger.info("the Raft voters are changing to %s, and the learners to %s", plan.voters, plan.learners)
+        replica.perform(effects)
+
+    def _readmit(self, status: RaftStatus) -> None:
+        """Notify nodes with damaged files that they are out of the group, so that they start with empty ones."""
+        for name in [name for name in self._host.damaged if name not in status.configuration.members]:
+            del self._host.damaged[name]
+            notice = Readmit(self._host.group_id, status.term)
+            self._host.send(status.leader, name, Service.STRONG, encode_strong(notice))
+
+
+class ReplicaAnnouncer:
+    """Keeps this node's record up to date with its part in the store. It announces only what has changed."""
+
+    def __init__(self, part: StrongPart, host: ReplicaHost, selector: MemberSelector, announce: Announce) -> None:
+        """``part`` is the node's role while it runs no replica."""
+        self._part = part
+        self._host = host
+        self._selector = selector
+        self._announce = announce
+        self._replicas: tuple[tuple[str, ...], StrongPart, bytes] = (), part, b""
+        self._voters: tuple[str, ...] = ()
+        self._relayed: tuple[str, ...] = ()
+
+    def announce_replicas(self) -> None:
+        replicas = self._host.names
+        part = self._part if self._host.replica is None else StrongPart.MEMBER
+        group_id = self._host.group_id
+        if (replicas, part, group_id) != self._replicas:
+            self._replicas = replicas, part, group_id
+            self._announce(replicas=replicas, strong=part, strong_group=group_id)
+
+    def announce_voters(self, led: Configuration | None) -> None:
+        """The leader names the voters in its record, so that all nodes know whom to miss."""
+        voters = (led.outgoing or led.voters) if led is not None else ()
+        if self._host.placement.has_earlier_versions:  # they would miss a voter that has no node of its name
+            voters = tuple(map(self._host.host_of, voters))
+        if voters != self._voters and not self._host.is_leaving:
+            self._voters = voters
+            self._announce(voters=voters)
+
+    def announce_relayed_members(self) -> None:
+        """Tell the leader which members this one cannot dial, so that it knows which voters are behind a NAT."""
+        members = self._host.placement.member_records()
+        relayed = relayed_members(members, self._selector.is_relayed) if self._host.replica is not None else ()
+        if relayed != self._relayed and not self._host.is_leaving:
+            self._relayed = relayed
+            self._announce(relayed_members=relayed)
+
+    def decline_vote(self) -> None:
+        self._announce(voter_preference=VoterPreference.NO_VOTE)
+
+
+class GroupDeparture:
+    """Takes this node out of the group, so that the store continues: at shutdown, or if the policy forbids its copy."""
+
+    def __init__(
+        self,
+        settings: ReplicaSettings,
+        host: ReplicaHost,
+        selector: MemberSelector,
+        announcer: ReplicaAnnouncer,
+        client: StrongClient,
+        access: AccessControl,
+        least_wait_s: float,
+        clock: Callable[[], float],
+        incidents: IncidentLog,
+        tasks: Tasks,
+    ) -> None:
+        self._own = settings.own
+        self._incarnation = settings.incarnation
+        self._host = host
+        self._selector = selector
+        self._announcer = announcer
+        self._client = client
+        self._access = access
+        self._least_wait_s = least_wait_s
+        self._clock = clock
+        self._incidents = incidents
+        self._tasks = tasks
+        self._erasing: asyncio.Task[None] | None = None
+
+    async def leave(self) -> bool:
+        """Stop running replicas. Returns whether other machines have votes.
+
+        If no other node of this machine takes over, and the remaining voters would be no majority, the member first
+        gives up its vote.
+        """
+        replica = self._host.replica
+        member = self._host.member
+        if replica is not None and member in replica.status().configuration.electorate:
+            wait_s = max(GIVE_UP_VOTE_S, self._least_wait_s)
+            with suppress(NetworkError, TimeoutError):
+                async with asyncio.timeout(wait_s):
+                    if not await self._has_heir(member):
+                        await self._give_up_vote(replica, member, wait_s)
+        elif replica is not None or self._host.has_siblings:
+            self._announcer.decline_vote()  # a vote that it gets now would be lost with it
+        is_sole_voter = replica is not None and replica.status().configuration.voters == (member,)
+        await self._host.leave()
+        return not is_sole_voter
+
+    async def _has_heir(self, member: str) -> bool:
+        if self._host.has_heir(member) and self._selector.successors():
+            await asyncio.sleep(HESITATION_S)  # the whole machine may be shutting down
+        return self._host.has_heir(member)
+
+    async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> None:
+        """Leave the voters if the others need that: if they would be no majority, counting without those that leave."""
+        voters = list(replica.status().configuration.electorate)
+        if not self._selector.successors():
+            return
+        if len(voters) > 1:
+            incarnation = str(self._incarnation).encode()
+            await StrongValue(self._client, f"{LEAVING_PREFIX}{member}", wait_s).put(incarnation, ttl_s=LEAVING_S)
+        hesitates_until = self._clock() + HESITATION_S
+        while member in voters:
+            leaving = [member, *await self._leaving_members(wait_s)]
+            staying = [name for name in self._selector.trusted_successors(replica, voters) if name not in leaving]
+            if not staying or sum(name in voters for name in staying) > len(voters) // 2:
+                return
+            if not set(staying).issubset(voters) and self._clock() < hesitates_until:
+                await asyncio.sleep(hesitates_until - self._clock())
+            elif replica.is_leader:
+                self._host.damaged.update(dict.fromkeys(leaving))  # they are removed as soon as the others can vote
+                self._selector.change_members(self._clock(), replica, staying)
+            elif leader := replica.status().leader:
+                notice = MemberDamaged(self._host.group_id)  # the leader removes such a member at once
+                self._host.send(member, leader, Service.STRONG, encode_strong(notice))
+            await asyncio.sleep(GIVE_UP_STEP_S)
+            voters = [voter.node_id for voter in (await self._client.status(wait_s)).voters]
+
+    async def _leaving_members(self, wait_s: float) -> list[str]:
+        """The members that have announced their shutdown, and have not restarted since."""
+        items, _ = await self._client.items(LEAVING_PREFIX, wait_s)
+        announced = {item.key.removeprefix(LEAVING_PREFIX): item.value for item in items}
+        for record in self._host.placement.member_records():
+            incarnation = announced.get(record.node_id) or b""  # earlier versions announce none
+            if incarnation.isdigit() and int(incarnation) < record.incarnation:
+                del announced[record.node_id]
+        return list(announced)
+
+    def erase_forbidden_copy(self) -> None:
+        """Begin to leave the group if the policy does not allow this node to hold a replica."""
+        names = self._host.names
+        if names and not self._host.is_leaving and not self._access.may_replicate_state(self._own):
+            if self._erasing is None or self._erasing.done():
+                erasing = self._erase_when_removed(self._host.hosted[names[0]])
+                self._erasing = self._tasks.spawn(erasing, "leaving the Raft group")
+        else:
+            self._incidents.end(IncidentKind.FORBIDDEN_STATE_KEPT, source=STRONG_STORE)
+
+    async def _erase_when_removed(self, hosted: HostedReplica) -> None:
+        """Delete this node's copy, which the policy forbids, once another leader has committed a group without it."""
+        late_at = self._clock() + ERASE_LATE_S
+        removed_at = None
+        while hosted.name in self._host.names and not self._access.may_replicate_state(self._own):
+            with suppress(NetworkError):
+                status = await self._client.status(max(TIMEOUT_S, self._least_wait_s))
+                members = [each.node_id for each in (*status.voters, *status.learners)]
+                if status.role != "leader" or hosted.name in (status.leader, *members):
+                    removed_at = None
+                else:
+                    if removed_at is None or removed_at[0] != status.term:
+                        removed_at = status.term, status.last_index
+                    if status.commit_index >= removed_at[1] and not self._access.may_replicate_state(self._own):
+                        await hosted.lifecycle.erase()
+                        late_at = self._clock() + ERASE_S  # if that has failed
+            if self._clock() >= late_at:
+                reason = (
+                    "the policy does not allow this node to hold a replica of the Raft store, but the store cannot "
+                    "run without this replica yet: start a node that the policy allows to read and write all keys"
+                )
+                self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=STRONG_STORE, reason=reason)
+            await asyncio.sleep(ERASE_S)
+
+
+def _is_worker(record: NodeRecord) -> bool:
+    return record.voter_preference == VoterPreference.NO_VOTE and is_worker_node(record.node_id)
+
+
+def _voter_plan_in(replica: RaftReplica) -> VoterPlan:
+    (found,) = replica.store.read((Range(VOTERS_PREFIX),)).answers
+    return VoterPlan.of(found.items if isinstance(found, ReadResult) else ())
