@@ -20,7 +20,7 @@ from zmesh import AgentNetwork
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.gateway.websocket import endpoint as websocket
 from zmesh.gateway.websocket import flow_control as flow
-from zmesh.gateway.websocket import session
+from zmesh.gateway.websocket import operations
 from zmesh.gateway.websocket.messages import JSON_PROTOCOL, MSGPACK_PROTOCOL
 
 
@@ -275,7 +275,7 @@ async def test_mistakes_are_explained_and_do_no_harm(tmp_path: Path) -> None:
             wrong = await client.ask(name, **fields)
             assert wrong["op"] == "error"
             assert text in wrong["text"]
-        for number in (*range(1001, 1001 + session.MAX_OPEN), 1003):
+        for number in (*range(1001, 1001 + operations.MAX_OPEN), 1003):
             await client.send(op="presence", id=number)
         while (op := await client.next())["op"] != "error":
             pass

@@ -7,6 +7,8 @@ repeating an op. docs/reference/websocket.md describes the protocol, and ``stati
 
 - ``messages.py``: the ops, and their two encodings.
 - ``endpoint.py``: the route ``/v1/socket``, its connections, and the table of sessions.
-- ``session.py``: executes the ops of one client, and passes messages of the mesh on to it.
+- ``session.py``: one client across its connections. It dispatches the client's ops.
+- ``operations.py``: runs those ops, and sends the client's messages.
+- ``delivery.py``: passes messages and calls of the mesh on to the client.
 - ``flow_control.py``: the buffer of unacknowledged ops, and backpressure for streams.
 """

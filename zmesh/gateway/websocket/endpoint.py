@@ -39,7 +39,8 @@ from zmesh.gateway.websocket.messages import (
     SessionLimits,
     WelcomeOp,
 )
-from zmesh.gateway.websocket.session import MAX_OPEN, UNACKNOWLEDGED, ClientSession
+from zmesh.gateway.websocket.operations import MAX_OPEN
+from zmesh.gateway.websocket.session import UNACKNOWLEDGED, ClientSession
 
 logger = logging.getLogger("zmesh.gateway")
 
@@ -147,11 +148,11 @@ class SessionTable:
             session = ClientSession(
                 self._gateway, caller, connection.address, sender, connection.codec, self._published
             )
-            session.wants_details = hello.details
+            session.receiver.wants_details = hello.details
             if hello.agent_id is not None:
                 await self._release_id(str(hello.agent_id), session.caller.name)
             if hello.agent or hello.capabilities or hello.agent_id is not None:
-                await session.register_agent(hello.agent_id, hello.capabilities, hello.metadata)
+                await session.receiver.register_agent(hello.agent_id, hello.capabilities, hello.metadata)
         except NetworkError as error:
             if session is not None:
                 await session.close()
@@ -163,7 +164,7 @@ class SessionTable:
     async def _release_id(self, agent_id: str, token_name: str) -> None:
         """End the disconnected session that has this agent id, because its program has restarted."""
         for entry in list(self._away.values()):
-            if (entry.session.agent_id, entry.session.caller.name) == (agent_id, token_name):
+            if (entry.session.receiver.agent_id, entry.session.caller.name) == (agent_id, token_name):
                 await asyncio.wait([self._end(entry)])
 
     def _make_room(self) -> None:
@@ -185,12 +186,12 @@ class SessionTable:
             entry.ending = asyncio.get_running_loop().call_later(FUNCTIONS_AWAY_S, self._withdraw_functions, entry)
 
     def _withdraw_functions(self, entry: SessionEntry) -> None:
-        entry.session.withdraw_functions()
+        entry.session.works.withdraw_functions()
         entry.ending = asyncio.get_running_loop().call_later(AWAY_S - FUNCTIONS_AWAY_S, self._mark_away, entry)
 
     def _mark_away(self, entry: SessionEntry) -> None:
         """Handle a client that is disconnected for longer than a short break."""
-        entry.session.withdraw()
+        entry.session.receiver.set_away(is_away=True)
         entry.ending = asyncio.get_running_loop().call_later(self.window_s - AWAY_S, self._end, entry)
 
     def _end(self, entry: SessionEntry) -> asyncio.Task[None]:
@@ -316,7 +317,7 @@ class WebSocketConnection:
             is_resumed,
             session.received,
             self._table.node_id,
-            session.agent_id,
+            session.receiver.agent_id,
             SessionLimits(MAX_OPEN, MAX_PAYLOAD_BYTES, UNACKNOWLEDGED, self._table.window_s, BUFFER_BYTES),
             session.expires_in_s,
         )

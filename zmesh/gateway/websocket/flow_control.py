@@ -12,15 +12,17 @@ from collections.abc import AsyncGenerator, Callable
 from itertools import chain
 from typing import Final
 
+from msgspec import Struct
 from starlette.types import Send
 
 from zmesh import AgentMessage, Encoding, UsageError
 from zmesh.base.process.tasks import Tasks
 from zmesh.gateway.errors import GONE, ClientGone
 from zmesh.gateway.services.agents import message_details
-from zmesh.gateway.websocket.messages import Codec, Line, PublishedOp, format_fields
+from zmesh.gateway.websocket.messages import Codec, ErrorOp, Line, PublishedOp, format_fields
 
 BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, group messages are dropped, and others wait
+MAX_BUFFERED_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error
 BATCH_BYTES: Final = 64 * 1024  # the ops in one WebSocket message fill about this much
 STREAM_AHEAD: Final = 256  # items of a client's stream that its reader has not used yet
 STREAM_BYTES: Final = 1024 * 1024  # the same in bytes, for any stream
@@ -36,7 +38,7 @@ class ResumeBuffer:
 
     def __init__(self, codec: Codec, tasks: Tasks) -> None:
         self._tasks = tasks
-        self._message = codec.message
+        self.codec = codec
         self._loop = asyncio.get_running_loop()
         self._waiting: deque[Line] = deque()
         self._sent: deque[Line] = deque()
@@ -86,7 +88,7 @@ class ResumeBuffer:
         try:
             while sender is self._sender and (self._waiting or self._uncounted) and sender.may_send():
                 if lines := self._take():
-                    await sender.send(self._message(lines))
+                    await sender.send(self.codec.message(lines))
         except (OSError, RuntimeError):
             pass  # the connection broke or was closed; its reader will notice
         finally:
@@ -123,6 +125,13 @@ class ResumeBuffer:
         self._waiting.append(line)
         if len(self._waiting) == 1:
             self._flush_soon()
+
+    def emit(self, outgoing: Struct) -> None:
+        """Encode an op, and ``add`` it."""
+        self.add(self.codec.encode(outgoing))
+
+    def emit_refusal(self, reason: str) -> None:
+        self.emit(ErrorOp("Refused", reason))
 
     def add_uncounted(self, line: Line) -> None:
         """Send an op that is not counted. It is only sent over the present connection."""

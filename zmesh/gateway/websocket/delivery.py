@@ -1,0 +1,334 @@
+"""Passes messages and calls of the mesh on to a WebSocket client, and returns its answers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
+from typing import cast
+
+from zmesh import Agent, AgentMessage, Encoding, InvalidArguments, MessagePriority, MessageType, UsageError
+from zmesh.base.model import encoded_answer
+from zmesh.base.process.tasks import Tasks
+from zmesh.gateway.errors import GONE, ClientError, ClientGone, ExternalWorkerLost
+from zmesh.gateway.services import agents
+from zmesh.gateway.services.authorization import Caller, act_to_join
+from zmesh.gateway.services.external_functions import ExternalFunction
+from zmesh.gateway.services.payloads import expects_packed, pack_text
+from zmesh.gateway.services.subscriptions import ClientSubscriptions, GroupPaused
+from zmesh.gateway.websocket import messages as op
+from zmesh.gateway.websocket.flow_control import (
+    MAX_BUFFERED_BYTES,
+    ClientWork,
+    PublishedOpCache,
+    ResumeBuffer,
+    content_of,
+)
+from zmesh.gateway.websocket.messages import check_content, check_size, encoding_in, format_fields
+from zmesh.gateway.websocket.operations import ClientSender, Reply
+from zmesh.security import Act
+
+
+class WorkTable:
+    """The messages and function calls that a client has yet to answer.
+
+    The gateway chooses their ids, independently of the ids of the client's own ops.
+    """
+
+    def __init__(self, caller: Caller, buffer: ResumeBuffer, tasks: Tasks) -> None:
+        self._caller = caller
+        self._buffer = buffer
+        self._tasks = tasks
+        self._works: dict[int, ClientWork] = {}
+        self._last_id = 0
+        self._functions: dict[ExternalFunction, set[int]] = {}  # each with the ids of its running calls
+
+    def add(self, work: ClientWork) -> int:
+        """Returns the id of the work, which the caller must ``finish``."""
+        self._last_id += 1
+        self._works[self._last_id] = work
+        return self._last_id
+
+    def finish(self, number: int) -> None:
+        work = self._works.pop(number)
+        work.ended.cancel()  # a handler that was cancelled while it awaited the answer has done so already
+        if work.ended.cancelled():  # the requester has given up
+            self._buffer.emit(op.CancelOp(number))
+
+    def end(self, ended: op.AnswerOp | op.DoneOp | op.EndOp) -> None:
+        work = self._works.get(ended.id)
+        if work is None:  # the requester may have given up
+            return
+        answer = None
+        if isinstance(ended, op.AnswerOp):
+            answer = check_content(ended.text, ended.data)
+            work.encoding = encoding_in(ended, answer)
+            if work.packs_text and ended.data is None:
+                answer = pack_text(ended.text, work.encoding)
+                work.encoding = Encoding.PACKED
+        work.end(answer)
+
+    def take_item(self, item: op.ItemOp) -> None:
+        work = self._works.get(item.id)
+        if work is not None:
+            payload = check_content(item.text, item.data)
+            work.add(pack_text(item.text, Encoding.JSON) if work.packs_text and item.data is None else payload)
+
+    def fail(self, failed: op.ErrorOp) -> None:
+        self.abort(failed.id or 0, f"{failed.error}: {failed.text}" if failed.text else failed.error)
+
+    def abort(self, number: int, reason: str) -> None:
+        work = self._works.get(number)
+        if work is not None:
+            work.end(error=ClientError(reason))
+
+    def close(self) -> None:
+        for work in list(self._works.values()):
+            work.end(error=ClientGone(GONE))
+
+    def progress(self, progress: op.ProgressOp) -> None:
+        work = self._works.get(progress.id)
+        if work is not None:
+            self._tasks.spawn(self._forward_progress(work.message, progress))
+
+    async def _forward_progress(self, message: AgentMessage, progress: op.ProgressOp) -> None:
+        try:
+            await message.progress(progress.fraction, progress.text)
+        except UsageError as error:
+            self._buffer.emit(op.ErrorOp("UsageError", f"progress: {error}"))
+
+    # -- functions of the client ---------------------------------------------------------------------------------------
+
+    async def serve(self, request: op.ServeOp) -> Reply:
+        calls: set[int] = set()
+        invoke = partial(self._invoke, request, calls)
+        function = ExternalFunction(
+            self._caller, request.name, request.function, invoke, self._tasks, self._buffer.emit_refusal
+        )
+        self._functions[function] = calls
+        try:
+            self._buffer.emit(op.ServingOp(request.id))
+            return await asyncio.Future[Reply]()  # Only cancellation ends this op.
+        finally:
+            self._abort_calls(self._functions.pop(function))
+            function.close()
+
+    async def _invoke(
+        self, served: op.ServeOp, calls: set[int], message: AgentMessage, arguments: bytes, on_end: Callable[[], None]
+    ) -> AsyncGenerator[bytes]:
+        work = ClientWork(message)
+        number = self.add(work)
+        calls.add(number)
+        try:
+            if len(arguments) > op.MAX_PAYLOAD_BYTES:
+                raise InvalidArguments(
+                    f"{served.name}: the arguments have {len(arguments)} bytes, but the limit of a function that is "
+                    f"served over a WebSocket is {op.MAX_PAYLOAD_BYTES}: send them in parts"
+                )
+            await self._buffer.wait_for_room()
+            if not work.ended.done():
+                sender = str(message.from_agent), message.sender_node or self._caller.network.node_id
+                kind = "stream" if served.function.stream else "request"
+                text, data = content_of(arguments)
+                left_s = message.remaining_s
+                self._buffer.emit(
+                    op.MessageOp(number, *sender, kind, text, data, timeout_s=left_s, function=served.name)
+                )
+            if not served.function.stream:
+                yield await work.ended or b""
+                return
+            async with aclosing(work.items(lambda count: self._buffer.emit(op.TakenOp(number, count)))) as items:
+                async for item in items:
+                    yield item
+        finally:
+            calls.remove(number)
+            self.finish(number)
+            on_end()
+
+    def _abort_calls(self, calls: set[int]) -> None:
+        for number in sorted(calls):
+            self._works[number].end(error=ExternalWorkerLost())
+            self._buffer.emit(op.CancelOp(number))
+
+    def withdraw_functions(self) -> None:
+        """Stop serving the functions of a disconnected client until it returns, and fail their running calls."""
+        for function, calls in self._functions.items():
+            function.set_away(is_away=True)
+            self._abort_calls(calls)
+
+    def restore_functions(self) -> None:
+        for function in self._functions:
+            function.set_away(is_away=False)
+
+
+class ClientReceiver:
+    """The client's own agent and its subscriptions. The agent's handler turns each message into an op."""
+
+    def __init__(
+        self,
+        caller: Caller,
+        buffer: ResumeBuffer,
+        tasks: Tasks,
+        sender: ClientSender,
+        works: WorkTable,
+        published: PublishedOpCache,
+    ) -> None:
+        self.agent: Agent | None = None  # A client that only sends has none.
+        self.subscriptions: ClientSubscriptions | None = None
+        self.wants_details = False  # see ``HelloOp.details``
+        self._caller = caller
+        self._buffer = buffer
+        self._tasks = tasks
+        self._sender = sender
+        self._works = works
+        self._published = published
+        self._missed: Counter[str | None] = Counter()  # by group
+
+    async def register_agent(
+        self, agent_id: int | str | None = None, capabilities: Sequence[str] = (), metadata: Mapping[str, str] = {}
+    ) -> Agent:
+        """Create the client's own agent, which receives messages. Raises ``NetworkError``."""
+        if self.agent is not None:
+            return self.agent
+        agent = await agents.register_agent(self._caller, self._handle, agent_id, capabilities, metadata)
+        self._sender.use(agent, is_own=True)
+        self.agent = agent
+        self.subscriptions = ClientSubscriptions(self._caller, agent, self._tasks, self._buffer.emit_refusal)
+        agent.on_missed(lambda missed: self._miss(missed.group, missed.count))
+        return agent
+
+    async def join(self, request: op.JoinOp) -> Reply:
+        act = act_to_join(request.queue)
+        if not self._caller.may(act, request.group):  # a client that is refused needs no agent
+            self._caller.decide(act, request.group)
+        await self.register_agent()
+        subscriptions = cast("ClientSubscriptions", self.subscriptions)
+        await subscriptions.join(
+            request.group,
+            last=request.last,
+            last_values=request.last_values,
+            queue=request.queue,
+            newest=request.newest,
+        )
+        return op.DoneOp(request.id)
+
+    async def leave(self, request: op.LeaveOp) -> Reply:
+        if self.subscriptions is not None:
+            await self.subscriptions.leave(request.group)
+        return op.DoneOp(request.id)
+
+    @property
+    def agent_id(self) -> str:
+        """The id of the client's agent, or "" if it has none."""
+        return str(self.agent.agent_id) if self.agent is not None else ""
+
+    def set_away(self, *, is_away: bool) -> None:
+        """While the client is away, its agent is not chosen by capability, or in queues."""
+        if self.subscriptions is not None:
+            self.subscriptions.set_away(is_away=is_away)
+
+    def _handle(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | AsyncIterator[bytes] | None:
+        if message.to_agent is None:
+            return self._deliver_published(message) if self._may_receive(message) else None
+        return self._items_of_client(message) if message.is_stream else self._deliver(message)
+
+    def _may_receive(self, message: AgentMessage) -> bool:
+        return self.subscriptions is None or self.subscriptions.may_receive(message.group)
+
+    def _wants_newest(self, message: AgentMessage) -> bool:
+        return self.subscriptions is not None and self.subscriptions.wants_newest(message.group)
+
+    def _deliver_published(self, message: AgentMessage) -> Awaitable[None] | None:
+        """Queue a published message. If there is no room, only count it, so that a slow client delays no publisher.
+
+        For a conflating subscription, the handler lasts until the client has the message, so that the next one is the
+        latest.
+        """
+        size = len(message.payload)
+        is_newest = self._wants_newest(message)
+        may_overdraw = (
+            is_newest or message.priority >= MessagePriority.HIGH
+        ) and self._buffer.size < MAX_BUFFERED_BYTES // 2
+        if size > (op.MAX_NEWEST_BYTES if is_newest else op.MAX_PAYLOAD_BYTES):
+            self._miss(message.group, 1)
+        elif is_newest and not may_overdraw:
+            return self._deliver_later(message)
+        elif self._buffer.is_full and not may_overdraw:
+            self._missed[message.group] += 1
+        else:
+            line = self._published.line(
+                self._buffer.codec, message, is_newest=is_newest, with_details=self.wants_details
+            )
+            self._buffer.add(line)
+            return self._buffer.acknowledged(line) if is_newest else None
+        return None
+
+    async def _deliver_later(self, message: AgentMessage) -> None:
+        with suppress(ClientGone):
+            await self._buffer.wait_for_room()
+            if not self._may_receive(message):
+                return
+            delivery = self._deliver_published(message)
+            if delivery is not None:
+                await delivery
+
+    def _miss(self, group: str | None, count: int) -> None:
+        self._missed[group] += count
+        self.emit_missed()
+
+    def emit_missed(self) -> None:
+        """Report dropped messages as soon as there is room, before any newer message."""
+        if not self._missed or self._buffer.is_full:
+            return
+        missed = self._missed
+        self._missed = Counter()
+        for group, count in missed.items():
+            self._buffer.emit(op.MissedOp(count, group))
+
+    async def _deliver(self, message: AgentMessage) -> AgentMessage:
+        kind = "request" if message.message_type is MessageType.QUERY else "message"
+        number, work = await self._begin_work(message, kind)
+        try:
+            return encoded_answer(await work.ended or b"", work.encoding)
+        finally:
+            self._works.finish(number)
+
+    async def _items_of_client(self, message: AgentMessage) -> AsyncIterator[bytes]:
+        number, work = await self._begin_work(message, "stream")
+        try:
+            async with aclosing(work.items(lambda count: self._buffer.emit(op.TakenOp(number, count)))) as items:
+                async for item in items:
+                    yield item
+        finally:
+            self._works.finish(number)
+
+    async def _begin_work(self, message: AgentMessage, kind: str) -> tuple[int, ClientWork]:
+        check_size("a message", message.payload)
+        await self._buffer.wait_for_room()
+        if not self._may_receive(message):
+            raise GroupPaused(message.group)
+        if self.agent is not None and self.agent.is_lasting and not self._caller.may(Act.OFFER, self.agent_id):
+            raise ClientError(f"the receiver is no longer allowed to offer the agent id {self.agent_id}")
+        work = ClientWork(message, packs_text=expects_packed(self._caller.network, message))
+        number = self._works.add(work)
+        text, data = content_of(message.payload)
+        left_s = message.remaining_s
+        self._buffer.emit(
+            op.MessageOp(
+                number,
+                str(message.from_agent),
+                message.sender_node or self._caller.network.node_id,
+                kind,
+                text,
+                data,
+                message.group,
+                message.key,
+                left_s,
+                message.offset,
+                details=agents.message_details(message) if self.wants_details else None,
+                **format_fields(self._buffer.codec, message),
+            )
+        )
+        return number, work

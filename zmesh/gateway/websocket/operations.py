@@ -1,0 +1,219 @@
+"""The ops that a WebSocket client starts: the tasks that run them, and the messages that they send to the mesh."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from msgspec import Struct
+
+from zmesh import Agent, Capability, NetworkError, Progress, RequestOptions, RequestTimeout
+from zmesh.base.model import destination
+from zmesh.base.process.tasks import Tasks, cancel_and_wait, is_cancelled
+from zmesh.gateway.services import agents
+from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
+from zmesh.gateway.services.functions import name_function, problem_of, with_suggestions
+from zmesh.gateway.services.gateway import Gateway
+from zmesh.gateway.services.payloads import for_message, for_request
+from zmesh.gateway.services.topics import prepare_publish
+from zmesh.gateway.websocket import messages as op
+from zmesh.gateway.websocket.flow_control import MAX_BUFFERED_BYTES, ResumeBuffer, StreamWindow, content_of
+from zmesh.gateway.websocket.messages import check_content, check_size, encoding_in, format_fields
+
+MAX_OPEN: Final = 256  # requests, streams, subscriptions and writes that one client may have open
+_WATCHES: Final = (op.PresenceOp, op.WatchOp, op.ServeOp)
+
+Reply: TypeAlias = Struct | None  # None: the operation has already sent its answer
+Perform: TypeAlias = Callable[[Any], Awaitable[Reply]]
+
+
+class OpenOps:
+    """Runs each op that has an answer as a task, under the client's id, and sends that answer or the error."""
+
+    def __init__(self, caller: Caller, buffer: ResumeBuffer, background: Tasks) -> None:
+        self.watches: set[int] = set()  # the ids of the ops that last until they are cancelled
+        self._caller = caller
+        self._buffer = buffer
+        self._background = background
+        self._tasks: dict[int, asyncio.Task[None]] = {}
+
+    def begin(self, request: Any, perform: Perform) -> None:
+        if request.id in self._tasks:
+            text = f"the request id {request.id} is already in use: use increasing ids, and never reuse one"
+            self._buffer.emit(op.ErrorOp("UsageError", text, request.id))
+        elif len(self._tasks) >= MAX_OPEN:
+            text = (
+                f"this connection is at its limit of {MAX_OPEN} open requests and subscriptions: wait until one has "
+                "finished"
+            )
+            self._buffer.emit(op.ErrorOp("TooManyOpen", text, request.id))
+        else:
+            self._tasks[request.id] = self._background.spawn(self._run(request, perform), "an op of a client")
+
+    async def _run(self, request: Any, perform: Perform) -> None:
+        number = request.id
+        is_watch = type(request) in _WATCHES
+        if is_watch:
+            self.watches.add(number)
+        try:
+            # A watch waits with the session for a new token.
+            with AuthorizedRequest(self._caller, needs_token=not is_watch):
+                reply = await perform(request)
+        except NetworkError as error:
+            is_named = isinstance(request, op.ToAgentOp) and isinstance(request.to, str) and not request.to.isdigit()
+            if isinstance(error, RequestTimeout) and isinstance(request, op.RequestOp | op.StreamOp):
+                name_function(self._caller.network, destination(str(request.to)), error, request.timeout_s)
+            problem = problem_of(with_suggestions(self._caller, request.to, error) if is_named else error)
+            reply = op.ErrorOp(problem.error, problem.text, number)
+        except (Exception, asyncio.CancelledError) as error:
+            if is_cancelled():
+                raise
+            self._background.failed(f"a client's {op.op_name(type(request).__name__)}", error)
+            reply = op.ErrorOp("InternalError", f"{type(error).__name__}: see the gateway's log for details", number)
+        finally:
+            self._tasks.pop(number, None)
+            self.watches.discard(number)
+        if reply is not None:
+            self._reply(number, reply)
+            await self._buffer.flush()
+
+    def _reply(self, number: int, reply: Struct) -> None:
+        """Queue an answer without waiting for room, because the client's open operations limit the answers."""
+        line = self._buffer.codec.encode(reply)
+        if self._buffer.size + len(line) > MAX_BUFFERED_BYTES and not isinstance(reply, op.ErrorOp):
+            text = (
+                f"slow consumer: {self._buffer.size} bytes are buffered for this client, with no room for {len(line)} "
+                "more: read faster"
+            )
+            line = self._buffer.codec.encode(op.ErrorOp("BufferFull", text, number))
+        self._buffer.put(line)
+
+    def cancel(self, cancel: op.CancelOp) -> None:
+        task = self._tasks.pop(cancel.id, None)  # a task that has not started cannot remove itself
+        if task is not None:
+            task.cancel()
+
+    def ended(self) -> asyncio.Future[Any]:
+        """A future that is done when the ops that are open now have ended, apart from watches."""
+        ending = (task for number, task in self._tasks.items() if number not in self.watches)
+        return asyncio.gather(*ending, return_exceptions=True)
+
+    async def close(self) -> None:
+        await cancel_and_wait(self._tasks.values())
+
+
+class ClientSender:
+    """Sends a client's requests, streams and messages: with the client's own agent, or else with that of its token."""
+
+    def __init__(self, gateway: Gateway, caller: Caller, agent: Agent, buffer: ResumeBuffer, open_ops: OpenOps) -> None:
+        self.agent = agent
+        self.is_outdated = False  # whether the agent has the name of an earlier token
+        self._is_own = False
+        self._gateway = gateway
+        self._caller = caller
+        self._buffer = buffer
+        self._open_ops = open_ops
+        self._windows: dict[int, StreamWindow] = {}  # of streams to the client, by the client's id
+        gateway.session_counts[agent.agent_id] += 1
+
+    async def _current_agent(self) -> Agent:
+        """The agent that sends for the client. It always has the name of the client's present token."""
+        while self.is_outdated:
+            caller = self._caller.copy()
+            sender = await self._gateway.agent_of(caller)
+            if not self._is_own and caller.has_same_token(self._caller):
+                self._gateway.session_counts[sender.agent_id] += 1
+                self.use(sender)
+        return self.agent
+
+    def use(self, sender: Agent, *, is_own: bool = False) -> None:
+        """Send with another agent from now on. The earlier one is released when the ops that use it have ended."""
+        earlier = self.agent
+        self.agent = sender
+        self.is_outdated = False
+        self._is_own = is_own
+        self._open_ops.ended().add_done_callback(lambda _: self._gateway.release(earlier))
+
+    async def request(self, request: op.RequestOp) -> Reply:
+        to = self._destination(request)
+        payload = for_request(self._caller.network, to, check_content(request.text, request.data))
+        timeout_s = request.timeout_s
+        options = RequestOptions()
+        if encoding := encoding_in(request, payload):
+            options["encoding"] = encoding
+        if request.idle_timeout_s is not None:
+            options["idle_timeout_s"] = request.idle_timeout_s
+        elif timeout_s is None:
+            timeout_s = self._caller.network.config.request_timeout_s
+        if request.idempotent:
+            options["idempotent"] = True
+        if request.progress:
+            options["on_progress"] = partial(self._emit_progress, request.id)
+        sender = await self._current_agent()
+        answer = await sender.request(to, payload, timeout_s=timeout_s, priority=request.priority, **options)
+        check_size("the answer", answer.payload)
+        text, data = content_of(answer.payload)
+        return op.AnswerOp(request.id, str(answer.from_agent), text, data, **format_fields(self._buffer.codec, answer))
+
+    def _emit_progress(self, number: int, progress: Progress) -> None:
+        if not self._buffer.is_full:
+            self._buffer.emit(op.ProgressOp(number, progress.fraction, progress.text))
+
+    async def stream(self, request: op.StreamOp) -> Reply:
+        to = self._destination(request)
+        payload = for_request(self._caller.network, to, check_content(request.text, request.data))
+        stream = (await self._current_agent()).stream(
+            to,
+            payload,
+            encoding=encoding_in(request, payload),
+            timeout_s=request.timeout_s,
+            idle_timeout_s=request.idle_timeout_s,
+            resume=request.resume,
+            idempotent=request.idempotent,
+            ahead=request.ahead,
+            priority=request.priority,
+        )
+        window = self._windows[request.id] = StreamWindow(request.ahead)
+        try:
+            async with stream as items:
+                async for item in items:
+                    check_size("an item", item)
+                    await window.add(len(item))
+                    await self._buffer.wait_for_room()
+                    self._buffer.emit(op.ItemOp(request.id, *content_of(item)))
+        finally:
+            self._windows.pop(request.id, None)
+        return op.EndOp(request.id)
+
+    def taken(self, taken: op.TakenOp) -> None:
+        window = self._windows.get(taken.id)
+        if window is not None:  # the stream may have ended meanwhile
+            window.taken(taken.count)
+
+    def _destination(self, request: op.ToAgentOp) -> int | Capability:
+        return agents.checked_destination(self._caller, request.to, request.choice, request.key)
+
+    async def send(self, request: op.SendOp | op.BroadcastOp) -> Reply:
+        to = self._destination(request) if isinstance(request, op.SendOp) else None
+        payload = check_content(request.text, request.data)
+        encoding = encoding_in(request, payload)
+        durable = isinstance(request, op.SendOp) and request.durable
+        sender = await self._current_agent()
+        receipt = await agents.send_message(self._caller, sender, to, payload, encoding, request, durable=durable)
+        return op.DoneOp(request.id, receipt.message_id)
+
+    async def publish(self, request: op.PublishOp) -> Reply:
+        await prepare_publish(self._caller, request.group)
+        payload = for_message(check_content(request.text, request.data))
+        sender = await self._current_agent()
+        receipt = await sender.publish(
+            request.group,
+            payload,
+            key=request.key,
+            priority=request.priority,
+            durable=request.durable,
+            encoding=encoding_in(request, payload),
+        )
+        return op.DoneOp(request.id, receipt.message_id)
