@@ -10,7 +10,7 @@ from typing import Final
 
 import zmesh.tools.cli  # noqa: F401 - it imports all modules that have commands
 from zmesh.base import config
-from zmesh.tools import node
+from zmesh.tools import node_prompt
 from zmesh.tools.framework import options
 from zmesh.tools.framework.options import Argument, Command
 
@@ -62,7 +62,7 @@ def commands_page() -> list[str]:
         "## The prompt of `zmesh-node`",
         "",
         "```text",
-        *node.help_lines(),
+        *node_prompt.help_lines(),
         "```",
     ]
 

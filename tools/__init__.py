@@ -9,7 +9,8 @@ it execute the command itself.
 - ``hash_seed.py``: sets Python's hash seed, so that all workers of a mesh iterate over sets in the same order.
 - ``main.py``: ``zmesh`` as a client of the command socket. It must stay quick to import.
 - ``cli.py``: ``zmesh`` without a running node: parses the command line, and joins the mesh if necessary.
-- ``node.py``: ``zmesh-node``, with its prompt.
+- ``node.py``: ``zmesh-node``.
+- ``node_prompt.py``: the prompt of ``zmesh-node``.
 - ``node_agents.py``: the agents of ``zmesh-node``, including those that ``--agent`` loads.
 - ``node_lifecycle.py``: the startup and shutdown of user code.
 - ``hang_watchdog.py``: interrupts user code that blocks the event loop for too long.

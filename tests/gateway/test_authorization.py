@@ -25,7 +25,7 @@ from zmesh.gateway.websocket import messages as protocol
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import COMMANDS
-from zmesh.tools.node import run_line
+from zmesh.tools.node_prompt import run_line
 
 MOMENT_S = 0.1
 RIGHTS = ("ask shout", "ask slow", "publish to news", "subscribe to news", "read door", "write door", "read metrics")

@@ -23,7 +23,7 @@ from tests.gateway.test_a2a import Partner, message_of, request_of
 from tests.support.real_meshes import Mesh, in_loop
 from zmesh.gateway.websocket.messages import MSGPACK_PROTOCOL
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.node import run_line
+from zmesh.tools.node_prompt import run_line
 
 MIB = 1024 * 1024
 

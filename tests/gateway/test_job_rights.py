@@ -14,7 +14,7 @@ from zmesh.gateway.server import ServerSettings, serving
 from zmesh.node.clients.server import accepting_clients
 from zmesh.security import Act
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.node import run_line
+from zmesh.tools.node_prompt import run_line
 
 POLICY = b"""
 [servers]

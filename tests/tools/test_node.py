@@ -38,8 +38,9 @@ from tests.tools.programs import (
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
 from zmesh.node.real_environment import ENROL_TIMEOUT_S
 from zmesh.tools.commands.messages import parse_destination
-from zmesh.tools.node import MAX_SHOWN, help_lines, parse_line
+from zmesh.tools.node import MAX_SHOWN
 from zmesh.tools.node_agents import AgentDefinition, echo_definition, load_definitions
+from zmesh.tools.node_prompt import help_lines, parse_line
 
 # -- what can be typed at the prompt, and what a typing error gets -----------------------------------------------------
 

@@ -267,7 +267,7 @@ class Parser(argparse.ArgumentParser):
             return
         if value in _FOREIGN_COMMANDS and self.prog == "zmesh":
             advice = f"; use '{_FOREIGN_COMMANDS[value]}' instead"
-        # ``admit`` is named explicitly, because it is missing from ``COMMANDS`` until ``zmesh.tools.node`` is imported.
+        # ``admit`` is named explicitly, because it is missing from ``COMMANDS`` until ``node_prompt.py`` is imported.
         elif value in (*COMMANDS, "admit") and self.prog == "zmesh":
             advice = f"; that command is only available at the prompt of '{NODE_PROGRAM}'"
         # This case is a shell-only command that was typed at the node's prompt.

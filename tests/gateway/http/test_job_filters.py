@@ -15,7 +15,7 @@ from tests.gateway.support.simulated import at_desk
 from tests.gateway.test_authorization import Attempt
 from tests.gateway.test_metrics import samples
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.node import run_line
+from zmesh.tools.node_prompt import run_line
 
 FUTURE = datetime(2090, 1, 1, 7, tzinfo=UTC)
 

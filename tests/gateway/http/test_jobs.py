@@ -15,7 +15,7 @@ from tests.gateway.test_metrics import samples
 from tests.support.meshes import simulated
 from zmesh.gateway.metrics import MeshCollector
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.node import run_line
+from zmesh.tools.node_prompt import run_line
 
 TIDES, YES = {"topic": "tides"}, {"is_approved": True}
 USES = [("GET", "/result"), ("GET", "/arguments"), ("POST", "/answer"), ("POST", "/cancel"), ("POST", "/retry")]

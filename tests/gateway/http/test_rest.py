@@ -22,7 +22,7 @@ from zmesh.base.model import now_ms
 from zmesh.gateway.http.sse import KEEPALIVE_S
 from zmesh.security import Keystore
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.node import run_line
+from zmesh.tools.node_prompt import run_line
 
 
 async def described(client: aiohttp.ClientSession) -> dict[str, Any]:

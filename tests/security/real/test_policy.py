@@ -29,7 +29,7 @@ from zmesh.state.protocol.kv_codec import encode_raft
 from zmesh.state.protocol.raft.messages import VoteRequest
 from zmesh.testing import inspect_node
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.node import run_line
+from zmesh.tools.node_prompt import run_line
 
 HOME = b"""
 [hub]
