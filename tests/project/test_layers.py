@@ -96,8 +96,11 @@ BROKEN_ON_PURPOSE = {
         "patterns/planted.py",
         "import zmesh.security",
     ),
-    "the gateway imports public names, and a few listed modules": ("gateway/planted.py", "import zmesh.node.network"),
-    "the programs import public names, the gateway, and a few listed modules": (
+    "the gateway uses a node by its public names, with listed exceptions": (
+        "gateway/planted.py",
+        "import zmesh.node.network",
+    ),
+    "the programs use a node by its public names, with listed exceptions": (
         "tools/planted.py",
         "import zmesh.security.crypto.keys",
     ),
@@ -147,6 +150,15 @@ def test_the_architecture_page_has_the_layers_and_rules_that_are_checked() -> No
     assert re.findall(r"^- (.+)", section, re.MULTILINE) == list(_contracts())
     drawn = [layer.strip() for layer in section.split("```")[1].split(">")]
     assert drawn == _contracts()["a layer imports only lower layers"]["layers"].strip().splitlines()
+
+
+@pytest.mark.parametrize("user", ["gateway", "tools"])
+def test_the_gateway_and_the_programs_share_only_the_foundations(user: str) -> None:
+    """A new package must be forbidden to them, or be named here. The layers keep the gateway from the programs."""
+    (contract,) = [each for each in _contracts().values() if each.get("source_modules") == f"zmesh.{user}"]
+    forbidden = {name.removesuffix(".*") for name in contract["forbidden_modules"].split()}
+    free = {name.removeprefix("zmesh.") for name in _graph().find_children("zmesh") - forbidden}
+    assert free == {"base", "errors", "serialization", "gateway", "tools"}
 
 
 def _folders() -> list[Path]:
