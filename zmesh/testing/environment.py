@@ -344,7 +344,6 @@ class SimulatedTransports:
 PORTS: Final = (7650, 7651, 7652, 7653)
 ROUND_TRIP_S: Final = 0.003
 MAX_WAITING: Final = 64
-FOREVER_MS: Final = (1 << 63) - 1
 MAX_CHECKED: Final = 1 << 20
 
 
