@@ -138,7 +138,8 @@ fn connect(endpoints: &[String], number: usize) -> Result<zmq::Socket> {
     socket.set_rcvtimeo(SILENCE_MS)?;
     socket.set_reconnect_ivl(-1)?; // ZeroMQ's own reconnection would not register the agent again.
     socket.set_linger(0)?;
-    socket.connect(&endpoints[index])?;
+    let endpoint = &endpoints[index];
+    socket.connect(endpoint).map_err(|error| format!("{endpoint}: {error}; write it as tcp://HOST:PORT"))?;
     Ok(socket)
 }
 
