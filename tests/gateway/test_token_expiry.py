@@ -65,7 +65,9 @@ async def test_the_warning_lasts_until_the_clients_have_switched_to_the_new_secr
     await shout(desk, old)
     new, _ = tokens_of(desk).renew("billing", now_ms())
     await asyncio.sleep(70)
-    assert "give the new one to all of its clients" in (await warnings(desk))["billing"]
+    warning = (await warnings(desk))["billing"]
+    assert warning.startswith("the previous secret of the token 'billing' expires in")
+    assert "give the new one to all of its clients" in warning
     for token in old, new:
         await shout(desk, token)
     assert "billing" in await warnings(desk)

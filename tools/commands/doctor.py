@@ -457,7 +457,7 @@ def members(network: AgentNetwork) -> list[Finding]:
         )
         advice = f"on the other machine: zmesh doctor {addresses}"
         findings.append(Finding(False, "this node has not found any other node of its mesh", advice))
-    shared = Counter(agent.agent_id for agent in network.registry.agents())
+    shared = Counter(each.agent_id for each in network.registry.agents() if each.status is not NodeStatus.DISCONNECTED)
     twice = [str(agent_id) for agent_id, times in shared.items() if times > 1]
     if twice:
         findings.append(

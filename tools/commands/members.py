@@ -161,7 +161,7 @@ async def agents(context: CommandContext, capability: str | None = None, every: 
     found = [
         (agent, routes.get((agent.agent_id, agent.node_id))) for agent in network.registry.agents(capability=capability)
     ]
-    shared = Counter(agent.agent_id for agent, _ in found)
+    shared = Counter(agent.agent_id for agent, _ in found if agent.status is not NodeStatus.DISCONNECTED)
 
     def row(each: tuple[AgentNode, RouteInfo | None]) -> list[str]:
         *columns, status_text = agent_row(*each)

@@ -110,9 +110,11 @@ class ExpiryMonitor:
                 when = f"expires in {show_span(left_ms)}" if left_ms > 0 else "has expired"
                 idle = show_span(int((now - used_at) * 1000))
                 remedy = f"run 'zmesh renew-token {token.name}' on the gateway's machine, or revoke it"
+                subject = f"the token {token.name!r}"
                 if token is not latest:
+                    subject = f"the previous secret of {subject}"
                     remedy = "that secret was replaced by a renewal, so give the new one to all of its clients"
-                reason = f"the token {token.name!r} {when}, and was used {idle} ago: {remedy}"
+                reason = f"{subject} {when}, and was used {idle} ago: {remedy}"
                 yield ExpiringToken(lifetime_ms < SHORT_LIVED_MS, left_ms, token.name, reason)
 
     def _idle_limit_s(self, token: Token, latest: Token) -> float:

@@ -625,12 +625,12 @@ class PublishedTopic(SendQueue):
                     detail="the publisher stopped waiting for this slow node, which counts the messages that it misses",
                     to_node=effect.node_id,
                 )
-                logger.warning(
-                    "node %s is falling behind on %r; publishing continues without waiting for it",
-                    effect.node_id,
-                    self.topic,
-                )
                 if effect.node_id not in self._parts.away:
+                    logger.warning(
+                        "node %s is falling behind on %s; publishing continues without waiting for it",
+                        effect.node_id,
+                        "broadcasts" if self.origin.group is None else repr(self.origin.group),
+                    )
                     reason = "the node cannot keep up with this publisher; publishing continues without waiting for it"
                     self._runtime.incidents.begin(IncidentKind.LAGGING_SUBSCRIBER, source=effect.node_id, reason=reason)
                 self.update_room()

@@ -183,8 +183,9 @@ async def miss_some(
 
 @pytest.mark.parametrize("group", ["log"])  # of broadcasts, publishers hold the last 4 MiB for whoever comes back
 @simulated
-async def test_a_slow_agent_is_told_exactly_what_it_missed(mesh: SimulatedMesh, group: str | None) -> None:
+async def test_a_slow_agent_is_told_exactly_what_it_missed(mesh: SimulatedMesh, group: str | None, caplog) -> None:
     heard, missed, counted, incidents = await miss_some(mesh, group)
+    assert "node b is falling behind on 'log'" in caplog.text
     assert sum(m.count for m in missed) == counted > 0
     assert len(heard) + sum(m.count for m in missed) == 400
     assert heard == sorted(set(heard))
