@@ -29,6 +29,7 @@ help:
 	@echo 'make bench     measure; writes perf/results/*.json'
 	@echo 'make compare   install other libraries, compare with them, and write perf/results/comparison.md'
 	@echo 'make soak      simulate SEEDS (1000) seeds of each protocol on all cores; report in build/soak'
+	@echo 'make crashes   kill, suspend and partition real nodes for 25 minutes, and check their guarantees'
 	@echo 'make replay    prove that seeds decide everything (SUBJECTS, FIRST, SEEDS, REPLAYS)'
 	@echo 'make clean     remove $(VENV), caches and builds'
 
@@ -229,7 +230,7 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/latency.py --runs 3 --scale 5 --json perf/results/latency.json
 	$(BIN)/python perf/streams.py --json perf/results/streams.json
 	$(BIN)/python perf/gateway.py --json perf/results/gateway.json
-	$(BIN)/python perf/many_functions.py
+	$(BIN)/python perf/gateway.py --case /functions --json perf/results/many-functions.json
 	$(BIN)/python perf/patterns.py --json perf/results/patterns.json
 	$(BIN)/python perf/simulator.py --json perf/results/simulator.json
 	$(BIN)/python perf/broadcast.py --runs 1 --json perf/results/broadcast.json
@@ -276,6 +277,12 @@ SUBJECTS ?=
 .PHONY: soak
 soak: $(VENV)/.installed-dev
 	$(BIN)/python -m zmesh.testing soak $(SUBJECTS) --first $(FIRST) --seeds $(SEEDS) --report build/soak
+
+.PHONY: crashes
+crashes: $(VENV)/.installed-dev
+	$(BIN)/python -m tests.crashes state
+	$(BIN)/python -m tests.crashes durable
+	$(BIN)/python -m tests.crashes queue --messages 100000
 
 # Before a release: 100 seeds of each protocol, each replayed 100 times in processes of their own; in pieces, for example
 # `make replay SUBJECTS=membership FIRST=20 SEEDS=20 REPLAYS=100`.

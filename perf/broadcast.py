@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import gc
 import random
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from typing import Any, Final
 
-from harness.runner import Contender, Goal, Measured, Results, at_least, benchmark_parser, run_interleaved, run_script
+from harness.runner import Contender, Goal, Measured, Results, at_least, benchmark_parser, run_script, seeded
 
 from zmesh.messaging.protocol.frames import TopicFrame, TopicRecordGroup, encode
 from zmesh.messaging.protocol.plumtree import (
@@ -226,10 +227,10 @@ GOALS: Final = (
     *(Goal(f"crash/{nodes}", "whole_again_s", "", at_most=10.0) for nodes in HOPS),
 )
 
-Case = Callable[[int, int, float], Measured]
+Case = Callable[[int, float, int], Measured]
 
 
-def steady(nodes: int, seed: int, scale: float) -> Measured:
+def steady(nodes: int, scale: float, seed: int) -> Measured:
     """Measure broadcasts after the broadcast trees have formed."""
     mesh = TreeMesh(nodes, seed)
     mesh.grow(3.0)
@@ -269,7 +270,7 @@ def _publish_in_turn(mesh: TreeMesh, publishers: list[str], rounds: int) -> int:
     return rounds * len(publishers)
 
 
-def crash(nodes: int, seed: int, _scale: float) -> Measured:
+def crash(nodes: int, _scale: float, seed: int) -> Measured:
     """Kill most nodes at once, and measure how the broadcast trees recover.
 
     The dead nodes stay in the membership list, so the survivors must detect the failures themselves.
@@ -311,17 +312,9 @@ def main(argv: list[str]) -> int:
     results = Results(GOALS, options)
     for name, case in CASES.items():
         if results.wants(name):
-            seeds = iter(range(1, options.runs + 1))
-            contender = _contender(case, options.nodes, seeds, options.scale)
-            run_interleaved(results, f"{name}/{options.nodes}", [contender], options.runs)
+            measure = seeded(partial(case, options.nodes, options.scale))
+            results.measure(f"{name}/{options.nodes}", [Contender("zmesh", "simulated", measure)])
     return results.finish()
-
-
-def _contender(case: Case, nodes: int, seeds: Iterator[int], scale: float) -> Contender:
-    def measure() -> Measured:
-        return case(nodes, next(seeds), scale)
-
-    return Contender("zmesh", "simulated", measure)
 
 
 if __name__ == "__main__":

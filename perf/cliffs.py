@@ -18,26 +18,12 @@ from __future__ import annotations
 import argparse
 import importlib.util
 import json
-import tempfile
 from contextlib import ExitStack
 from pathlib import Path
 
 from harness.cliff_sides import DEFAULT, OVER_TLS, OWN_LOOP, ROLES, TABLES, TRACED, Use
-from harness.runner import (
-    OURS,
-    RUN_S,
-    TLS,
-    UNIX,
-    Contender,
-    Goal,
-    Job,
-    Process,
-    Results,
-    benchmark_parser,
-    loop_names,
-    play_role,
-    run_script,
-)
+from harness.launcher import TLS, UNIX, Group, Job, play_role
+from harness.runner import OURS, Contender, Goal, Results, benchmark_parser, checkout, loop_names, run_script
 
 # Each burst of messages is sized to use about this much CPU time.
 BURST_US = 100_000
@@ -53,15 +39,12 @@ class Pair:
     """A sender and a receiver in a mesh of their own. Both processes stop when ``stack`` closes."""
 
     def __init__(self, stack: ExitStack, setup: str, loop: str, scale: float, checkout: Path | None = None) -> None:
-        home = stack.enter_context(tempfile.TemporaryDirectory(prefix="zmesh-perf-"))
+        group = stack.enter_context(Group())
         transport, loop = TLS if setup == OVER_TLS else UNIX, "asyncio" if setup == OWN_LOOP else loop
-        receiving, sending = (
-            Job(role, 0, 0, 0, pattern=setup, transport=transport, loop=loop, home=home) for role in ROLES
-        )
+        receiving, sending = (Job(role, pattern=setup, transport=transport, loop=loop) for role in ROLES)
         inside = ["env", f"PYTHONPATH={checkout}"] if checkout else []
-        receiver = stack.enter_context(Process(receiving, inside))
-        self._sender = stack.enter_context(Process(sending.towards(receiver.ask()), inside))
-        self._sender.ask()
+        group.start(receiving, inside)
+        self._sender = group.start(sending, inside)
         self._scale = scale
         self._counts: dict[tuple[str, str], int] = {}
 
@@ -76,8 +59,7 @@ class Pair:
         return self._burst(case, use, self._counts[case, use.name])
 
     def _burst(self, case: str, use: Use, count: int) -> dict[str, float]:
-        self._sender.tell(json.dumps([case, use.name, count]))
-        return self._sender.ask(RUN_S)
+        return self._sender.order(json.dumps([case, use.name, count]))
 
 
 def measure(results: Results, rows: list[tuple[str, Use]], loop: str, options: argparse.Namespace) -> None:
@@ -96,13 +78,6 @@ def measure(results: Results, rows: list[tuple[str, Use]], loop: str, options: a
                     if other is not None:
                         metrics["times_the_other"] = own_us / sum(other.measure(case, use).values())
                     results.add(case, Contender(OURS, f"{use.name}; {loop}", dict, loop), metrics)
-
-
-def checkout(text: str) -> Path:
-    """Parse an argument that names the root directory of a zmesh checkout."""
-    if not Path(text, "zmesh", "__init__.py").is_file():
-        raise argparse.ArgumentTypeError(f"{text} has no package zmesh; name the top directory of a checkout")
-    return Path(text).resolve()
 
 
 def main(argv: list[str]) -> int:

@@ -13,30 +13,24 @@ options. Servers write nothing to disk. Only zmesh has the receiver acknowledge 
 
 ``--json FILE`` stores the results, and keeps those of cases that are not measured again. ``--runs 0`` uses only stored
 results. ``--write perf/results/comparison.md`` writes the tables, with the API that each library uses.
-``--draw perf/results/comparison`` draws the chart, and downloads matplotlib to do so.
+``--draw perf/results/comparison`` draws the chart.
+
+Two other suites have the same setup. For them, ``--json`` writes the rows of one invocation, as other scripts do.
+
+- ``--suite sizes``: one-way messages of seven sizes from 1 KiB to 1 MiB, with the same count for zmesh and Zenoh.
+  ``encrypted/SIZE`` compares TLS and CURVE with Zenoh over TLS. ``plain/SIZE`` uses Unix sockets and shared memory.
+- ``--suite transports``: the two transports between machines, TLS and CURVE, for requests and one-way messages.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-
 from harness import baselines, compare_rivals
-from harness.runner import Channel, Job, Role, play_role, run_script
-
-
-def play_ours(channel: Channel, job: Job) -> None:
-    """Run zmesh's part of a benchmark in a child process.
-
-    zmesh is imported lazily, so that the other libraries' child processes start half a second sooner.
-    """
-    from harness import mesh
-
-    mesh.ROLES[job.role](channel, job)
+from harness.launcher import play_role
+from harness.runner import run_script
 
 
 def main(argv: list[str]) -> int:
-    others = baselines.ROLES | compare_rivals.ROLES
-    if play_role(argv, defaultdict[str, Role](lambda: play_ours, others)):
+    if play_role(argv, baselines.ROLES | compare_rivals.ROLES, otherwise="harness.mesh"):
         return 0
     from harness.compare_run import run
 

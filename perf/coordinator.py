@@ -20,25 +20,11 @@ from functools import partial
 from pathlib import Path
 from zlib import crc32
 
-from harness.runner import (
-    RUN_S,
-    Channel,
-    Contender,
-    Goal,
-    Job,
-    Measured,
-    Results,
-    Role,
-    SideFailed,
-    benchmark_parser,
-    latency_values,
-    loop_names,
-    play_role,
-    run_interleaved,
-    run_on_loop,
-    run_script,
-)
-from harness.state_nodes import Group, cpu_ns
+from harness.launcher import RUN_S, Channel, Job, SideFailed, play_role, roles_of
+from harness.mesh import side_with
+from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
+from harness.state_nodes import started
+from harness.usage import duration_values, latency_values
 
 import zmesh
 from zmesh.state.api.strong_keys import StrongValue
@@ -46,6 +32,7 @@ from zmesh.state.api.strong_keys import StrongValue
 KILLED, LOOKED_UP, RESTARTED = "singleton-killed", "keyed-lookup", "keyed-restarts"
 NODES = 10
 POLL_S = 0.002
+STARTS = "work.log"
 # The benchmark waits this long before it kills the next node, so that the previous one can restart and rejoin.
 SETTLED_S = 3.0
 # This many nodes host the keyed agents.
@@ -65,50 +52,43 @@ GOALS = (
 )
 
 
+def _config(job: Job) -> zmesh.NetworkConfig:
+    return zmesh.NetworkConfig(
+        mesh="perf", node_id=f"node-{job.number}", home=Path(job.home), listen=job.listen, mdns=False
+    )
+
+
 # -- singletons --------------------------------------------------------------------------------------------------------
 
 
-def offer(channel: Channel, job: Job) -> None:
-    """Run a node that offers to host the singleton. The singleton appends a line to a file whenever it starts."""
-    run_on_loop(job.loop, _offer(channel, job))
+@side_with(_config)
+async def offer(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Offer to host the singleton. The singleton appends a line to a file whenever it starts."""
 
-
-async def _offer(channel: Channel, job: Job) -> None:
     def work() -> None:
         line = f"{job.number} {time.monotonic_ns()}\n"
-        with _log_of(job.home).open("a") as log:
+        with Path(job.home, STARTS).open("a") as log:
             log.write(line)
 
-    async with zmesh.AgentNetwork(_config(job)) as network:
-        await network.coordinator.singleton("work", work)
-        channel.tell(offers=1)
-        await channel.wait_async()
-
-
-def _log_of(home: str) -> Path:
-    return Path(home) / "work.log"
+    await network.coordinator.singleton("work", work)
+    channel.tell(offers=1)
+    await channel.wait_async()
 
 
 def measure_killed(job: Job) -> Measured:
     """Repeatedly kill the node that runs the singleton, and measure each outage."""
-    outages_ns = []
-    with Group.of(job, NODES) as group:
-        log = _log_of(group.job.home)
+    outages_s = []
+    with started(job, NODES) as group:
+        log = group.home / STARTS
         for number in range(job.count):
             holder, _ = _wait_for_start(log, number)
             time.sleep(SETTLED_S)
             killed_ns = time.monotonic_ns()
             group.processes[holder].signal(signal.SIGKILL)
             _, began_ns = _wait_for_start(log, number + 1)
-            outages_ns.append(began_ns - killed_ns)
-            group.restart(holder)
-    values = latency_values(outages_ns)
-    return {
-        "p50_s": values["p50_us"] / 1e6,
-        "p99_s": values["p99_us"] / 1e6,
-        "max_s": max(outages_ns) / 1e9,
-        "kills": len(outages_ns),
-    }
+            outages_s.append((began_ns - killed_ns) / 1e9)
+            group.restart(holder).ask()
+    return duration_values(outages_s) | {"kills": len(outages_s)}
 
 
 def _wait_for_start(log: Path, number: int) -> tuple[int, int]:
@@ -135,120 +115,93 @@ class Echo:
         return message.payload
 
 
-def _config(job: Job) -> zmesh.NetworkConfig:
-    return zmesh.NetworkConfig(
-        mesh="perf", node_id=f"node-{job.number}", home=Path(job.home), listen=job.listen, mdns=False
-    )
-
-
-def serve(channel: Channel, job: Job) -> None:
+@side_with(_config)
+async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Serve the keyed agents and one ordinary agent, until the script tells this node to leave."""
-
-    async def main() -> None:
-        async with zmesh.AgentNetwork(_config(job)) as network:
-            await network.coordinator.keyed("echo", Echo)
-            await network.register_agent(job.number + 1, handler=lambda message: message.payload)
-            channel.tell(serves=1)
-            await channel.wait_async()
-
-    run_on_loop(job.loop, main())
+    await network.coordinator.keyed("echo", Echo)
+    await network.register_agent(job.number + 1, handler=lambda message: message.payload)
+    channel.tell(serves=1)
+    await channel.wait_async()
 
 
-def look_up(channel: Channel, job: Job) -> None:
+@side_with(_config)
+async def look_up(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Alternate between rounds of requests by agent id and rounds of requests by key."""
+    agents, agent = await network.coordinator.keyed("echo"), await network.register_agent()
+    for number in range(SERVERS):
+        await network.registry.wait_for_agent(number + 1)
+    channel.tell(joined=1)
+    payload, keys = bytes(job.size), [f"key-{number}" for number in range(job.warmup)]
+    # Keys are spread over the nodes by hash. For a fair comparison, choose the agent ids by hash too.
+    ids = [crc32(key.encode()) % SERVERS + 1 for key in keys]
 
-    async def main() -> None:
-        async with zmesh.AgentNetwork(_config(job)) as network:
-            agents, agent = await network.coordinator.keyed("echo"), await network.register_agent()
-            for number in range(SERVERS):
-                await network.registry.wait_for_agent(number + 1)
-            channel.tell(joined=1)
-            payload, keys = bytes(job.size), [f"key-{number}" for number in range(job.warmup)]
-            # Keys are spread over the nodes by hash. For a fair comparison, choose the agent ids by hash too.
-            ids = [crc32(key.encode()) % SERVERS + 1 for key in keys]
+    async def by_id(first: int) -> None:
+        for number in range(first, job.count, job.in_flight):
+            await agent.request(ids[number % len(ids)], payload, timeout_s=RUN_S)
 
-            async def by_id(first: int) -> None:
-                for number in range(first, job.count, job.in_flight):
-                    await agent.request(ids[number % len(ids)], payload, timeout_s=RUN_S)
+    async def by_key(first: int) -> None:
+        for number in range(first, job.count, job.in_flight):
+            await agents.request(keys[number % len(keys)], payload, timeout_s=RUN_S)
 
-            async def by_key(first: int) -> None:
-                for number in range(first, job.count, job.in_flight):
-                    await agents.request(keys[number % len(keys)], payload, timeout_s=RUN_S)
-
-            # A keyed agent starts on its first request. Start them all before measuring.
-            for at in range(0, len(keys), BATCH):
-                await asyncio.gather(*(agents.request(key, timeout_s=RUN_S) for key in keys[at : at + BATCH]))
-            while True:
-                for ask in (by_id, by_key):
-                    channel.tell(ready=1)
-                    await channel.wait_async()
-                    await asyncio.gather(*map(ask, range(job.in_flight)))
-
-    run_on_loop(job.loop, main())
-
-
-def request_until_stopped(channel: Channel, job: Job) -> None:
-    """Send requests by key until told to stop, and then report the latencies and failures."""
-
-    async def main() -> None:
-        async with zmesh.AgentNetwork(_config(job)) as network:
-            agents = await network.coordinator.keyed("echo")
-            await agents.request("key-0", timeout_s=RUN_S)
-            channel.tell(joined=1)
-            stop, took_ns, failed = asyncio.ensure_future(channel.wait_async()), [], 0
-            number = 0
-            while not stop.done():
-                number += 1
-                began_ns = time.monotonic_ns()
-                try:
-                    await agents.request(f"key-{number % job.warmup}", bytes(job.size))
-                except zmesh.NetworkError:
-                    failed += 1
-                took_ns.append(time.monotonic_ns() - began_ns)
-                await asyncio.sleep(PACE_S)
-            channel.tell(lost=failed, requests=number, **latency_values(took_ns), max_us=max(took_ns) / 1000)
+    # A keyed agent starts on its first request. Start them all before measuring.
+    for at in range(0, len(keys), BATCH):
+        await asyncio.gather(*(agents.request(key, timeout_s=RUN_S) for key in keys[at : at + BATCH]))
+    while True:
+        for ask in (by_id, by_key):
+            channel.tell(ready=1)
             await channel.wait_async()
+            await asyncio.gather(*map(ask, range(job.in_flight)))
 
-    run_on_loop(job.loop, main())
+
+@side_with(_config)
+async def request_until_stopped(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Send requests by key until told to stop, and then report the latencies and failures."""
+    agents = await network.coordinator.keyed("echo")
+    await agents.request("key-0", timeout_s=RUN_S)
+    channel.tell(joined=1)
+    stop, took_ns, failed = asyncio.ensure_future(channel.wait_async()), [], 0
+    number = 0
+    while not stop.done():
+        number += 1
+        began_ns = time.monotonic_ns()
+        try:
+            await agents.request(f"key-{number % job.warmup}", bytes(job.size))
+        except zmesh.NetworkError:
+            failed += 1
+        took_ns.append(time.monotonic_ns() - began_ns)
+        await asyncio.sleep(PACE_S)
+    channel.tell(lost=failed, requests=number, **latency_values(took_ns), max_us=max(took_ns) / 1000)
+    await channel.wait_async()
 
 
 def measure_lookup(job: Job) -> Measured:
     """Compare the CPU time of all processes for requests by key and for requests by agent id."""
-    used_ns = [0, 0]
-    with Group.of(job, SERVERS) as group:
-        client = group.start(SERVERS, "coordinator.look_up")
-        group.processes.append(client)
+    used_s = [0.0, 0.0]
+    with started(job, SERVERS) as group:
+        client = group.start(replace(job, role="coordinator.look_up", number=SERVERS))
         client.ask(RUN_S)
         for turn in range(2 * ROUNDS):
-            before_ns = cpu_ns(process.pid for process in group.processes)
-            client.tell()
-            client.ask(RUN_S)
-            used_ns[turn % 2] += cpu_ns(process.pid for process in group.processes) - before_ns
-    return {"cpu_us_per_request": used_ns[1] / 1000 / ROUNDS / job.count, "times_by_id": used_ns[1] / used_ns[0]}
+            before_s = group.cpu_s()
+            client.order()
+            used_s[turn % 2] += group.cpu_s() - before_s
+    return {"cpu_us_per_request": used_s[1] * 1e6 / ROUNDS / job.count, "times_by_id": used_s[1] / used_s[0]}
 
 
 def measure_restarts(job: Job) -> Measured:
     """Restart each server in turn while a client sends requests."""
-    with Group.of(job, SERVERS) as group:
-        client = group.start(SERVERS, "coordinator.ask_on")
-        group.processes.append(client)
+    with started(job, SERVERS) as group:
+        client = group.start(replace(job, role="coordinator.request_until_stopped", number=SERVERS))
         for _ in range(job.count):
             for number in range(SERVERS):
                 # The node shuts down gracefully, and hands over its agents.
                 group.processes[number].tell()
-                group.processes[number].__exit__(None, None, None)
-                group.processes[number] = group.start(number)
-        client.tell()
-        report = client.ask(RUN_S)
+                group.processes[number].close()
+                group.restart(number).ask()
+        report = client.order()
         return {"lost": report["lost"]} | {f"{name}_s": report[f"{name}_us"] / 1e6 for name in ("p50", "p99", "max")}
 
 
-ROLES: dict[str, Role] = {
-    "coordinator.offer": offer,
-    "coordinator.serve": serve,
-    "coordinator.look_up": look_up,
-    "coordinator.ask_on": request_until_stopped,
-}
+ROLES = roles_of("coordinator", offer, serve, look_up, request_until_stopped)
 
 
 def cases(options: argparse.Namespace) -> dict[str, tuple[Callable[[Job], Measured], Job]]:
@@ -273,12 +226,8 @@ def main(argv: list[str]) -> int:
     options = benchmark_parser(__doc__).parse_args(argv)
     results = Results(GOALS, options)
     for case, (measure, job) in cases(options).items():
-        if results.wants(case):
-            systems = [
-                Contender("zmesh", loop, partial(measure, replace(job, loop=loop)), loop)
-                for loop in loop_names(options.loop)
-            ]
-            run_interleaved(results, case, systems, options.runs)
+        jobs = [replace(job, loop=loop) for loop in loop_names(options.loop)]
+        results.measure(case, [Contender("zmesh", each.loop, partial(measure, each), each.loop) for each in jobs])
     return results.finish()
 
 

@@ -1,4 +1,4 @@
-"""Measures the throughput and latency of durable messages, or tests them with crashes.
+"""Measures the throughput and latency of durable messages.
 
 Run: ``python perf/durable.py --transport unix``. Two nodes run in separate processes. A message has 256 B, and is
 delivered once both nodes have fsynced it.
@@ -11,61 +11,42 @@ delivered once both nodes have fsynced it.
 and downloads it into ``build/rivals``. Their clients write pre-encoded bytes to unencrypted TCP sockets, so only the
 ``unix`` transport is compared with them. All data is in temporary directories. Set TMPDIR to measure another disk.
 
-In the crash tests, handlers commit each message to a database with ``zmesh.once``. None may be lost or applied twice.
-
-- ``--soak SECONDS`` and ``--messages N`` kill the sender and the receiver, or suspend them for up to a minute, at
-  random intervals of 0.2 to 30 s. They also check the order of the messages. SIGTERM ends the faults early.
-- ``--queue N`` makes five nodes publish to a queue group and consume from it. They are killed in turn, and restarted
-  after 0.5 s or 14 s.
+``--soak``, ``--messages`` and ``--queue`` run the crash tests ``durable`` and ``queue`` of ``python -m tests.crashes``.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import cProfile
 import dataclasses
 import gc
-import io
 import itertools
-import math
 import os
-import pstats
 import sys
-import tempfile
-import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
-from harness import durable_soak, mesh, queue_soak
+from harness import mesh
 from harness import rivals as rivals_module
-from harness.mesh import CONNECTING, LISTENING, Tally, announce, side, timed
-from harness.rivals import RIVALS, Rival, RivalMissing, measure_rival
+from harness.launcher import CURVE, STALL_S, TCP, TRANSPORTS, Channel, Job, play_role, roles_of
+from harness.mesh import LISTENING, Tally, announce, ready_agent, side, timed
+from harness.rivals import RIVALS, measure_rival
 from harness.runner import (
-    CURVE,
-    STALL_S,
-    START_S,
-    TCP,
-    TRANSPORTS,
-    Channel,
     Contender,
     Goal,
-    Job,
     Measured,
     Results,
-    Role,
     above_zero,
     at_least,
     benchmark_parser,
-    latency_values,
+    forward,
     loop_names,
-    play_role,
-    run_interleaved,
     run_script,
 )
+from harness.usage import latency_values, profiled
 from throughput import run_one_way
 
 import zmesh
@@ -77,30 +58,26 @@ from zmesh.base.sqlite.journal import Journal
 
 # If ``Job.pattern`` has this value, the sender waits until each message is handled, not just delivered.
 UNTIL_HANDLED = "handled"
+# With these values, the process prints the CPU time of its threads, without and with cProfile.
+PROFILES = ("threads", "cProfile")
 PAGE_BYTES = 4096
 # This many fdatasync calls are timed before the messages, and again after them.
 SYNCS = 200
-PROFILE_LINES = 25
 
 
 @side
 async def send_many(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Send messages from ``job.in_flight`` concurrent tasks. Each task waits for a receipt after every message."""
-    agent = await _ready(network)
+    agent = await ready_agent(network)
     await _send_all(agent, job, job.warmup, job.size - 1)
     await channel.wait_async()
     async with timed(network, job.transport) as watch:
-        ended = await _send_all(agent, job, job.count, job.size)
-        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+        with _profiled(job, job.count) if job.pattern in PROFILES else nullcontext():
+            ended = await _send_all(agent, job, job.count, job.size)
+        elapsed_s = watch.elapsed_s
         values = watch.values()
     await channel.wait_async()
     channel.tell(sent=job.count, received=ended, elapsed_s=elapsed_s, **values)
-
-
-async def _ready(network: zmesh.AgentNetwork) -> zmesh.Agent:
-    agent = await network.register_agent(CONNECTING)
-    await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
-    return agent
 
 
 async def _send_all(agent: zmesh.Agent, job: Job, count: int, size: int) -> int:
@@ -125,7 +102,7 @@ async def _send_some(agent: zmesh.Agent, payload: bytes, count: int, pattern: st
 @side
 async def send_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Measure the delivery latency of single messages. For comparison, also time fdatasync on the same disk."""
-    agent = await _ready(network)
+    agent = await ready_agent(network)
     await _one_by_one(agent, job.warmup, job.size - 1)
     await channel.wait_async()
     syncs_ns = _fdatasyncs(Path(job.home))
@@ -172,70 +149,25 @@ async def profiled_receive(network: zmesh.AgentNetwork, channel: Channel, job: J
     tally = Tally(channel, job)
     await network.register_agent(LISTENING, handler=tally.handle)
     announce(network, channel)
-    with _reported(job, job.warmup + job.count):
+    with _profiled(job, job.warmup + job.count):
         await tally.report()
         await channel.until_ended()
 
 
-@side
-async def profiled_send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Run the sender, and print its profile to standard error."""
-    agent = await _ready(network)
-    await _send_all(agent, job, job.warmup, job.size - 1)
-    await channel.wait_async()
-    async with timed(network, job.transport) as watch:
-        with _reported(job, job.count):
-            ended = await _send_all(agent, job, job.count, job.size)
-        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
-    await channel.wait_async()
-    channel.tell(sent=job.count, received=ended, elapsed_s=elapsed_s, **watch.values())
-
-
 @contextmanager
-def _reported(job: Job, messages: int) -> Iterator[None]:
-    """Measure the ``with`` block, and print each thread's CPU time per message and the average commit size.
-
-    If ``job.subscribers`` is nonzero, also print a cProfile report. That field is only a flag here.
-    """
-    profile = cProfile.Profile() if job.subscribers else None
-    commits, before, process = _commits(), thread_ns(), time.process_time_ns()
-    if profile is not None:
-        profile.enable()
-    yield
-    if profile is not None:
-        profile.disable()
-    used = {name: ns - before.get(name, 0) for name, ns in thread_ns().items()}
-    used["ZeroMQ and others"] = time.process_time_ns() - process - sum(used.values())
-    report = io.StringIO()
-    print(f"\n{job.role}{', under cProfile' if profile else ''}: CPU us per message", file=report)
-    for name, ns in used.items():
-        print(f"  {name:20} {ns / 1000 / messages:8.2f}", file=report)
-    print(f"  messages per commit {messages / max(1, _commits() - commits):,.0f}", file=report)
-    if profile is not None:
-        pstats.Stats(profile, stream=report).strip_dirs().sort_stats("tottime").print_stats(PROFILE_LINES)
-    # A single write keeps this report from interleaving with that of the other process.
-    sys.stderr.write(report.getvalue())
-
-
-def thread_ns() -> dict[str, int]:
-    """Return the CPU time of each Python thread, by name."""
-    return {
-        thread.name: time.clock_gettime_ns(time.pthread_getcpuclockid(thread.ident))
-        for thread in threading.enumerate()
-        if thread.ident is not None
-    }
+def _profiled(job: Job, messages: int) -> Iterator[None]:
+    """Print the profile of the ``with`` block, and the average size of its commits."""
+    commits = _commits()
+    with profiled(job.role, "message", messages, uses_cprofile=job.pattern == "cProfile"):
+        yield
+    sys.stderr.write(f"{job.role}: {messages / max(1, _commits() - commits):,.0f} messages per commit\n")
 
 
 def _commits() -> int:
     return sum(found.commits for found in gc.get_objects() if isinstance(found, Journal))
 
 
-ROLES: dict[str, Role] = {
-    "durable.send_many": send_many,
-    "durable.send_one": send_one,
-    "durable.profiled_receive": profiled_receive,
-    "durable.profiled_send": profiled_send,
-}
+ROLES = roles_of("durable", send_many, send_one, profiled_receive)
 
 
 PAYLOAD_BYTES = 256
@@ -279,11 +211,6 @@ def measure_one(receiver: Job, sender: Job) -> Measured:
     }
 
 
-def measure_server(rival: Rival, job: Job) -> Measured:
-    with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home:
-        return measure_rival(rival, job, Path(home))
-
-
 def many(
     scale: float, loops: list[str], transports: Sequence[str], rivals: list[str], pattern: str
 ) -> Iterator[Contender]:
@@ -299,7 +226,7 @@ def many(
         for connections in rival.connections:
             job = Job(rival.role, most, PAYLOAD_BYTES, IN_FLIGHT, IN_FLIGHT, subscribers=connections)
             variant = f"{rival.variant},{connections}-connections"
-            yield Contender(rival.name, variant, partial(measure_server, rival, job), transport=TCP)
+            yield Contender(rival.name, variant, partial(measure_rival, rival, job), transport=TCP)
 
 
 def many_sides(count: int, loop: str, pattern: str, transport: str) -> tuple[Job, Job]:
@@ -320,11 +247,10 @@ def one_at_a_time(scale: float, loops: list[str], transports: Sequence[str]) -> 
 def profile(scale: float, loop: str) -> None:
     """Print the CPU time of both processes to standard error, first without cProfile and then with it."""
     count = max(IN_FLIGHT, int(COUNT * scale))
-    for is_profiled in (0, 1):
-        receiver, sender = many_sides(count, loop, DELIVERED, CURVE)
-        change = partial(dataclasses.replace, subscribers=is_profiled)
-        sides = (change(receiver, role="durable.profiled_receive"), change(sender, role="durable.profiled_send"))
-        print(f"\n{measure_many(*sides)}", file=sys.stderr)
+    for pattern in PROFILES:
+        receiver, sender = many_sides(count, loop, pattern, CURVE)
+        receiver = dataclasses.replace(receiver, role="durable.profiled_receive", pattern=pattern)
+        print(f"\n{measure_many(receiver, sender)}", file=sys.stderr)
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
@@ -346,31 +272,26 @@ def parse(argv: list[str]) -> argparse.Namespace:
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, ROLES | rivals_module.ROLES | durable_soak.ROLES | queue_soak.ROLES | mesh.ROLES):
+    if play_role(argv, ROLES | rivals_module.ROLES | mesh.ROLES):
         return 0
     options = parse(argv)
     loops, transports = loop_names(options.loop), options.transport or TRANSPORTS
+    crash_options = ["--seed", str(options.seed), "--loop", loops[0]]
     if options.soak or options.messages:
-        limits = (options.soak or math.inf, options.messages or math.inf)
-        return durable_soak.run(*limits, options.seed, loops[0])
+        crash_options += ["--seconds", str(options.soak)] if options.soak else []
+        crash_options += ["--messages", str(options.messages)] if options.messages else []
+        forward("../tests/crashes/__main__.py", "durable", *crash_options)
     if options.queue:
-        return queue_soak.run(options.queue, options.seed, loops[0])
+        forward("../tests/crashes/__main__.py", "queue", "--messages", str(options.queue), *crash_options)
     if options.profile:
         profile(options.scale, loops[0])
         return 0
-    try:
-        for name in options.rival:
-            RIVALS[name].install()
-        results = Results(GOALS, options)
-        cases = {
-            DELIVERED: partial(many, options.scale, loops, transports, options.rival, "delivered"),
-            HANDLED: partial(many, options.scale, loops, transports, [], "handled"),
-            ONE: partial(one_at_a_time, options.scale, loops, transports),
-        }
-        for case in (case for case in cases if results.wants(case)):
-            run_interleaved(results, case, list(cases[case]()), options.runs)
-    except RivalMissing as error:
-        sys.exit(f"{sys.argv[0]}: {error}")
+    for name in options.rival:
+        RIVALS[name].install()
+    results = Results(GOALS, options)
+    results.measure(DELIVERED, many(options.scale, loops, transports, options.rival, "delivered"))
+    results.measure(HANDLED, many(options.scale, loops, transports, [], UNTIL_HANDLED))
+    results.measure(ONE, one_at_a_time(options.scale, loops, transports))
     return results.finish()
 
 

@@ -23,25 +23,13 @@ second. All systems use TLS on loopback and the same event loop, validate argume
 
 from __future__ import annotations
 
-from collections import defaultdict
-
 from harness import functions_rivals
-from harness.runner import Channel, Job, Role, play_role, run_script
-
-
-def play_ours(channel: Channel, job: Job) -> None:
-    """Run a child process of the zmesh benchmark.
-
-    The import is local, so that the other systems' processes do not load zmesh. Loading zmesh creates many objects,
-    which would slow down garbage collection in those processes.
-    """
-    from harness import functions_ours
-
-    functions_ours.ROLES[job.role](channel, job)
+from harness.launcher import play_role
+from harness.runner import run_script
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, defaultdict[str, Role](lambda: play_ours, functions_rivals.ROLES)):
+    if play_role(argv, functions_rivals.ROLES, otherwise="harness.functions_ours"):
         return 0
     from harness.functions_run import run
 

@@ -10,47 +10,38 @@ do not use TLS. ``--clients`` changes the number 1000 in the names of the cases.
 - ``idle/1000``: the CPU time of a node without a gateway, with a gateway, and with idle clients.
 - ``calls/1``, ``calls/64``: one connection calls a function with that many calls in flight, over ZeroMQ (encrypted) and
   over a WebSocket.
+- ``.../functions``: the CPU time of the node's event loop per HTTP request, with 0, 100 and 1,000 extra durable
+  functions in the mesh. These cases run only if ``--case`` selects them. Only ``find/chosen/functions`` should get
+  slower: a user-defined id does not identify the job's function, so the lookup must try every function.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import gc
+import itertools
 import json
-import os
 import select
 import socket
 import struct
 import tempfile
 import time
+import urllib.request
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AsyncExitStack, ExitStack, closing, contextmanager
+from contextlib import AsyncExitStack, ExitStack, closing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 import uvicorn
 import zmq
-from harness.runner import (
-    RUN_S,
-    STALL_S,
-    Channel,
-    Contender,
-    Goal,
-    Job,
-    Measured,
-    Process,
-    Results,
-    Role,
-    at_least,
-    benchmark_parser,
-    loop_names,
-    play_role,
-    run_interleaved,
-    run_on_loop,
-    run_script,
-)
+from harness.launcher import RUN_S, STALL_S, Channel, Group, Job, play_role, roles_of, run_on_loop
+from harness.mesh import side_with
+from harness.runner import OURS, Contender, Goal, Measured, Results, at_least, benchmark_parser, loop_names, run_script
+from harness.usage import cpu_s, memory_kib
 from starlette.applications import Starlette
 from starlette.routing import WebSocketRoute
 from starlette.websockets import WebSocket, WebSocketDisconnect
@@ -58,6 +49,7 @@ from starlette.websockets import WebSocket, WebSocketDisconnect
 import zmesh
 from zmesh.base.model import now_ms
 from zmesh.base.process.memory import rare_collections
+from zmesh.gateway.limits import Limits
 from zmesh.gateway.server import COLLECT_AFTER, ServerSettings, serving
 from zmesh.gateway.zeromq.server import serving_zeromq
 from zmesh.security import Tokens
@@ -80,22 +72,18 @@ GOALS: Final = (
 # -- servers -----------------------------------------------------------------------------------------------------------
 
 
-def serve_zmesh(channel: Channel, job: Job) -> None:
-    """Run a node with a gateway. In the case ``group/1000``, also publish messages when the parent process says so."""
-    run_on_loop(job.loop, _serve_zmesh(channel, job))
-
-
 async def echo(text: str) -> str:
     return text
 
 
-async def _serve_zmesh(channel: Channel, job: Job) -> None:
-    config = zmesh.NetworkConfig(home=Path(job.home), node_id="desk", listen="tcp://127.0.0.1:0", mdns=False)
-    async with zmesh.AgentNetwork(config) as network, AsyncExitStack() as stack:
+@side_with(lambda job: zmesh.NetworkConfig(home=Path(job.home), node_id="desk", listen=job.listen, mdns=False))
+async def serve_zmesh(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Run a gateway. In the case ``group/1000``, also publish messages when the parent process says so."""
+    async with AsyncExitStack() as stack:
         await network.register_agent(7, handler=lambda message: message.payload)
         url = "" if job.pattern == NO_GATEWAY else await stack.enter_async_context(serving(network, ServerSettings()))
         await network.serve(echo)
-        tokens = Tokens(config.home / config.mesh_name)
+        tokens = Tokens(Path(job.home, network.config.mesh_name))
         if job.pattern == ZEROMQ:
             url = await stack.enter_async_context(serving_zeromq(network, "127.0.0.1", 0))
             secret, record = tokens.make_key(None, now_ms(), valid_s=3600)
@@ -220,13 +208,7 @@ def ask(channel: Channel, job: Job) -> None:
         poll, text = _poll(clients.values()), "x" * job.size
         for client in clients.values():
             client.ask(text)
-        _complete_requests(clients, poll, text, job.warmup)
-        channel.tell(ready=1)
-        channel.wait()
-        started_ns = time.monotonic_ns()
-        _complete_requests(clients, poll, text, job.count)
-        channel.tell(requests_per_second=job.count / (time.monotonic_ns() - started_ns) * 1e9)
-        channel.wait()
+        _report_rate(channel, job, partial(_complete_requests, clients, poll, text))
 
 
 def _complete_requests(clients: Mapping[int, Client], poll: select.epoll, text: str, count: int) -> None:
@@ -289,6 +271,11 @@ def _time_calls(channel: Channel, job: Job, send: Callable[[], object], receive:
 
     for _ in range(job.in_flight):
         send()
+    _report_rate(channel, job, complete)
+
+
+def _report_rate(channel: Channel, job: Job, complete: Callable[[int], None]) -> None:
+    """Warm up, wait for the script, and report the rate of ``complete``, which awaits a number of replies."""
     complete(job.warmup)
     channel.tell(ready=1)
     channel.wait()
@@ -350,97 +337,60 @@ def _poll(clients: Iterable[Client]) -> select.epoll:
     return poll
 
 
-ROLES: Final[dict[str, Role]] = {
-    "gateway.zmesh": serve_zmesh,
-    "gateway.bare": serve_bare,
-    "gateway.ask": ask,
-    "gateway.websocket": call_over_websocket,
-    "gateway.zeromq": call_over_zeromq,
-    "gateway.hear": subscribe,
-    "gateway.idle": idle,
-}
+ROLES = roles_of("gateway", serve_zmesh, serve_bare, ask, call_over_websocket, call_over_zeromq, subscribe, idle)
 
 
 # -- measurements ------------------------------------------------------------------------------------------------------
 
 
 def measure_requests(server: Job, client: Job) -> Measured:
-    with _sides(server, client) as (serving_side, asking):
-        asking.ask()
-        before = _cpu_s(serving_side.pid)
-        asking.tell()
-        rate = float(asking.ask(RUN_S)["requests_per_second"])
-        spent_s = _cpu_s(serving_side.pid) - before
-    return {"requests_per_second": rate, "cpu_us_per_request": spent_s / client.count * 1e6}
+    with Group(ends_by_kill=True) as group:
+        pid = group.start(server).pid
+        asking = group.start(client)
+        before_s = cpu_s(pid)
+        return asking.order() | {"cpu_us_per_request": (cpu_s(pid) - before_s) / client.count * 1e6}
 
 
 def measure_group(server: Job, client: Job) -> Measured:
-    with _sides(server, client) as (serving_side, subscribers):
-        subscribers.ask()
-        before, began_s = _memory_mb(serving_side.pid, "VmRSS"), _cpu_s(serving_side.pid)
+    with Group(ends_by_kill=True) as group:
+        publisher = group.start(server)
+        subscribers = group.start(client)
+        before_kib = memory_kib(publisher.pid, "VmRSS")
+        before_s = cpu_s(publisher.pid)
         subscribers.tell()
-        serving_side.tell()
-        report = subscribers.ask(RUN_S)
-        grown = _memory_mb(serving_side.pid, "VmHWM") - before
-        spent_s = _cpu_s(serving_side.pid) - began_s
-    return {
-        "messages_per_second": report["messages_per_second"],
-        "lost": report["lost"],
-        "megabytes_grown": grown,
-        "cpu_us_per_message": spent_s / (client.count * client.in_flight) * 1e6,
-    }
+        publisher.tell()
+        return subscribers.ask(RUN_S) | {
+            "megabytes_grown": (memory_kib(publisher.pid, "VmHWM") - before_kib) / 1000,
+            "cpu_us_per_message": (cpu_s(publisher.pid) - before_s) / (client.count * client.in_flight) * 1e6,
+        }
 
 
 def measure_idle(server: Job, client: Job | None) -> Measured:
-    with _sides(server, client) as (serving_side, connected):
-        if connected is not None:
-            connected.ask()
-        before = _cpu_s(serving_side.pid)
+    with Group(ends_by_kill=True) as group:
+        pid = group.start(server).pid
+        if client is not None:
+            group.start(client)
+        before_s = cpu_s(pid)
         time.sleep(IDLE_S)
-        spent_s = _cpu_s(serving_side.pid) - before
-    return {"cpu_ms_per_second_per_node": spent_s * 1000 / IDLE_S}
-
-
-@contextmanager
-def _sides(server: Job, client: Job | None) -> Iterator[tuple[Process, Any]]:
-    """Start the server and client processes, and yield both. If ``client`` is None, start only the server."""
-    with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, Process(server.at_home(home)) as serving_side:
-        address = serving_side.ask()
-        if client is None:
-            yield serving_side, None
-            serving_side.tell()
-            return
-        with Process(client.towards(address)) as other:
-            yield serving_side, other
-            other.tell()
-        serving_side.tell()
-
-
-def _cpu_s(pid: int) -> float:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def _memory_mb(pid: int, name: str) -> float:
-    """Return a process's current (VmRSS) or peak (VmHWM) resident memory."""
-    status = Path(f"/proc/{pid}/status").read_text()
-    return int(status.partition(f"{name}:")[2].split()[0]) / 1000
+        return {"cpu_ms_per_second_per_node": (cpu_s(pid) - before_s) * 1000 / IDLE_S}
 
 
 def cases(clients: int, scale: float, loop: str) -> Iterator[tuple[str, list[Contender]]]:
     """Yield each benchmark case as a pair: its name, and the implementations to compare."""
     job = partial(Job, size=64, in_flight=clients, loop=loop)
     requests = partial(job, count=max(1000, int(60_000 * scale)), warmup=clients * 3)
-    gateway = partial(measure_requests, requests("gateway.zmesh"), requests("gateway.ask"))
-    bare = partial(measure_requests, requests("gateway.bare"), requests("gateway.ask"))
+    gateway = partial(measure_requests, requests("gateway.serve_zmesh"), requests("gateway.ask"))
+    bare = partial(measure_requests, requests("gateway.serve_bare"), requests("gateway.ask"))
     yield (
         f"requests/{clients}",
         [Contender("zmesh", f"gateway,{loop}", gateway, loop), Contender("uvicorn", f"bare,{loop}", bare, loop)],
     )
     for in_flight in 1, 64:
         calls = partial(job, count=max(500, int(20_000 * scale)), warmup=200, in_flight=in_flight)
-        over_zeromq = partial(measure_requests, calls("gateway.zmesh", pattern=ZEROMQ), calls("gateway.zeromq"))
-        over_websocket = partial(measure_requests, calls("gateway.zmesh"), calls("gateway.websocket"))
+        over_zeromq = partial(
+            measure_requests, calls("gateway.serve_zmesh", pattern=ZEROMQ), calls("gateway.call_over_zeromq")
+        )
+        over_websocket = partial(measure_requests, calls("gateway.serve_zmesh"), calls("gateway.call_over_websocket"))
         yield (
             f"calls/{in_flight}",
             [
@@ -449,20 +399,82 @@ def cases(clients: int, scale: float, loop: str) -> Iterator[tuple[str, list[Con
             ],
         )
     group = partial(job, count=max(20, int(400 * scale)), warmup=0, pattern=GROUP, size=4000)
-    measure = partial(measure_group, group("gateway.zmesh"), group("gateway.hear"))
+    measure = partial(measure_group, group("gateway.serve_zmesh"), group("gateway.subscribe"))
     yield f"group/{clients}", [Contender("zmesh", f"gateway,{loop}", measure, loop)]
-    nothing = partial(job, count=0, warmup=0)
-    node = nothing("gateway.zmesh")
-    yield (
-        f"idle/{clients}",
-        [
-            Contender(
-                "zmesh", f"no gateway,{loop}", partial(measure_idle, nothing("gateway.zmesh", pattern=NO_GATEWAY), None)
-            ),
-            Contender("zmesh", f"no clients,{loop}", partial(measure_idle, node, None)),
-            Contender("zmesh", f"{clients} clients,{loop}", partial(measure_idle, node, nothing("gateway.idle"))),
-        ],
-    )
+    node = job("gateway.serve_zmesh")
+    idle_sides = {
+        "no gateway": (replace(node, pattern=NO_GATEWAY), None),
+        "no clients": (node, None),
+        f"{clients} clients": (node, job("gateway.idle")),
+    }
+    measures = {variant: partial(measure_idle, *sides) for variant, sides in idle_sides.items()}
+    yield f"idle/{clients}", [Contender("zmesh", f"{variant},{loop}", each) for variant, each in measures.items()]
+
+
+# -- the cost of a request in a mesh with many functions ---------------------------------------------------------------
+
+
+def _rpc(method: str, **params: object) -> object:
+    return {"jsonrpc": "2.0", "id": 1, "method": method, "params": params}
+
+
+A2A_MESSAGE: Final = {"messageId": "m", "role": "ROLE_USER", "parts": [{"data": {"number": 1}}]}
+# This maps each case to the path and the body of its request. The paths have placeholders for the ids of two jobs.
+HTTP_CASES: Final = {
+    "call/http/functions": ("/v1/request/double", {"number": 1}),
+    "call/mcp/functions": ("/mcp?functions=*", _rpc("tools/call", name="double", arguments={"number": 1})),
+    "call/a2a/functions": ("/a2a/double/", _rpc("SendMessage", message=A2A_MESSAGE)),
+    "spawn/http/functions": ("/v1/jobs/triple", {"number": 1}),
+    "status/http/functions": ("/v1/jobs/triple/{chosen}", None),
+    "find/generated/functions": ("/v1/jobs?id={generated}", None),
+    "find/chosen/functions": ("/v1/jobs?id={chosen}", None),
+}
+
+
+def _request_all(url: str, body: object, token: str, count: int) -> None:
+    data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(url, data, {"Authorization": f"Bearer {token}"})
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    for _ in range(count):
+        with opener.open(request) as response:
+            answer = response.read()
+        if answer == b"[]" or b'"error":' in answer or b'"isError":true' in answer:
+            raise RuntimeError(f"{url} has answered {answer!r}")
+
+
+async def measure_functions(home: Path, wanted: list[str], results: Results, options: argparse.Namespace) -> None:
+    """Measure the wanted cases on one node in this process, which serves more and more functions."""
+
+    async def double(number: int) -> int:
+        return 2 * number
+
+    @zmesh.function(durable=True)
+    async def triple(number: int) -> int:
+        return 3 * number
+
+    config = zmesh.NetworkConfig(home=home, listen="tcp://127.0.0.1:0", mdns=False, preset="patient")
+    unlimited = ServerSettings(limits=Limits(requests_per_s=1e9))
+    async with zmesh.AgentNetwork(config) as network, serving(network, unlimited) as url:
+        token, _ = Tokens(home / config.mesh_name).make("perf", now_ms(), 3600.0)
+        await network.serve(double)
+        await network.serve(triple)
+        generated = await network.jobs.spawn("triple", b'{"number": 1}', owner="perf")
+        chosen = await network.jobs.spawn("triple", b'{"number": 1}', job_id="perf:order-7", owner="perf")
+        for served, size in itertools.pairwise([0, 0, options.functions // 10, options.functions]):
+            for number in range(served, size):
+                await network.serve(triple, name=f"other{number}")
+                await (await network.jobs.spawn(f"other{number}", b'{"number": 1}')).result()
+            # The mesh without extra functions is the baseline of the ratios.
+            contender = Contender(OURS if size else "baseline", f"{size} other functions", dict)
+            for case in wanted * options.runs:
+                path, body = HTTP_CASES[case]
+                path = path.format(generated=generated.id, chosen=chosen.id)
+                began_s = time.thread_time()
+                await asyncio.to_thread(_request_all, url + path, body, token, options.requests)
+                cost_us = 1e6 * (time.thread_time() - began_s) / options.requests
+                results.add(case, contender, {"loop_cpu_us": cost_us})
+    for case in wanted:
+        results.print_case(case)
 
 
 def main(argv: list[str]) -> int:
@@ -472,12 +484,16 @@ def main(argv: list[str]) -> int:
     parser.add_argument(
         "--clients", type=at_least(STALLED_CLIENTS + 1), default=1000, help="connections at a time (default: 1000)"
     )
+    parser.add_argument("--functions", type=at_least(10), default=1000, help="most extra functions (default: 1000)")
+    parser.add_argument("--requests", type=at_least(1), default=50, help="HTTP requests per run (default: 50)")
     options = parser.parse_args(argv)
     results = Results(GOALS, options)
     for loop in loop_names(options.loop):
         for case, contenders in cases(options.clients, options.scale, loop):
-            if results.wants(case):
-                run_interleaved(results, case, contenders, options.runs)
+            results.measure(case, contenders)
+    if options.case and (wanted := [case for case in HTTP_CASES if results.wants(case)]):
+        with tempfile.TemporaryDirectory() as home:
+            asyncio.run(measure_functions(Path(home), wanted, results, options))
     return results.finish()
 
 

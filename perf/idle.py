@@ -10,19 +10,18 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import json
 import os
 import statistics
-import subprocess
-import sys
 import tempfile
-import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from harness.runner import SideFailed, above_zero, at_least, file_to_write, run_script, script_parser
+from harness.programs import HERE, running_node, start_python
+from harness.runner import above_zero, add_json_option, at_least, run_script, script_parser, write_json
+from harness.usage import cpu_s
 
 PLAIN = """
 import zmesh
@@ -41,7 +40,6 @@ MODULES = {"plain": PLAIN, "durable": PLAIN + DURABLE}
 LONE_GOAL_MS = 2.0
 WORKER_GOAL_MS = 4.0
 START_GOAL_S = 30.0
-START_TIMEOUT_S = 180.0
 
 
 class Result(NamedTuple):
@@ -56,14 +54,6 @@ class Result(NamedTuple):
     node_ms: float
     worker_ms: float  # the mean of the workers
     worst_worker_ms: float
-
-
-def _cpu_s(pid: int) -> float:
-    """Return the CPU time of the process's live threads.
-
-    It is read from ``schedstat``, which counts nanoseconds. The usual ``stat`` file counts only ticks of 10 ms.
-    """
-    return sum(int(path.read_text().split()[0]) for path in Path(f"/proc/{pid}/task").glob("*/schedstat")) / 1e9
 
 
 def _processes_of(node: int) -> list[int]:
@@ -81,51 +71,24 @@ def _processes_of(node: int) -> list[int]:
 @contextlib.contextmanager
 def _serving(module: str, workers: int, *, mdns: bool) -> Iterator[list[int]]:
     """Start a node, wait until it and its workers are ready, and yield their process ids."""
-    pids: list[int] = []
-    is_settled = threading.Event()
-
-    def follow(lines: Iterable[str]) -> None:
-        """Read all of the node's output, because the node would block on a full pipe."""
-        has_banner = False
-        for line in lines:
-            event = json.loads(line)
-            has_banner |= event.get("event") == "banner"
-            if event.get("event") == "worker_started":
-                pids.append(event["pid"])
-            if has_banner and len(pids) == workers:
-                is_settled.set()
-        is_settled.set()
-
+    paths = [str(HERE), *filter(None, [os.environ.get("PYTHONPATH")])]
+    on_loopback = [] if mdns else ["--no-mdns", "--listen", "tcp://127.0.0.1:0"]
     with tempfile.TemporaryDirectory() as directory:
         Path(directory, "app.py").write_text(module, encoding="utf-8")
-        command = [sys.executable, "-m", "zmesh.tools.node", "--json", "--agent", "app", "--home", "home"]
-        command += ["--workers", str(workers)] if workers else []
-        command += [] if mdns else ["--no-mdns", "--listen", "tcp://127.0.0.1:0"]
-        paths = [str(Path(__file__).parents[1]), *filter(None, [os.environ.get("PYTHONPATH")])]
-        environment = os.environ | {"PYTHONPATH": os.pathsep.join(paths)}
-        with subprocess.Popen(
-            command, cwd=directory, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, text=True
-        ) as node:
-            reader = threading.Thread(target=follow, args=(node.stdout,))
-            reader.start()
-            try:
-                if not is_settled.wait(START_TIMEOUT_S) or not reader.is_alive():
-                    raise SideFailed(f"the node did not start: {len(pids)} of {workers} workers are serving")
-                yield [node.pid, *pids]
-            finally:
-                node.terminate()
-                reader.join()
+        start = partial(start_python, Path(directory), {"PYTHONPATH": os.pathsep.join(paths)})
+        with running_node(start, "--agent", "app", *on_loopback, workers=workers) as pids:
+            yield pids
 
 
 def _measure(functions: str, workers: int, options: argparse.Namespace) -> Result:
     began = time.perf_counter()
     with _serving(MODULES[functions], workers, mdns=options.mdns) as pids:
         start_s = time.perf_counter() - began
-        start_cpu_s = sum(map(_cpu_s, pids))
+        start_cpu_s = sum(map(cpu_s, pids))
         time.sleep(options.settle)
-        before = {pid: _cpu_s(pid) for pid in _processes_of(pids[0])}
+        before = {pid: cpu_s(pid) for pid in _processes_of(pids[0])}
         time.sleep(options.seconds)
-        idle = {pid: 1000 * (_cpu_s(pid) - used_s) / options.seconds for pid, used_s in before.items()}
+        idle = {pid: 1000 * (cpu_s(pid) - used_s) / options.seconds for pid, used_s in before.items()}
     of_workers = [idle.pop(pid) for pid in pids[1:]] or [0.0]
     node_ms = sum(idle.values())
     return Result(functions, workers, start_s, start_cpu_s, node_ms, statistics.mean(of_workers), max(of_workers))
@@ -151,7 +114,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--settle", type=above_zero, default=15.0, help="seconds before the measurement (default: 15)")
     parser.add_argument("--seconds", type=above_zero, default=20.0, help="seconds to measure (default: 20)")
     parser.add_argument("--mdns", action="store_true", help="use the default addresses and mDNS, on the real network")
-    parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the results to FILE")
+    add_json_option(parser)
     options = parser.parse_args(argv)
     print(f"{'':18}{'until all serve, s':>20}{'idle CPU, ms per second':>30}")
     print(f"{'functions':10}{'workers':>8}{'wall':>10}{'CPU':>10}{'node':>10}{'worker':>10}{'worst':>10}")
@@ -160,8 +123,7 @@ def main(argv: list[str]) -> int:
         for functions in options.functions:
             results.append(_measure(functions, workers, options))
             print(_row(results[-1]), flush=True)
-    if options.json is not None:
-        options.json.write_text(json.dumps([result._asdict() for result in results], indent=1), encoding="utf-8")
+    write_json(options.json, [result._asdict() for result in results])
     return 0
 
 

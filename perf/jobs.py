@@ -32,21 +32,13 @@ heartbeats or rate limits. Its Redis uses ``appendfsync always``.
 
 from __future__ import annotations
 
-from collections import defaultdict
-
 from harness import jobs_rivals
-from harness.runner import Channel, Job, Role, play_role, run_script
-
-
-def play_ours(channel: Channel, job: Job) -> None:
-    """Run a zmesh child process. zmesh is imported only here, to keep it out of the other systems' processes."""
-    from harness import jobs_ours
-
-    jobs_ours.ROLES[job.role](channel, job)
+from harness.launcher import play_role
+from harness.runner import run_script
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, defaultdict[str, Role](lambda: play_ours, jobs_rivals.ROLES)):
+    if play_role(argv, jobs_rivals.ROLES, otherwise="harness.jobs_ours"):
         return 0
     from harness.jobs_run import run
 

@@ -13,30 +13,13 @@ request. It is compared with three pyzmq variants. ``futures`` matches each repl
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Iterator
-from contextlib import ExitStack
 from functools import partial
 from itertools import product
 
 from harness import baselines, mesh, summary, two_machines
-from harness.runner import (
-    CURVE,
-    RUN_S,
-    TRANSPORTS,
-    UNIX,
-    Contender,
-    Goal,
-    Job,
-    Measured,
-    Process,
-    Values,
-    benchmark_parser,
-    forking,
-    loop_names,
-    play_role,
-    run_script,
-)
+from harness.launcher import CURVE, RUN_S, TRANSPORTS, UNIX, Group, Job, Values, forking, play_role
+from harness.runner import Contender, Goal, Measured, benchmark_parser, loop_names, run_script
 from harness.summary import Summary, Table, Workload, size_label
 from harness.two_machines import RemoteCase
 
@@ -63,13 +46,17 @@ GOALS = (
 
 
 def measure(server: Job, client: Job) -> Measured:
-    """Start a server and a client for one run, and return the client's measurements."""
-    with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
-        serving = stack.enter_context(Process(server.at_home(home)))
-        asking = stack.enter_context(Process(client.at_home(home).towards(serving.ask())))
-        report = asking.ask(RUN_S)
+    report = run_requests(server, client)
+    return latency_of(report) if client.in_flight == 1 else rate_of(report)
+
+
+def run_requests(server: Job, client: Job) -> Values:
+    """Run a server and a client once, and return the client's report."""
+    with Group() as group:
+        serving = group.start(server)
+        report = group.launch(client).ask(RUN_S)
         serving.tell()
-        return latency_of(report) if client.in_flight == 1 else rate_of(report)
+        return report
 
 
 def latency_of(report: Values) -> Measured:

@@ -24,12 +24,13 @@ from __future__ import annotations
 import gc
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
 from harness.real_mesh import real_idle, real_join, real_kill
-from harness.runner import Contender, Measured, Results, at_least, benchmark_parser, run_interleaved, run_script
+from harness.runner import Contender, Measured, Results, at_least, benchmark_parser, run_script, seeded
+from harness.usage import duration_values, quantile
 from msgspec.structs import replace
 
 from tests.subjects.membership import MembershipMesh
@@ -167,11 +168,6 @@ class SimulatedMesh:
         return {len(node.machine.view) for node in self.mesh.nodes()}
 
 
-def quantile(values: Sequence[float], share: float) -> float:
-    ordered = sorted(values)
-    return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
-
-
 # -- the baseline: plain SWIM ------------------------------------------------------------------------------------------
 
 # In plain SWIM, one peer's suspicion is enough to remove a node, unless the node objects in time. Unlike zmesh, plain
@@ -233,13 +229,7 @@ def _death(simulation: SimulatedMesh, *, is_kill: bool) -> Measured:
     deaths = simulation.deaths_since(since)
     told = deaths.pop(name, [])
     missing = len(simulation.names) - 1 - len(told)
-    values = told + [float("inf")] * missing
-    return {
-        "p50_s": quantile(values, 0.5),
-        "p99_s": quantile(values, 0.99),
-        "max_s": max(values),
-        "healthy_removed": float(len(deaths)),
-    }
+    return duration_values(told + [float("inf")] * missing) | {"healthy_removed": float(len(deaths))}
 
 
 def steady(nodes: int, seed: int, scale: float, settings: MembershipSettings) -> Measured:
@@ -455,34 +445,24 @@ def main(argv: list[str]) -> int:
     results = Results((), options)
     settings = PRESETS[options.preset].membership
     for name, (case, default_nodes) in CASES.items():
-        if results.wants(name):
-            nodes = options.nodes or default_nodes
-            seeds = iter(range(1, options.runs + 1))
-            variant = f"{options.preset}, {nodes} nodes, simulated"
-            contenders = [_contender(variant, case, nodes, seeds, options.scale, settings)]
-            if case is slow:
-                others = {"plain SWIM": partial(slow, is_plain=True), "kernels stop too": partial(slow, is_frozen=True)}
-                for words, other in others.items():
-                    seeds = iter(range(1, options.runs + 1))
-                    contenders.append(_contender(f"{variant}, {words}", other, nodes, seeds, options.scale, settings))
-            run_interleaved(results, name, contenders, options.runs)
+        nodes = options.nodes or default_nodes
+        variant = f"{options.preset}, {nodes} nodes, simulated"
+        variants = {variant: case}
+        if case is slow:
+            variants[f"{variant}, plain SWIM"] = partial(slow, is_plain=True)
+            variants[f"{variant}, kernels stop too"] = partial(slow, is_frozen=True)
+        results.measure(name, [_contender(*each, nodes, options.scale, settings) for each in variants.items()])
     for name, (real, default_nodes) in REAL.items():
         # These cases occupy the whole machine for minutes, so they run only when named in full.
         if results.wants(name) and name in options.case:
             nodes = options.nodes or default_nodes
             variant = f"{options.preset}, {nodes} nodes, real, control planes"
-            contender = Contender("zmesh", variant, partial(real, nodes, options.preset))
-            run_interleaved(results, name, [contender], options.runs)
+            results.measure(name, [Contender("zmesh", variant, partial(real, nodes, options.preset))])
     return results.finish()
 
 
-def _contender(
-    variant: str, case: Case, nodes: int, seeds: Iterator[int], scale: float, settings: MembershipSettings
-) -> Contender:
-    def measure() -> Measured:
-        return case(nodes, next(seeds), scale, settings)
-
-    return Contender("zmesh", variant, measure)
+def _contender(variant: str, case: Case, nodes: int, scale: float, settings: MembershipSettings) -> Contender:
+    return Contender("zmesh", variant, seeded(lambda seed: case(nodes, seed, scale, settings)))
 
 
 if __name__ == "__main__":

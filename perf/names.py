@@ -11,14 +11,13 @@ The script also measures how long it takes to match a topic against 1,000 wildca
 from __future__ import annotations
 
 import asyncio
-import json
 import statistics
 import tempfile
 import time
 from collections import defaultdict
 from pathlib import Path
 
-from harness.runner import at_least, file_to_write, run_script, script_parser
+from harness.runner import add_json_option, at_least, run_script, script_parser, write_json
 
 import zmesh
 from zmesh.base.wildcards import WildcardIndex
@@ -76,7 +75,7 @@ def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
     parser.add_argument("--messages", type=at_least(1), default=50_000, help="messages per run (default: 50,000)")
     parser.add_argument("--runs", type=at_least(1), default=3, help="default: 3")
-    parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the rows to FILE")
+    add_json_option(parser)
     options = parser.parse_args(argv)
     rates: dict[tuple[int, str], list[float]] = defaultdict(list)
     for _ in range(options.runs):
@@ -91,8 +90,7 @@ def main(argv: list[str]) -> int:
         print(f"{names:5} names, by {how:8} {row['messages_per_second']:9,}/s   {min(ratios):.2f} - {max(ratios):.2f}")
     lookup = _lookup_us(1000)
     print(f"a name among 1,000 patterns: {lookup:.1f} us")
-    if options.json is not None:
-        options.json.write_text(json.dumps({"rows": rows, "lookup_us": round(lookup, 1)}, indent=1), encoding="utf-8")
+    write_json(options.json, {"rows": rows, "lookup_us": round(lookup, 1)})
     return 0
 
 

@@ -18,33 +18,14 @@ import asyncio
 import json
 import signal
 import struct
-import tempfile
 import time
-from contextlib import ExitStack
 from functools import partial
 from itertools import product
 
+from harness.launcher import RUN_S, START_S, TLS, UNIX, Channel, Group, Job, play_role
 from harness.mesh import LISTENING, announce, side
-from harness.runner import (
-    OURS,
-    RUN_S,
-    START_S,
-    TLS,
-    UNIX,
-    Channel,
-    Contender,
-    Goal,
-    Job,
-    Measured,
-    Process,
-    Results,
-    Stopwatch,
-    benchmark_parser,
-    loop_names,
-    play_role,
-    run_interleaved,
-    run_script,
-)
+from harness.runner import OURS, Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
+from harness.usage import Stopwatch
 
 import zmesh
 
@@ -130,12 +111,11 @@ ROLES = {"film": film, "view": view}
 
 def measure(kind: str, transport: str, loop: str, count: int) -> Measured:
     """Run the camera and its three viewers once. ``kind`` is the behaviour of the slow viewer."""
-    with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
-        job = partial(Job, count=count, size=PICTURE_BYTES, warmup=0, transport=transport, loop=loop, home=home)
-        camera = stack.enter_context(Process(job("film")))
-        address = camera.ask()
+    with Group() as group:
+        job = partial(Job, count=count, size=PICTURE_BYTES, transport=transport, loop=loop)
+        camera = group.start(job("film"))
         jobs = (job("view", pattern=each, number=number) for number, each in enumerate((FAST, kind, FAST)))
-        fast, slow, killed = viewers = [stack.enter_context(Process(each.towards(address))) for each in jobs]
+        fast, slow, killed = viewers = [group.launch(each) for each in jobs]
         for viewer in viewers:
             viewer.ask()
         camera.tell()
@@ -169,12 +149,11 @@ def main(argv: list[str]) -> int:
     options = parser.parse_args(argv)
     results, count = Results(GOALS, options), max(3, int(PICTURES * options.scale))
     for case, kind in CASES.items():
-        if results.wants(case):
-            contenders = [
-                Contender(OURS, f"{transport},{loop}", partial(measure, kind, transport, loop, count), loop)
-                for transport, loop in product(options.transport or [UNIX], loop_names(options.loop))
-            ]
-            run_interleaved(results, case, contenders, options.runs)
+        contenders = [
+            Contender(OURS, f"{transport},{loop}", partial(measure, kind, transport, loop, count), loop)
+            for transport, loop in product(options.transport or [UNIX], loop_names(options.loop))
+        ]
+        results.measure(case, contenders)
     return results.finish()
 
 

@@ -9,26 +9,23 @@ views agree again. ``--work 20`` instead simulates 20 nodes that use topics, sha
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import json
 import logging
-import subprocess
-import sys
-import tempfile
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
+from harness.launcher import Channel, Group, Job, Process, play_role, roles_of
+from harness.mesh import side_with
 from harness.runner import at_least, run_script, script_parser
 
 import zmesh
 from tests.registry.protocol.membership.mesh import NEAR, Mesh
 from tests.subjects.healing import Work, cut_and_heal, shapes_of
-from tests.support.namespaces import Machine, make_machines
+from tests.support.namespaces import make_machines
 
 POLL_S: Final = 0.05
 TIMEOUT_S: Final = 120.0
@@ -66,9 +63,25 @@ def simulate_work(count: int) -> None:
 # -- real nodes --------------------------------------------------------------------------------------------------------
 
 
-async def serve(home: str, number: int, join: str) -> None:
-    """Run a real node that uses all features continuously, and prints its observations as JSON lines."""
-    heard: dict[str, float] = {}
+def _config(job: Job) -> zmesh.NetworkConfig:
+    """Each node has its own home directory. ``job.server_key`` is its join string, unless it founds the mesh."""
+    return zmesh.NetworkConfig(
+        home=Path(job.home, str(job.number)),
+        node_id=f"n{job.number}",
+        mdns=False,
+        unix_sockets=False,
+        listen=f"tcp://*:{PORT}",
+        join=job.server_key or None,
+    )
+
+
+@side_with(_config)
+async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Publish and take locks continuously, and reply to each command with this node's observations.
+
+    A command that is a number also increments a counter, and sends that number in a durable message.
+    """
+    heard: dict[int, float] = {}
     kept: list[int] = []
     locked_at = 0.0
 
@@ -76,103 +89,78 @@ async def serve(home: str, number: int, join: str) -> None:
         if message.group is None:
             kept.append(int(message.payload))
         else:
-            heard[str(message.from_agent)] = float(message.payload)
+            heard[message.from_agent] = float(message.payload)
 
-    config = zmesh.NetworkConfig(
-        home=Path(home),
-        node_id=f"n{number}",
-        mdns=False,
-        unix_sockets=False,
-        listen=f"tcp://*:{PORT}",
-        join=join or None,
-    )
-    async with zmesh.AgentNetwork(config) as network:
-        agent = await network.register_agent(number + 1, handler=hear)
-        await agent.join_group("all")
-        counter = network.state.counter("cuts")
-        joins = [network.invite() for _ in range(REAL_NODES - 1)] if not join else []
-
-        async def write_on_command() -> None:
-            while line := await asyncio.to_thread(sys.stdin.readline):
-                await counter.add()
-                await agent.send((number + 2) % REAL_NODES + 1, line.strip().encode(), durable=True)
-
-        async def lock() -> None:
-            nonlocal locked_at
-            while True:
-                began = time.monotonic()
-                with suppress(zmesh.NetworkError):
-                    async with network.coordinator.lock(f"{number} {began}", timeout_s=10.0):
-                        locked_at = began
-                await asyncio.sleep(0.2)
-
-        tasks = [asyncio.create_task(write_on_command()), asyncio.create_task(lock())]
-        while not tasks[0].done():
+    async def publish() -> None:
+        while True:
             await agent.publish("all", str(time.monotonic()).encode())
-            up = len(network.registry.nodes(zmesh.NodeStatus.ACTIVE))
-            seen = {"up": up, "heard": heard, "count": await counter.value(), "kept": kept, "locked": locked_at}
-            print(json.dumps({"at": time.monotonic(), "joins": joins, **seen}), flush=True)
             await asyncio.sleep(0.1)
-        tasks[1].cancel()
+
+    async def lock() -> None:
+        nonlocal locked_at
+        while True:
+            began = time.monotonic()
+            with suppress(zmesh.NetworkError):
+                async with network.coordinator.lock(f"{job.number} {began}", timeout_s=10.0):
+                    locked_at = began
+            await asyncio.sleep(0.2)
+
+    async def write(payload: bytes) -> None:
+        await counter.add()
+        await agent.send((job.number + 2) % REAL_NODES + 1, payload, durable=True)
+
+    agent = await network.register_agent(job.number + 1, handler=hear)
+    await agent.join_group("all")
+    counter = network.state.counter("cuts")
+    channel.tell(joins=[] if job.server_key else [network.invite() for _ in range(REAL_NODES - 1)])
+    tasks = [asyncio.create_task(publish()), asyncio.create_task(lock())]
+    while command := (await channel.next_command()).strip():
+        if command.isdigit():
+            tasks.append(asyncio.create_task(write(command.encode())))
+        up = len(network.registry.nodes(zmesh.NodeStatus.ACTIVE))
+        channel.tell(up=up, heard=heard, count=await counter.value(), kept=kept, locked=locked_at)
 
 
-class RealNode:
-    """A process that runs ``serve`` in a network namespace. ``seen`` holds its latest observations."""
-
-    def __init__(self, machine: Machine, home: Path, number: int, join: str = "") -> None:
-        command = [sys.executable, __file__, "--serve", str(home / str(number)), str(number), join]
-        self.machine, self.seen = machine, dict[str, Any]()
-        self.process = machine.start(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
-        threading.Thread(target=self._read, daemon=True).start()
-
-    def _read(self) -> None:
-        for line in self.process.stdout or ():
-            self.seen = json.loads(line)
-
-    def write(self, line: str) -> None:
-        if self.process.stdin is not None:
-            self.process.stdin.write(f"{line}\n")
-            self.process.stdin.flush()
-
-    def end(self) -> None:
-        self.process.kill()
-        self.process.wait()
+Check = Callable[[dict[str, Any]], bool]
 
 
-def until(condition: Callable[[], bool]) -> float:
-    """Wait for the condition, and return the elapsed seconds."""
+def until(nodes: Sequence[Process], checks: Mapping[str, Check]) -> dict[str, float]:
+    """Wait until all nodes pass each check in turn. Return the seconds from this call until each was passed."""
     began = time.monotonic()
-    while not condition():
-        assert time.monotonic() - began < TIMEOUT_S, "the mesh did not converge in time"
-        time.sleep(POLL_S)
-    return time.monotonic() - began
+    seen: list[dict[str, Any]] = []
+    times = {}
+    for name, check in checks.items():
+        while not (seen and all(map(check, seen))):
+            assert time.monotonic() - began < TIMEOUT_S, "the mesh did not converge in time"
+            time.sleep(POLL_S)
+            for node in nodes:
+                node.tell()
+            seen = [node.ask() for node in nodes]
+        times[name] = time.monotonic() - began
+    return times
 
 
-def recovery_checks(nodes: list[RealNode], cut: int, healed_at: float) -> Mapping[str, Callable[[], bool]]:
-    """Map each feature to a function that checks whether it has recovered."""
+def recovery_checks(cut: int, healed_at: float) -> Mapping[str, Check]:
+    """Map each feature to a function that checks whether it has recovered on one node."""
     return {
-        "members": lambda: all(node.seen["up"] == REAL_NODES and node.seen["at"] > healed_at for node in nodes),
-        "groups": lambda: all(
-            sum(at > healed_at for at in node.seen["heard"].values()) >= REAL_NODES - 1 for node in nodes
-        ),
-        "shared state": lambda: all(node.seen["count"] == cut * REAL_NODES for node in nodes),
-        "durable messages": lambda: all(cut in node.seen["kept"] for node in nodes),
-        "locks": lambda: all(node.seen["locked"] > healed_at for node in nodes),
+        "members": lambda seen: seen["up"] == REAL_NODES,
+        "groups": lambda seen: sum(at > healed_at for at in seen["heard"].values()) >= REAL_NODES - 1,
+        "shared state": lambda seen: seen["count"] == cut * REAL_NODES,
+        "durable messages": lambda seen: cut in seen["kept"],
+        "locks": lambda seen: seen["locked"] > healed_at,
     }
 
 
 def measure_real(cuts_s: Sequence[float]) -> None:
     """Apply each kind of partition to real nodes, and print the recovery times."""
     with ExitStack() as stack:
-        home = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         machines = make_machines(stack, REAL_NODES, ipv6=False)
-        nodes = [RealNode(machines[0], home, 0)]
-        stack.callback(nodes[0].end)
-        until(lambda: bool(nodes[0].seen))
-        for number, join in enumerate(nodes[0].seen["joins"], 1):
-            nodes.append(RealNode(machines[number], home, number, join))
-            stack.callback(nodes[-1].end)
-        until(lambda: all(node.seen.get("up") == REAL_NODES and node.seen["locked"] for node in nodes))
+        group = stack.enter_context(Group(ends_by_kill=True))
+        job = Job("partitions.serve", loop="asyncio")
+        for number, join in enumerate(group.launch(job, machines[0].inside([])).ask()["joins"], 1):
+            group.start(replace(job, number=number, server_key=join), machines[number].inside([]))
+        nodes = group.processes
+        until(nodes, {"started": lambda seen: seen["up"] == REAL_NODES and seen["locked"] > 0})
         # Give the Raft store time to get three voters.
         time.sleep(5.0)
         by_name = dict(zip((f"n{number}" for number in range(REAL_NODES)), machines, strict=True))
@@ -185,19 +173,19 @@ def measure_real(cuts_s: Sequence[float]) -> None:
                     by_name[one].deafen(by_name[other])
                 time.sleep(cut_s - 1.0)
                 for node in nodes:
-                    node.write(str(cut))
+                    node.order(str(cut))
                 time.sleep(1.0)
                 for one, other in pairs:
                     by_name[one].reach(by_name[other])
-                began, times = time.monotonic(), dict[str, float]()
-                for part, has_recovered in recovery_checks(nodes, cut, began).items():
-                    until(has_recovered)
-                    times[part] = time.monotonic() - began
+                times = until(nodes, recovery_checks(cut, time.monotonic()))
                 shown = ", ".join(f"{part} {took_s:.1f} s" for part, took_s in times.items())
                 print(f"{REAL_NODES} real nodes, {shape} for {cut_s:g} s: {shown}", flush=True)
 
 
 def main(argv: list[str]) -> int:
+    logging.getLogger("zmesh").setLevel(logging.CRITICAL)
+    if play_role(argv, roles_of("partitions", serve)):
+        return 0
     parser = script_parser(__doc__)
     parser.add_argument("--members", type=at_least(2), default=100, help="simulated members (default: 100)")
     parser.add_argument("--seeds", type=at_least(1), default=3, help="runs per shape and duration (default: 3)")
@@ -210,13 +198,8 @@ def main(argv: list[str]) -> int:
     )
     parser.add_argument("--work", type=at_least(2), help="simulate this many nodes with a workload")
     parser.add_argument("--real", action="store_true", help="run five real nodes with a workload")
-    parser.add_argument("--serve", nargs=3, help=argparse.SUPPRESS)
     arguments = parser.parse_args(argv)
-    logging.getLogger("zmesh").setLevel(logging.CRITICAL)
-    if arguments.serve:
-        home, number, join = arguments.serve
-        asyncio.run(serve(home, int(number), join))
-    elif arguments.real:
+    if arguments.real:
         measure_real(arguments.cuts)
     elif arguments.work:
         simulate_work(arguments.work)

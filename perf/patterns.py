@@ -13,32 +13,15 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 
 import zmq
 from harness.baselines import RawSocket, bind, connect, opened
-from harness.runner import (
-    RUN_S,
-    STALL_S,
-    TCP,
-    Channel,
-    Contender,
-    Goal,
-    Job,
-    Measured,
-    Process,
-    Results,
-    Role,
-    Values,
-    benchmark_parser,
-    latency_values,
-    play_role,
-    run_interleaved,
-    run_script,
-)
+from harness.launcher import RUN_S, STALL_S, TCP, Channel, Group, Job, Values, play_role, roles_of
+from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, run_script
 from harness.servers import free_port
+from harness.usage import latency_values
 
 from zmesh import patterns
 
@@ -340,8 +323,7 @@ ZMESH_SIDES = (
     *(majordomo_broker, majordomo_worker, majordomo, snail_publisher, snail, numbered_publisher, numbered),
     *(espresso, black_box, transfer_server, transfer),
 )
-ROLES: dict[str, Role] = {f"bare.{side.__name__}": side for side in BARE_SIDES}
-ROLES |= {f"zmesh.{side.__name__}": side for side in ZMESH_SIDES}
+ROLES = roles_of("bare", *BARE_SIDES) | roles_of("zmesh", *ZMESH_SIDES)
 
 BARE = "bare"
 REQUESTS, WARMUP, MESSAGES, CHUNKS = 10_000, 500, 100_000, 5_000
@@ -376,18 +358,15 @@ GOALS = [
 
 def measure(jobs: Sequence[Job]) -> Measured:
     """Start one process per job, and measure one run. Each process connects to the last server started before it."""
-    peer: Values = {"address": ""}
-    with ExitStack() as stack:
-        sides = []
+    # Some servers cannot pick a port themselves.
+    listen = f"tcp://127.0.0.1:{free_port()}"
+    with Group(ends_by_kill=True) as group:
         for job in jobs[:-1]:
-            sides.append(stack.enter_context(Process(job.towards(peer))))
-            stack.callback(sides[-1].kill)
-            report = sides[-1].ask()
-            peer = report if "address" in report else peer
-        measuring = stack.enter_context(Process(jobs[-1].towards(peer)))
+            group.start(replace(job, listen=listen))
+        measuring = group.launch(jobs[-1])
         report = measuring.ask(RUN_S)
         if "warm" in report:
-            sides[0].tell()
+            group.processes[0].tell()
             report = measuring.ask(RUN_S)
     return _metrics(report, jobs[-1])
 
@@ -409,13 +388,7 @@ def contenders(case: str, scale: float) -> Iterator[Contender]:
     count = REQUESTS if size == 1 else MESSAGES if size == 64 else CHUNKS
     for system, variant, roles in zip(("zmesh", "pyzmq"), ("pattern", BARE), CASES[case], strict=True):
         job = partial(Job, count=max(100, int(count * scale)), size=max(size, 64), warmup=WARMUP, transport=TCP)
-        yield Contender(system, variant, partial(_measure_anew, [job(role) for role in roles]))
-
-
-def _measure_anew(jobs: Sequence[Job]) -> Measured:
-    """Pick a free port, and measure one run. Some servers cannot pick a port themselves."""
-    listen = f"tcp://127.0.0.1:{free_port()}"
-    return measure([replace(job, listen=listen) for job in jobs])
+        yield Contender(system, variant, partial(measure, [job(role) for role in roles]))
 
 
 def main(argv: list[str]) -> int:
@@ -424,8 +397,7 @@ def main(argv: list[str]) -> int:
     options = benchmark_parser(__doc__).parse_args(argv)
     results = Results(GOALS, options)
     for case in CASES:
-        if results.wants(case):
-            run_interleaved(results, case, list(contenders(case, options.scale)), options.runs)
+        results.measure(case, contenders(case, options.scale))
     return results.finish()
 
 

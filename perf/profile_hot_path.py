@@ -21,7 +21,8 @@ from typing import Any, NamedTuple, cast
 
 import zmq
 from harness import mesh
-from harness.runner import Job, at_least, loop_names, play_role, run_on_loop, run_script, script_parser
+from harness.launcher import Job, play_role, run_on_loop
+from harness.runner import at_least, loop_names, run_script, script_parser
 from throughput import ONE_WAY, run_one_way
 
 from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION

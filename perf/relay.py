@@ -28,18 +28,9 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
-from harness.runner import (
-    Contender,
-    Goal,
-    Measured,
-    Results,
-    SideFailed,
-    above_zero,
-    benchmark_parser,
-    latency_values,
-    run_interleaved,
-    run_script,
-)
+from harness.launcher import SideFailed
+from harness.runner import Contender, Goal, Measured, Results, above_zero, benchmark_parser, run_script
+from harness.usage import latency_values
 
 from tests.support.residents import CONNECTION, Resident, Residents, both_ways, soon
 from tests.support.routers import FIRST_PORT, Internet
@@ -232,16 +223,13 @@ def main(argv: list[str]) -> int:
     if os.geteuid() != 0:
         sys.exit(f"{sys.argv[0]}: only root may make network namespaces")
     results = Results(GOALS, options)
-    for peer in PEERS:
-        # Skip the speed cases if latency is simulated, because they would only measure that latency.
-        if not options.round_trip_ms and results.wants(case := f"speed/{peer}"):
-            relayed = Contender("zmesh", "relayed", partial(speed, peer, options, is_direct=False))
-            direct = Contender("mapped", "direct", partial(speed, peer, options, is_direct=True))
-            run_interleaved(results, case, [relayed, direct], options.runs)
+    # Skip the speed cases if latency is simulated, because they would only measure that latency.
+    for peer in () if options.round_trip_ms else PEERS:
+        relayed = Contender("zmesh", "relayed", partial(speed, peer, options, is_direct=False))
+        direct = Contender("mapped", "direct", partial(speed, peer, options, is_direct=True))
+        results.measure(f"speed/{peer}", [relayed, direct])
     for case, event in EVENTS.items():
-        if results.wants(case):
-            relayed = Contender("zmesh", "relayed", partial(timed, event, options))
-            run_interleaved(results, case, [relayed], options.runs)
+        results.measure(case, [Contender("zmesh", "relayed", partial(timed, event, options))])
     return results.finish()
 
 

@@ -20,6 +20,7 @@ from functools import partial
 from pathlib import Path
 
 from harness.runner import at_least, run_script, script_parser
+from harness.usage import duration_values
 
 import zmesh
 from tests.subjects.revocation import RevocationMesh
@@ -114,10 +115,8 @@ def simulate(machines: int, rounds: int) -> list[float]:
 
 def show(case: str, times: list[float]) -> None:
     """Print the median, the 99th percentile and the maximum."""
-    times.sort()
-    shares = [times[min(len(times) - 1, int(len(times) * share))] for share in (0.5, 0.99)]
-    p50, p99 = (f"{1000 * value:,.0f} ms" for value in shares)
-    print(f"{case}: p50 {p50}, p99 {p99}, max {1000 * times[-1]:,.0f} ms ({len(times):,} samples)", flush=True)
+    p50, p99, most = (f"{1000 * value:,.0f} ms" for value in duration_values(times).values())
+    print(f"{case}: p50 {p50}, p99 {p99}, max {most} ({len(times):,} samples)", flush=True)
 
 
 def main(argv: list[str]) -> int:

@@ -12,31 +12,15 @@ Run: ``python perf/routing.py``. One process sends over a Unix socket to another
 from __future__ import annotations
 
 import asyncio
-import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack
 from functools import partial
 
-from harness.mesh import Tally, announce, send_all, side, timed
-from harness.runner import (
-    RUN_S,
-    START_S,
-    Channel,
-    Contender,
-    Goal,
-    Job,
-    Measured,
-    Process,
-    Results,
-    Role,
-    benchmark_parser,
-    latency_values,
-    loop_names,
-    play_role,
-    run_interleaved,
-    run_script,
-)
+from harness.launcher import Channel, Job, play_role, roles_of
+from harness.mesh import Tally, announce, ready_agent, send_all, side, timed
+from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
+from harness.usage import latency_values
+from latency import latency_of, rate_of, run_requests
 from throughput import measure_one_way
 
 import zmesh
@@ -77,8 +61,7 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 @side
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Send all messages, and wait until the last is acknowledged."""
-    agent = await network.register_agent(SENDER)
-    await network.registry.wait_for_agent(AGENTS, timeout_s=START_S)
+    agent = await ready_agent(network, AGENTS, SENDER)
     await send_all(network, agent, destination(job), channel, job)
 
 
@@ -106,12 +89,11 @@ async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None
 @side
 async def ask(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Send requests from ``job.in_flight`` tasks, and report their rate and latency."""
-    agent = await network.register_agent(SENDER)
-    await network.registry.wait_for_agent(AGENTS, timeout_s=START_S)
+    agent = await ready_agent(network, AGENTS, SENDER)
     await _ask_all(agent, job, job.warmup)
     async with timed(network, job.transport) as watch:
         samples_ns = await _ask_all(agent, job, job.count)
-        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+        elapsed_s = watch.elapsed_s
     channel.tell(
         sent=job.count, received=len(samples_ns), elapsed_s=elapsed_s, **latency_values(samples_ns), **watch.values()
     )
@@ -137,12 +119,7 @@ async def _ask_some(agent: zmesh.Agent, job: Job, count: int) -> list[int]:
     return samples_ns
 
 
-ROLES: dict[str, Role] = {
-    "routing.receive": receive,
-    "routing.send": send,
-    "routing.serve": serve,
-    "routing.ask": ask,
-}
+ROLES = roles_of("routing", receive, send, serve, ask)
 
 
 SENDS, BY_STRATEGY, REQUESTS, TAIL = "sends/64", "sends-by-strategy/64", "requests/1000", "tail/16"
@@ -192,17 +169,8 @@ def tail(scale: float, loop: str) -> Iterator[Contender]:
 
 
 def measure_requests(server: Job, client: Job, metrics: tuple[str, ...]) -> Measured:
-    with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
-        serving = stack.enter_context(Process(server.at_home(home)))
-        asking = stack.enter_context(Process(client.at_home(home).towards(serving.ask())))
-        report = asking.ask(RUN_S)
-        serving.tell()
-    answered = float(report["received"])
-    values = {
-        **{name: float(report[name]) for name in ("p50_us", "p99_us", "p999_us")},
-        "requests_per_second": answered / float(report["elapsed_s"]),
-        "lost": float(report["sent"]) - answered,
-    }
+    report = run_requests(server, client)
+    values = {**latency_of(report), **rate_of(report)}
     return {name: values[name] for name in metrics}
 
 
@@ -220,9 +188,8 @@ def main(argv: list[str]) -> int:
     options = benchmark_parser(__doc__).parse_args(argv)
     results = Results(GOALS, options)
     for case, contenders in CASES.items():
-        if results.wants(case):
-            for loop in loop_names(options.loop):
-                run_interleaved(results, case, list(contenders(options.scale, loop)), options.runs)
+        for loop in loop_names(options.loop):
+            results.measure(case, contenders(options.scale, loop))
     return results.finish()
 
 

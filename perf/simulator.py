@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
-from harness.runner import Contender, Measured, Results, benchmark_parser, run_interleaved, run_script
+from harness.runner import Contender, Measured, Results, benchmark_parser, run_script
 
 from zmesh.testing import Host, Process, World, draw_scenario, run_trial
 from zmesh.testing.trials import SUBJECTS, resolve
@@ -111,8 +111,7 @@ def main(argv: list[str]) -> int:
         return 0
     results = Results((), arguments)
     for case, measure in cases(arguments.scale):
-        if results.wants(case):
-            run_interleaved(results, case, [Contender("zmesh", "simulator", measure)], arguments.runs)
+        results.measure(case, [Contender("zmesh", "simulator", measure)])
     return results.finish()
 
 

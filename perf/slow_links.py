@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from statistics import median
 
-from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, run_interleaved, run_script
+from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, run_script
 from msgspec import Struct
 
 from tests.support.residents import ROOT, Resident, Residents, both_ways
@@ -102,13 +102,10 @@ def main(argv: list[str]) -> int:
     sources = {"zmesh": ROOT} if options.against is None else {"zmesh": ROOT, "other": options.against.resolve()}
     results = Results(GOALS, options)
     for name, case in SLOW_CASES.items():
-        if results.wants(name):
-            contenders = [Contender(who, who, partial(urgent, source, case)) for who, source in sources.items()]
-            run_interleaved(results, name, contenders, options.runs)
+        results.measure(name, (Contender(who, who, partial(urgent, path, case)) for who, path in sources.items()))
     for name, size in LONG_CASES.items():
-        if results.wants(name):
-            contenders = [Contender(who, who, partial(long, path, size, options)) for who, path in sources.items()]
-            run_interleaved(results, name, contenders, options.runs)
+        contenders = [Contender(who, who, partial(long, path, size, options)) for who, path in sources.items()]
+        results.measure(name, contenders)
     return results.finish()
 
 

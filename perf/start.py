@@ -12,22 +12,20 @@ settings, unless ``ZMESH_*`` variables override them.
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import statistics
 import subprocess
-import sys
 import tempfile
-import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from harness.runner import SideFailed, at_least, file_to_write, run_script, script_parser
+from harness.launcher import SideFailed
+from harness.programs import HERE, first_line, running_node, start_python
+from harness.runner import add_json_option, at_least, checkout, run_script, script_parser, write_json
 
-HERE = Path(__file__).parents[1]
 BARE = "print('python')"
 VERSION = "import sys; from zmesh.tools.start import zmesh; sys.argv[1:] = ['--version']; sys.exit(zmesh())"
 HELLO = """
@@ -62,15 +60,8 @@ class Place(NamedTuple):
     checkout: Path
     directory: Path
 
-    def start(self, *arguments: str) -> subprocess.Popen[bytes]:
-        variables = {"PYTHONPATH": str(self.checkout), "ZMESH_HOME": str(self.directory / "home")}
-        return subprocess.Popen(
-            [sys.executable, "-u", *arguments],
-            env=os.environ | variables | {"PYTHONDONTWRITEBYTECODE": ""},
-            cwd=self.directory,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-        )
+    def start(self, *arguments: str) -> subprocess.Popen[str]:
+        return start_python(self.directory, {"PYTHONPATH": str(self.checkout)}, *arguments)
 
 
 class Times(NamedTuple):
@@ -86,27 +77,14 @@ def _running_node(checkout: Path, *arguments: str) -> Iterator[Place]:
     with tempfile.TemporaryDirectory() as directory:
         place = Place(checkout, Path(directory))
         (place.directory / "shout.py").write_text(SHOUT, encoding="utf-8")
-        with place.start("-m", "zmesh.tools.node", "--json", *arguments) as node:
-            assert node.stdout is not None
-            # Keep reading the node's output. It prints a line for each program that joins, and would block on a full
-            # pipe.
-            reader = threading.Thread(target=node.stdout.read)
-            try:
-                if not node.stdout.readline():
-                    raise SideFailed(f"the node of {checkout} did not start")
-                reader.start()
-                yield place
-            finally:
-                node.terminate()
-                if reader.is_alive():
-                    reader.join()
+        with running_node(place.start, *arguments):
+            yield place
 
 
 def _measure(place: Place, program: str) -> Times:
     began = time.perf_counter()
     with place.start("-c", program) as process:
-        assert process.stdout is not None
-        line, answered = process.stdout.readline(), time.perf_counter()
+        line, answered = first_line(process), time.perf_counter()
         _, status, usage = os.wait4(process.pid, 0)
     if status or not line:
         raise SideFailed(f"a program of {place.checkout} has failed")
@@ -120,17 +98,15 @@ def _spread(values: list[float]) -> str:
 def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
     parser.add_argument("--runs", type=at_least(1), default=11, help="default: 11")
-    parser.add_argument("--against", type=Path, metavar="DIRECTORY", help="a checkout of another version")
-    parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the times of all runs to FILE")
+    parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="a checkout of another version")
+    add_json_option(parser)
     options = parser.parse_args(argv)
-    if options.against is not None and not (options.against / "zmesh/__init__.py").is_file():
-        parser.error(f"{options.against} is not a checkout of zmesh")
     times: dict[str, list[Times]] = defaultdict(list)
     with contextlib.ExitStack() as stack:
         here = stack.enter_context(_running_node(HERE, "--agent", "shout"))
         cases = {"bare": (here, BARE), "--version": (here, VERSION), "hello": (here, HELLO), "connect": (here, CONNECT)}
         if options.against is not None:
-            cases["hello, against"] = (stack.enter_context(_running_node(options.against.resolve())), HELLO)
+            cases["hello, against"] = (stack.enter_context(_running_node(options.against)), HELLO)
         for case in cases.values():
             # Run each case once beforehand, so that compiling the modules to bytecode is not measured.
             _measure(*case)
@@ -146,9 +122,7 @@ def main(argv: list[str]) -> int:
             ratios = [ours.answer_s / theirs.answer_s for ours, theirs in zip(times[name], times[base], strict=True)]
             verdict = "met" if statistics.median(ratios) <= goal else "MISSED"
             print(f"until first output, {name} / {base}: {_spread(ratios)}  goal <= {goal:g}: {verdict}")
-    if options.json is not None:
-        rows = {name: [run._asdict() for run in runs] for name, runs in times.items()}
-        options.json.write_text(json.dumps(rows, indent=1), encoding="utf-8")
+    write_json(options.json, {name: [run._asdict() for run in runs] for name, runs in times.items()})
     return 0
 
 

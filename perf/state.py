@@ -23,11 +23,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import cProfile
-import io
 import json
 import os
-import pstats
 import signal
 import subprocess
 import sys
@@ -37,35 +34,27 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
-from durable import thread_ns
 from harness import rivals as rivals_module
 from harness import state_nodes
-from harness.rivals import BUILD, RIVALS, Rival, RivalMissing, connect, put_all
-from harness.runner import (
-    RUN_S,
-    START_S,
-    TCP,
-    Channel,
-    Contender,
-    Goal,
-    Job,
-    Measured,
-    Process,
-    Results,
-    Role,
-    Stopwatch,
-    benchmark_parser,
-    latency_values,
-    loop_names,
-    play_role,
-    run_interleaved,
-    run_script,
+from harness.launcher import RUN_S, START_S, TCP, Channel, Group, Job, play_role, roles_of
+from harness.rivals import RIVALS, Rival, connect, put_all
+from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
+from harness.servers import SERVERS, ServerMissing, etcd_command, free_port
+from harness.state_nodes import (
+    LEADER,
+    OUTSIDE,
+    PLACES,
+    VOTERS,
+    clients_of,
+    node,
+    run_clients,
+    run_concurrently,
+    started,
+    writing,
 )
-from harness.servers import etcd_command, free_port
-from harness.state_nodes import LEADER, OUTSIDE, PLACES, VOTERS, Group, cpu_ns, node, run_concurrently, writing
+from harness.usage import Stopwatch, cpu_s, duration_values, latency_values, profiled
 
 import zmesh
 
@@ -84,22 +73,15 @@ TICK_S = 0.05  # PySyncObj's default poll timeout
 QUICK_TICK_S, QUICK_APPEND_S = 0.001, 0.01
 
 
-def install(name: str) -> None:
-    """Download the named system if necessary. Raises ``RivalMissing``."""
-    {"etcd": RIVALS["etcd"], "pysyncobj": PYSYNCOBJ}[name].install()
-
-
 # -- etcd --------------------------------------------------------------------------------------------------------------
 
 
 def measure_etcd(job: Job) -> dict[str, Any]:
     """Run the client against a new etcd cluster, and return its report with the CPU time of all processes."""
-    with contextlib.ExitStack() as stack:
-        home = stack.enter_context(TemporaryDirectory(prefix="zmesh-perf-"))
-        port, pids = stack.enter_context(_etcds(Path(home)))
-        before_ns = cpu_ns(pids)
-        report = stack.enter_context(Process(replace(job, address=str(port)))).ask(RUN_S)
-        return {**report, "all_cpu_us": (cpu_ns(pids) - before_ns + report["cpu_ns"]) / 1000}
+    with Group() as group, _etcds(group.home) as (port, pids):
+        before_s = sum(map(cpu_s, pids))
+        report = group.launch(replace(job, address=str(port))).ask(RUN_S)
+        return {**report, "all_cpu_us": (sum(map(cpu_s, pids)) - before_s) * 1e6 + report["cpu_ns"] / 1000}
 
 
 @contextlib.contextmanager
@@ -112,18 +94,13 @@ def _etcds(home: Path) -> Iterator[tuple[int, list[int]]]:
         servers = []
         for number in range(VOTERS):
             command = etcd_command(binary, home, number, ports)
-            servers.append(subprocess.Popen(command, stdout=log, stderr=log))
-            stack.callback(_end, servers[-1])
+            servers.append(stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log)))
+            stack.callback(servers[-1].kill)
         leader = _etcd_leader([client for client, _ in ports])
         if leader is None:
             told = (home / "etcd.log").read_text(errors="replace")[-1000:]
-            raise RivalMissing(f"etcd does not serve; it says: {told}")
+            raise ServerMissing(f"etcd does not serve; it says: {told}")
         yield leader, [server.pid for server in servers]
-
-
-def _end(server: subprocess.Popen[bytes]) -> None:
-    server.kill()
-    server.wait()
 
 
 def _etcd_leader(ports: list[int]) -> int | None:
@@ -154,9 +131,9 @@ def put_one(channel: Channel, job: Job) -> None:
         put(job.warmup)
         watch, samples_ns = Stopwatch(), []
         for _ in range(job.count):
-            started = time.monotonic_ns()
+            began_ns = time.monotonic_ns()
             put(1)
-            samples_ns.append(time.monotonic_ns() - started)
+            samples_ns.append(time.monotonic_ns() - began_ns)
         channel.tell(**latency_values(samples_ns), **watch.values())
 
 
@@ -166,18 +143,10 @@ def put_one(channel: Channel, job: Job) -> None:
 def measure_pysyncobj(job: Job) -> dict[str, Any]:
     """Run three PySyncObj processes, and return the leader's report with the CPU time of all three."""
     addresses = ",".join(f"127.0.0.1:{free_port()}" for _ in range(VOTERS))
-    with TemporaryDirectory(prefix="zmesh-perf-") as home, contextlib.ExitStack() as stack:
-        processes = []
+    with Group(ends_by_kill=True) as group:
         for number in range(VOTERS):
-            process = Process(replace(job.at_home(home).numbered(number), address=addresses))
-            stack.callback(process.kill)
-            processes.append(process)
-        report = [process.ask() for process in processes]
-        leader = next(process for process, one in zip(processes, report, strict=True) if one["hosts_clients"])
-        before_ns = cpu_ns(process.pid for process in processes)
-        leader.tell()
-        result = leader.ask(RUN_S)
-        return {**result, "all_cpu_us": (cpu_ns(process.pid for process in processes) - before_ns) / 1000}
+            group.launch(replace(job, number=number, address=addresses))
+        return run_clients(group)
 
 
 def pysyncobj(channel: Channel, job: Job) -> None:
@@ -192,13 +161,13 @@ def pysyncobj(channel: Channel, job: Job) -> None:
     _put_all(log, tick_s, job, job.warmup)
     watch = Stopwatch()
     done = _put_all(log, tick_s, job, job.count)
-    channel.tell(done=done, elapsed_s=(time.monotonic_ns() - watch.started_ns) / 1e9, **watch.values())
+    channel.tell(done=done, elapsed_s=watch.elapsed_s, **watch.values())
     while True:
         log.doTick(tick_s)
 
 
 def _log_of(job: Job) -> Any:
-    sys.path.insert(0, str(BUILD / "pysyncobj"))
+    sys.path.insert(0, str(SERVERS / "pysyncobj"))
     library: Any = __import__("pysyncobj")
     settings = {} if job.pattern == DEFAULTS else {"appendEntriesPeriod": QUICK_APPEND_S}
     if job.pattern == SYNCED:
@@ -252,66 +221,41 @@ def _put_all(log: Any, tick_s: float, job: Job, count: int) -> int:
 # -- profiling writes to the Raft store --------------------------------------------------------------------------------
 
 
-PROFILE_LINES = 30
-
-
 def profile_writes(job: Job) -> None:
     """Run the writes without cProfile and then with it, and print each process's CPU time to standard error."""
     for is_profiled in (0, 1):
-        with Group.of(replace(job, pattern=OUTSIDE, subscribers=is_profiled)) as group:
-            asking = group.asking()
+        with started(replace(job, pattern=OUTSIDE, subscribers=is_profiled)) as group:
+            asking = clients_of(group)
             for process in group.processes:
                 process.tell()
             report = asking.ask()
             print(f"\n{job.count / float(report['elapsed_s']):,.0f} writes per second", file=sys.stderr)
             for process in group.processes:
                 if process is not asking:
-                    process.tell()
-                    process.ask()
+                    process.order()
 
 
 @node
-async def profiled(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+async def write_profiled(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Profile one node during the write benchmark. The node is either the writing client or a Raft voter."""
     is_asking = await state_nodes.hosts_clients(network, job)
     if is_asking:
         await run_concurrently(writing(network, job), job, job.warmup)
     channel.tell(hosts_clients=is_asking)
     await channel.wait_async()
-    member, profile = state_nodes.own_replica(), cProfile.Profile()
-    before, process_ns = thread_ns(), time.process_time_ns()
-    if job.subscribers:
-        profile.enable()
-    if is_asking:
-        _, elapsed_s = await run_concurrently(writing(network, job), job, job.count)
-    else:
-        await channel.wait_async()
-        elapsed_s = 0.0
-    profile.disable()
-    used = {name: ns - before.get(name, 0) for name, ns in thread_ns().items()}
-    used["ZeroMQ and others"] = time.process_time_ns() - process_ns - sum(used.values())
+    member = state_nodes.own_replica()
     name = "client" if member is None else "leader" if member.is_leader else "follower"
-    _report(name, used, job, profile)
+    elapsed_s = 0.0
+    with profiled(name, "write", job.count, uses_cprofile=bool(job.subscribers)):
+        if is_asking:
+            _, elapsed_s = await run_concurrently(writing(network, job), job, job.count)
+        else:
+            await channel.wait_async()
     channel.tell(elapsed_s=elapsed_s)
     await channel.wait_async()
 
 
-def _report(name: str, used_ns: dict[str, int], job: Job, profile: cProfile.Profile) -> None:
-    report = io.StringIO()
-    print(f"\n{name}{', under cProfile' if job.subscribers else ''}: CPU us per write", file=report)
-    for thread, ns in used_ns.items():
-        print(f"  {thread:24} {ns / 1000 / job.count:8.2f}", file=report)
-    if job.subscribers:
-        pstats.Stats(profile, stream=report).strip_dirs().sort_stats("tottime").print_stats(PROFILE_LINES)
-    # A single write keeps this report from interleaving with those of the other processes.
-    sys.stderr.write(report.getvalue())
-
-
-ROLES: dict[str, Role] = {
-    "state.etcd_one": put_one,
-    "state.pysyncobj": pysyncobj,
-    "state.profiled": profiled,
-}
+ROLES = roles_of("state", put_one, pysyncobj, write_profiled)
 
 
 PAYLOAD_BYTES = 100
@@ -337,8 +281,8 @@ Measure = Callable[[Job], Measured]
 
 def group_result(job: Job) -> dict[str, float]:
     """Start the nodes for one run, and return the clients' report."""
-    with Group.of(job) as group:
-        return group.run()
+    with started(job) as group:
+        return run_clients(group)
 
 
 def measure_many(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
@@ -363,27 +307,18 @@ def measure_one(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
 
 def measure_killed(job: Job) -> Measured:
     """Repeatedly kill the Raft leader while a separate client process writes, and measure each outage."""
-    outages_ns = []
-    with Group.of(job) as group:
-        client = group.start(len(group.processes), "state.persistent")
-        group.processes.append(client)
+    outages_s = []
+    with started(job) as group:
+        client = group.start(replace(job, role="state.write_continuously", number=VOTERS))
         for _ in range(job.count):
             leader = _leader(group)
-            client.tell()
             # The client reports its longest gap between writes since its previous report. Discard one report now, so
             # that the next covers only the kill.
-            client.ask(RUN_S)
+            client.order()
             group.processes[leader].signal(signal.SIGKILL)
-            client.tell()
-            outages_ns.append(int(1e9 * client.ask(RUN_S)["longest_s"]))
-            group.restart(leader)
-    values = latency_values(outages_ns)
-    return {
-        "p50_s": values["p50_us"] / 1e6,
-        "p99_s": values["p99_us"] / 1e6,
-        "max_s": max(outages_ns) / 1e9,
-        "kills": len(outages_ns),
-    }
+            outages_s.append(client.order()["longest_s"])
+            group.restart(leader).ask()
+    return duration_values(outages_s) | {"kills": len(outages_s)}
 
 
 def _leader(group: Group) -> int:
@@ -401,18 +336,13 @@ def _leader(group: Group) -> int:
 
 def measure_change(job: Job) -> Measured:
     """Measure how long a change takes to reach the last of three replicas."""
-    with Group.of(job) as group:
-        writer = group.asking()
-        writer.tell()
-        changed = _times(writer.ask(RUN_S)["changed"])
-        seen = [_times(other.ask(RUN_S)["seen"]) for other in group.processes if other is not writer]
+    with started(job) as group:
+        writer = clients_of(group)
+        changed = writer.order()["changed"]
+        seen = [other.ask(RUN_S)["seen"] for other in group.processes if other is not writer]
     last = [max(times) for times in zip(*map(_with_merged, seen), strict=True)]
     values = latency_values([after - before for before, after in zip(changed, last, strict=True)])
     return {name: values[name] for name in ("p50_us", "p99_us")}
-
-
-def _times(report: str) -> list[int]:
-    return [int(time_ns) for time_ns in report.split()]
 
 
 def _with_merged(seen_ns: list[int]) -> list[int]:
@@ -427,19 +357,16 @@ def _with_merged(seen_ns: list[int]) -> list[int]:
 
 def measure_apart(job: Job) -> Measured:
     """Suspend a node until it is declared dead, write more keys, resume it, and measure how it catches up."""
-    with Group.of(job, 1) as group:
-        writer, other = group.processes[0], group.start(1, "state.be_apart")
-        group.processes.append(other)
+    with started(job, 1) as group:
+        writer, other = group.processes[0], group.start(replace(job, role="state.be_apart", number=1))
         writer.ask(RUN_S)
         other.ask(RUN_S)
         other.signal(signal.SIGSTOP)
-        writer.tell()
-        before = writer.ask(RUN_S)["bytes"]
+        before = writer.order()["bytes"]
         goes_on_ns = time.monotonic_ns()
         other.signal(signal.SIGCONT)
         has_ns, together_ns = other.ask(RUN_S)["has_ns"], writer.ask(RUN_S)["together_ns"]
-        writer.tell()
-        exchanged = writer.ask(RUN_S)["bytes"] - before
+        exchanged = writer.order()["bytes"] - before
     return {
         "kib_exchanged": exchanged / 1024,
         "synchronised_s": max(0.0, (has_ns - together_ns) / 1e9),
@@ -449,7 +376,7 @@ def measure_apart(job: Job) -> Measured:
 
 def measure_memory(job: Job) -> Measured:
     """Measure the memory per key in a single node."""
-    with Group.of(job, 1) as group:
+    with started(job, 1) as group:
         return {"bytes_per_key": group.processes[0].ask(RUN_S)["bytes_per_key"]}
 
 
@@ -467,13 +394,8 @@ def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator
     for loop in loops:
         for place in options.clients or ([LEADER, OUTSIDE] if "etcd" in options.rival else [LEADER]):
             ours = replace(job, loop=loop, pattern=place)
-            yield Contender(
-                "zmesh",
-                f"clients:{place},{ours.transport},{loop}",
-                partial(measure, group_result, ours),
-                loop,
-                ours.transport,
-            )
+            variant = f"clients:{place},{ours.transport},{loop}"
+            yield Contender("zmesh", variant, partial(measure, group_result, ours), loop, ours.transport)
     if case != READS:
         yield from rivals(job, measure, options.rival)
 
@@ -481,7 +403,7 @@ def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator
 def rivals(job: Job, measure: Callable[..., Measured], names: list[str]) -> Iterator[Contender]:
     """Yield a ``Contender`` for each variant of etcd and PySyncObj. ``names`` selects the systems."""
     if "etcd" in names:
-        client = "rival.etcd" if job.in_flight > 1 else "state.etcd_one"
+        client = "rival.etcd" if job.in_flight > 1 else "state.put_one"
         one = replace(job, role=client, subscribers=1)
         yield Contender("etcd", "etcd,3-servers,tcp", partial(measure, measure_etcd, one), transport=TCP)
     if "pysyncobj" in names and job.in_flight > 1:
@@ -505,19 +427,18 @@ def scaled(job: Job, scale: float) -> Job:
     return replace(job, count=max(least, int(job.count * scale)), warmup=max(least, int(job.warmup * scale)))
 
 
-def cases(options: argparse.Namespace, loops: list[str]) -> dict[str, Callable[[], Iterator[Contender]]]:
-    """Map the name of each case to a function that yields its contenders."""
+def cases(options: argparse.Namespace, loops: list[str]) -> dict[str, Iterator[Contender]]:
+    """Map the name of each case to its contenders."""
     weak: dict[str, tuple[Measure, Job]] = {
-        KILLED: (measure_killed, Job("state.mortal", 200, PAYLOAD_BYTES, 0)),
+        KILLED: (measure_killed, Job("state.report_leadership", 200, PAYLOAD_BYTES, 0)),
         COUNTER: (partial(measure_many, group_result), Job("state.count", 1_000_000, 0, 100_000)),
         CHANGE: (measure_change, Job("state.spread", 1000, 0, 0)),
         APART: (measure_apart, Job("state.write_apart", 100_000, 0, 0)),
         f"{MEMORY}/weak": (measure_memory, Job("state.fill", 100_000, PAYLOAD_BYTES, 0, pattern="weak")),
         f"{MEMORY}/strong": (measure_memory, Job("state.fill", 100_000, PAYLOAD_BYTES, 0, pattern="strong")),
     }
-    found: dict[str, Callable[[], Iterator[Contender]]] = {}
-    found |= {case: partial(strong, case, options, loops) for case in (WRITES, READS, ONE)}
-    return found | {case: partial(zmesh_only, *what, options, loops) for case, what in weak.items()}
+    found = {case: strong(case, options, loops) for case in (WRITES, READS, ONE)}
+    return found | {case: zmesh_only(*what, options, loops) for case, what in weak.items()}
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
@@ -545,18 +466,14 @@ def main(argv: list[str]) -> int:
     options = parse(argv)
     loops = loop_names(options.loop)
     if options.profile:
-        job = scaled(Job("state.profiled", 20_000, PAYLOAD_BYTES, 2000, IN_FLIGHT, loop=loops[0]), options.scale)
+        job = scaled(Job("state.write_profiled", 20_000, PAYLOAD_BYTES, 2000, IN_FLIGHT, loop=loops[0]), options.scale)
         profile_writes(job)
         return 0
     results = Results(GOALS, options)
-    try:
-        for name in options.rival:
-            install(name)
-        for case, contenders in cases(options, loops).items():
-            if results.wants(case):
-                run_interleaved(results, case, list(contenders()), options.runs)
-    except RivalMissing as error:
-        sys.exit(f"{sys.argv[0]}: {error}")
+    for name in options.rival:
+        (PYSYNCOBJ if name == "pysyncobj" else RIVALS[name]).install()
+    for case, contenders in cases(options, loops).items():
+        results.measure(case, contenders)
     return results.finish()
 
 

@@ -9,31 +9,16 @@ Run: ``python perf/streams.py``. Two processes use default settings and a Unix s
 from __future__ import annotations
 
 import asyncio
-import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack
 from functools import partial
 
 from harness import mesh
-from harness.mesh import CONNECTING, LISTENING, announce, side, timed
-from harness.runner import (
-    RUN_S,
-    START_S,
-    Channel,
-    Contender,
-    Job,
-    Measured,
-    Process,
-    Results,
-    Role,
-    benchmark_parser,
-    latency_values,
-    loop_names,
-    play_role,
-    run_interleaved,
-    run_script,
-)
+from harness.launcher import Channel, Job, play_role, roles_of
+from harness.mesh import LISTENING, announce, ready_agent, side, timed
+from harness.runner import Contender, Measured, Results, benchmark_parser, loop_names, run_script
+from harness.usage import latency_values
+from latency import run_requests
 from throughput import measure_one_way
 
 import zmesh
@@ -69,24 +54,22 @@ async def produce(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 @side
 async def take(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Measure how long it takes to request and read a whole stream, after a warm-up."""
-    agent = await network.register_agent(CONNECTING)
-    await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
+    agent = await ready_agent(network)
     async for _ in agent.stream(LISTENING, b"%d" % job.warmup, idle_timeout_s=30):
         pass
     taken = 0
     async with timed(network, job.transport) as watch:
         async for _ in agent.stream(LISTENING, b"%d" % job.count, idle_timeout_s=30):
             taken += 1
-        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+        elapsed_s = watch.elapsed_s
     channel.tell(received=taken, elapsed_s=elapsed_s, **watch.values())
 
 
 @side
 async def cancel(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Cancel one request at a time, and report how long each cancellation took to reach the handler."""
-    agent = await network.register_agent(CONNECTING)
     waiting = LISTENING + 100
-    await network.registry.wait_for_agent(waiting, timeout_s=START_S)
+    agent = await ready_agent(network, waiting)
     await _cancellation_ns(agent, waiting)
     async with timed(network, job.transport):
         samples = [await _cancellation_ns(agent, waiting) for _ in range(job.count)]
@@ -105,12 +88,7 @@ async def _cancellation_ns(agent: zmesh.Agent, waiting: int) -> int:
     return stopped_ns - cancelled_ns
 
 
-ROLES: dict[str, Role] = {
-    "streams.produce": produce,
-    "streams.take": take,
-    "streams.cancel": cancel,
-    **mesh.ROLES,
-}
+ROLES = roles_of("streams", produce, take, cancel) | mesh.ROLES
 
 
 SIZES = {64: 300_000, 1024: 100_000, 65_536: 5_000}
@@ -127,7 +105,7 @@ def streams(size: int, scale: float, loop: str) -> Iterator[Contender]:
 
 
 def measure_stream(producer: Job, consumer: Job) -> Measured:
-    report = _run(producer, consumer)
+    report = run_requests(producer, consumer)
     rate = float(report["received"]) / float(report["elapsed_s"])
     return {
         "messages_per_second": rate,
@@ -143,17 +121,8 @@ def measure_sends(receiver: Job, sender: Job) -> Measured:
 
 
 def measure_cancel(producer: Job, consumer: Job) -> Measured:
-    report = _run(producer, consumer)
+    report = run_requests(producer, consumer)
     return {name: float(report[name]) for name in ("p50_us", "p99_us")}
-
-
-def _run(producer: Job, consumer: Job) -> dict[str, float]:
-    with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
-        producing = stack.enter_context(Process(producer.at_home(home)))
-        consuming = stack.enter_context(Process(consumer.at_home(home).towards(producing.ask())))
-        report = consuming.ask(RUN_S)
-        producing.tell()
-        return report
 
 
 def main(argv: list[str]) -> int:
@@ -163,12 +132,10 @@ def main(argv: list[str]) -> int:
     results = Results((), options)
     for loop in loop_names(options.loop):
         for size in SIZES:
-            if results.wants(f"stream/{size}"):
-                run_interleaved(results, f"stream/{size}", list(streams(size, options.scale, loop)), options.runs)
-        if results.wants(CANCEL):
-            job = partial(Job, count=max(20, int(1000 * options.scale)), size=64, warmup=0, loop=loop)
-            measure = partial(measure_cancel, job("streams.produce"), job("streams.cancel"))
-            run_interleaved(results, CANCEL, [Contender("zmesh", f"cancel,{loop}", measure, loop)], options.runs)
+            results.measure(f"stream/{size}", streams(size, options.scale, loop))
+        job = partial(Job, count=max(20, int(1000 * options.scale)), size=64, loop=loop)
+        measure = partial(measure_cancel, job("streams.produce"), job("streams.cancel"))
+        results.measure(CANCEL, [Contender("zmesh", f"cancel,{loop}", measure, loop)])
     return results.finish()
 
 

@@ -15,33 +15,14 @@ at the first received message instead.
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
 
 from harness import baselines, mesh, summary, two_machines
-from harness.runner import (
-    CURVE,
-    RUN_S,
-    TCP,
-    TRANSPORTS,
-    UNIX,
-    Contender,
-    Goal,
-    Job,
-    Measured,
-    Process,
-    Values,
-    at_least,
-    benchmark_parser,
-    forking,
-    loop_names,
-    play_role,
-    run_script,
-)
+from harness.launcher import CURVE, RUN_S, TCP, TRANSPORTS, UNIX, Group, Job, Values, forking, play_role
+from harness.runner import Contender, Goal, Measured, at_least, benchmark_parser, loop_names, run_script
 from harness.summary import Summary, Table, Workload, size_label
 from harness.two_machines import RemoteCase
 
@@ -91,30 +72,26 @@ def measure_one_way(receiver: Job, sender: Job) -> Measured:
 
 def run_one_way(receiver: Job, sender: Job) -> tuple[Values, Values]:
     """Run a receiver and a sender once, and return the sender's report and the receiver's report."""
-    with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
-        receiving = stack.enter_context(Process(receiver.at_home(home)))
-        sending = stack.enter_context(Process(sender.at_home(home).towards(receiving.ask())))
+    with Group() as group:
+        receiving = group.start(receiver)
+        sending = group.launch(sender)
         # Wait until the receiver has handled the warm-up.
         receiving.ask()
         sending.tell()
         received = receiving.ask(RUN_S)
-        sending.tell()
-        return sending.ask(), received
+        return sending.order(), received
 
 
 def measure_fan_out(publisher: Job, subscriber: Job) -> Measured:
     """Measure one fan-out run. The clock starts after every subscriber has received a warm-up message."""
-    with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, ExitStack() as stack:
-        publishing = stack.enter_context(Process(publisher.at_home(home)))
-        towards = subscriber.at_home(home).towards(publishing.ask())
-        jobs = (towards.numbered(number) for number in range(subscriber.subscribers))
-        subscribing = [stack.enter_context(Process(job)) for job in jobs]
+    with Group() as group:
+        publishing = group.start(publisher)
+        subscribing = [group.launch(subscriber.numbered(number)) for number in range(subscriber.subscribers)]
         for process in subscribing:
             process.ask()
         publishing.tell()
         received = [process.ask(RUN_S) for process in subscribing]
-        publishing.tell()
-        sent = publishing.ask()
+        sent = publishing.order()
         # Subscribers exit only now, because exiting would take CPU time from those that are still receiving.
         for process in subscribing:
             process.tell()

@@ -15,7 +15,6 @@ The benchmark reads /proc, so it needs Linux. It measures:
 from __future__ import annotations
 
 import contextlib
-import json
 import subprocess
 import tempfile
 import time
@@ -24,12 +23,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
-from clients import HERE, System, Values, first_line, print_values, private_mb, serving
-from harness.compare_run import install, versions
+from harness.compare_run import start_nats
 from harness.durable_events import measure_durable
-from harness.rivals import RIVALS, Rival, RivalMissing, running
-from harness.runner import SideFailed, at_least, file_to_write, run_script, script_parser
-from harness.servers import SERVERS, ServerMissing, fetched, from_pypi
+from harness.launcher import SideFailed
+from harness.programs import HERE, Samples, System, first_line, print_values, private_mb, running_node
+from harness.rivals import Rival, running
+from harness.runner import add_json_option, at_least, run_script, script_parser, write_json
+from harness.servers import SERVERS, fetched, from_pypi
 
 # If a subscriber has not received all events within this time, the run fails.
 TIMEOUT_S = 120
@@ -208,11 +208,8 @@ def _mosquitto_arguments(home: Path, port: int) -> list[str]:
 
 def _start_mosquitto(stack: contextlib.ExitStack, directory: Path) -> System:
     broker = Rival("mosquitto", "", "", MOSQUITTO_PACKAGES, "usr/sbin/mosquitto", _mosquitto_arguments, 0)
-    try:
-        fetched("paho-mqtt", "paho/mqtt/client.py", from_pypi("paho-mqtt"))
-        port = stack.enter_context(running(broker, directory))
-    except (RivalMissing, ServerMissing) as error:
-        raise SideFailed(f"{error}; or use --rival none") from None
+    fetched("paho-mqtt", "paho/mqtt/client.py", from_pypi("paho-mqtt"))
+    port = stack.enter_context(running(broker, directory))
     packages = (SERVERS / "paho-mqtt", Path(msgspec.__file__).parent.parent)
     return System("paho-mqtt", directory, packages, ("", MQTT_LATE_SUBSCRIBER, str(port)))
 
@@ -226,7 +223,7 @@ def _late_subscriber_s(system: System, count: int) -> float:
         return float(first_line(script))
 
 
-def _measure_frames(zmesh: System, node_pid: int, count: int, values: Values) -> None:
+def _measure_frames(zmesh: System, node_pid: int, count: int, values: Samples) -> None:
     """Publish ``count`` video frames as NumPy arrays, and add the throughput and peak memory to ``values``.
 
     Peak memory is measured separately for each half of the run, to reveal leaks.
@@ -256,22 +253,17 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--frames", type=at_least(2), default=600, help="720p arrays; default: 600")
     parser.add_argument("--retained", type=at_least(1), default=10_000, help="retained topics; default: 10000")
     parser.add_argument("--rival", choices=("all", "nats", "mosquitto", "none"), default="all", help="default: all")
-    parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the results of all runs to FILE")
+    add_json_option(parser)
     options = parser.parse_args(argv)
-    values: Values = defaultdict(lambda: defaultdict(list))
+    values: Samples = defaultdict(lambda: defaultdict(list))
     with contextlib.ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zmesh-perf-")))
         msgspec_package = Path(msgspec.__file__).parent
         zmesh = System("zmesh", directory, (HERE, msgspec_package.parent), (ZMESH_PUBLISHER, ZMESH_SUBSCRIBER))
-        node_pid = stack.enter_context(serving(zmesh, '"banner"', "-m", "zmesh.tools.node", "--json"))
+        (node_pid,) = stack.enter_context(running_node(zmesh.start))
         systems = [zmesh]
         if options.rival in ("all", "nats"):
-            try:
-                install("nats-py")
-                address = f"nats://127.0.0.1:{stack.enter_context(running(RIVALS['nats'], directory))}"
-            except RivalMissing as error:
-                raise SideFailed(f"{error}; or use --rival none") from None
-            print(versions("nats-py"))
+            address = start_nats(stack, directory)
             (directory / "packages").mkdir()
             (directory / "packages/msgspec").symlink_to(msgspec_package)
             packages = (SERVERS / "nats-py", directory / "packages")
@@ -299,8 +291,7 @@ def main(argv: list[str]) -> int:
             seconds = _late_subscriber_s(system, options.retained)
             values[f"a late subscriber gets {options.retained} retained values, s"][system.name].append(seconds)
     print_values(values)
-    if options.json is not None:
-        options.json.write_text(json.dumps(values, indent=1), encoding="utf-8")
+    write_json(options.json, values)
     return 0
 
 

@@ -17,26 +17,15 @@ nodes and agents as active. The measured time excludes enrolling the nodes and i
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
-from harness.fleet import PHASES, Robot, Step
-from harness.runner import (
-    OURS,
-    Contender,
-    Goal,
-    Measured,
-    Results,
-    at_least,
-    benchmark_parser,
-    run_interleaved,
-    run_script,
-)
-from harness.whole_mesh import HEARD, TIMEOUT_S, Host, WholeMesh, connections_opened, enrolled, separate_machines
+from harness.fleet import PHASES
+from harness.runner import OURS, Contender, Goal, Measured, Results, at_least, benchmark_parser, run_script
+from harness.whole_mesh import Host, WholeMesh, connections_opened, enrolled, separate_machines
 
 import zmesh
 
@@ -49,85 +38,12 @@ GOALS: Final = (
     Goal("thousand", "descriptors_of_a_robot", "", at_most=200),
     Goal("thousand", "lost", "", at_most=0),
 )
-GONE: Final = zmesh.NodeStatus.DISCONNECTED
 SETTLE_S: Final = 5.0
 REST_S: Final = 10.0
 # docs/reference/networking.md recommends these timings for a thousand nodes on two cores.
 SLOW: Final = zmesh.Timings(heartbeat_interval_s=10.0, suspect_after_s=60.0, dead_after_s=120.0, resume_window_s=300.0)
 
 Settings = Mapping[str, Any]
-
-
-# -- commands that run in the nodes' processes -------------------------------------------------------------------------
-
-
-async def converge(host: Host, nodes: int) -> float:
-    """Start this process's nodes, and wait until each has discovered the whole mesh. Return the finishing time."""
-
-    async def one(number: int) -> None:
-        if number not in host.networks:
-            await host.start(number)
-        registry = host.networks[number].registry
-        for agent_id in range(1, nodes + 1):
-            await registry.wait_for_agent(agent_id, TIMEOUT_S)
-        await registry.wait_for_nodes(nodes, TIMEOUT_S)
-
-    await asyncio.gather(*map(one, host.configs))
-    return time.monotonic()
-
-
-async def run_step(host: Host, step: Step, nodes: int) -> int:
-    """Run one step of a phase on this process's robots. Return how much they have lost. An error counts as a loss."""
-
-    async def one(robot: Robot) -> int:
-        try:
-            return await step(robot)
-        except zmesh.NetworkError as error:
-            print(f"  {step.__name__} has failed: {error}", flush=True)
-            return 1
-
-    for number, network in host.networks.items():
-        if number not in host.robots:
-            host.robots[number] = Robot(network, number, nodes, TIMEOUT_S / 2)
-    return sum(await asyncio.gather(*map(one, host.robots.values())))
-
-
-async def request_each_node(host: Host, nodes: int) -> float:
-    """Make each agent send a request to a different node, so that every node answers exactly one."""
-
-    async def one(number: int) -> None:
-        question = b"from %d" % number
-        answer = await host.agents[number].request((number + nodes // 2) % nodes + 1, question, timeout_s=TIMEOUT_S)
-        if answer.payload != question:
-            raise ValueError(f"node {number} got the answer {answer.payload!r}")
-
-    await asyncio.gather(*map(one, host.agents))
-    return time.monotonic()
-
-
-async def receive_broadcast(host: Host) -> float:
-    """Broadcast from node 0. In the other processes, wait until every node has received the broadcast."""
-    if 0 in host.agents:
-        await host.agents[0].broadcast(HEARD)
-    else:
-        await asyncio.gather(*(heard.wait() for heard in host.heard.values()))
-    return time.monotonic()
-
-
-async def detect_death(host: Host, agent_id: int) -> float:
-    """Wait until every node in this process has detected the death of the node that hosts ``agent_id``."""
-    for network in host.networks.values():
-        while (agent := network.registry.agent(agent_id)) and agent.status is not GONE:  # noqa: ASYNC110 - a watch would begin with an event for each member
-            await asyncio.sleep(0.1)
-    return time.monotonic()
-
-
-async def dead_nodes(host: Host) -> set[str]:
-    """Return the nodes that any node in this process lists as dead."""
-    return {node.node_id for network in host.networks.values() for node in network.registry.nodes(GONE)}
-
-
-# -- cases -------------------------------------------------------------------------------------------------------------
 
 
 def _timed(mesh: WholeMesh, command: Callable[..., Any], *arguments: object) -> float:
@@ -144,7 +60,7 @@ def _used_since(mesh: WholeMesh, before: Mapping[str, float]) -> dict[str, float
 def _joined(mesh: WholeMesh) -> dict[str, float]:
     before = mesh.cpu_ms()
     opened_before = connections_opened()
-    agreed_s = _timed(mesh, converge, mesh.nodes)
+    agreed_s = _timed(mesh, Host.converge, mesh.nodes)
     used = _used_since(mesh, before)
     return {
         "agreed_s": agreed_s,
@@ -168,7 +84,7 @@ def run_phases(mesh: WholeMesh) -> dict[str, float]:
     measured = {"lost": 0.0}
     for phase, steps in PHASES.items():
         began = time.monotonic()
-        lost = sum(sum(mesh.ask(run_step, step, mesh.nodes)) for step in steps)
+        lost = sum(sum(mesh.ask(Host.run_step, step.__name__, mesh.nodes)) for step in steps)
         measured[f"{phase}_s"] = time.monotonic() - began
         measured["lost"] += lost
         hub, robot, mean = mesh.descriptors()
@@ -182,12 +98,12 @@ def run_phases(mesh: WholeMesh) -> dict[str, float]:
 def use(mesh: WholeMesh) -> dict[str, float]:
     """Measure how long the nodes take to answer one request each, receive a broadcast, and detect a killed process."""
     times = {
-        "answered_s": _timed(mesh, request_each_node, mesh.nodes),
-        "to_the_last_max_s": _timed(mesh, receive_broadcast),
+        "answered_s": _timed(mesh, Host.request_each_node, mesh.nodes),
+        "to_the_last_max_s": _timed(mesh, Host.receive_broadcast),
     }
-    mesh.kill(list(mesh.pipes)[-1])
-    times["told_s"] = _timed(mesh, detect_death, mesh.nodes)
-    return times | {"healthy_removed": len(set().union(*mesh.ask(dead_nodes)) - {f"node-{mesh.nodes - 1}"})}
+    mesh.remove(mesh.processes[-1])
+    times["told_s"] = _timed(mesh, Host.detect_death, mesh.nodes)
+    return times | {"healthy_removed": len(set().union(*mesh.ask(Host.dead_nodes)) - {f"node-{mesh.nodes - 1}"})}
 
 
 def rest(nodes: int, per_process: int, settings: Settings) -> Measured:
@@ -236,12 +152,9 @@ def main(argv: list[str]) -> int:
         settings = {"listen": f"tcp://{address or '127.0.0.1'}:0", "unix_sockets": False}
     results = Results(() if options.nodes else GOALS, options)
     for case, (measure, nodes, per_process) in CASES.items():
-        if results.wants(case):
-            count, sharing = options.nodes or nodes, options.per_process or per_process
-            contender = Contender(
-                OURS, f"{count} nodes, {sharing} a process", partial(measure, count, sharing, settings)
-            )
-            run_interleaved(results, case, [contender], options.runs)
+        count, sharing = options.nodes or nodes, options.per_process or per_process
+        variant = f"{count} nodes, {sharing} a process"
+        results.measure(case, [Contender(OURS, variant, partial(measure, count, sharing, settings))])
     return results.finish()
 
 

@@ -16,20 +16,19 @@ from typing import NamedTuple
 
 import zmq
 
-from harness.runner import (
+from harness.launcher import (
     BATCH_REQUESTS,
     CURVE,
     STALL_S,
     UNIX,
     Channel,
     Job,
-    Role,
-    Stopwatch,
     done_or_stalled,
-    latency_values,
+    roles_of,
     run_on_loop,
     runner_for,
 )
+from harness.usage import Stopwatch, latency_values
 
 RawSocket = zmq.Socket[bytes]
 
@@ -128,20 +127,18 @@ def _send_all(socket: RawSocket, job: Job) -> int:
     return sent
 
 
-def receive_one_way(channel: Channel, job: Job) -> None:
-    """Count messages with blocking calls, and measure the time from the first to the last."""
+def receive_one_way(channel: Channel, job: Job, runner: asyncio.Runner | None = None) -> None:
+    """Count messages, and measure the time from the first to the last."""
     pattern = PATTERNS[job.pattern]
     with opened(pattern.receiving) as socket:
         bind(socket, job, channel)
-        _receive_counted(socket, job, channel, routed=pattern.routed)
+        _receive_counted(socket, job, channel, routed=pattern.routed, runner=runner)
 
 
 def receive_on_loop(channel: Channel, job: Job) -> None:
     """Count the messages from ``send_one_way`` in an ``add_reader`` callback."""
-    pattern = PATTERNS[job.pattern]
-    with runner_for(job.loop) as runner, opened(pattern.receiving) as socket:
-        bind(socket, job, channel)
-        _receive_counted(socket, job, channel, routed=pattern.routed, runner=runner)
+    with runner_for(job.loop) as runner:
+        receive_one_way(channel, job, runner)
 
 
 def _receive_counted(
@@ -310,8 +307,7 @@ def request_pipelined(channel: Channel, job: Job) -> None:
         _pipeline(socket, job, job.warmup)
         watch = Stopwatch()
         answered = _pipeline(socket, job, job.count)
-        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
-        channel.tell(sent=answered, received=answered, elapsed_s=elapsed_s, **watch.values())
+        channel.tell(sent=answered, received=answered, elapsed_s=watch.elapsed_s, **watch.values())
         _end_echo(socket)
 
 
@@ -401,8 +397,7 @@ async def _measure_requests(client: _WindowClient | _FutureClient, channel: Chan
     await client.run(job.warmup)
     watch = Stopwatch()
     sent, answered = await client.run(job.count)
-    elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
-    channel.tell(sent=sent, received=answered, elapsed_s=elapsed_s, **watch.values())
+    channel.tell(sent=sent, received=answered, elapsed_s=watch.elapsed_s, **watch.values())
 
 
 class _WindowClient:
@@ -527,18 +522,6 @@ class _FutureClient:
             return
 
 
-ROLES: dict[str, Role] = {
-    "pyzmq.send_one_way": send_one_way,
-    "pyzmq.receive_one_way": receive_one_way,
-    "pyzmq.receive_on_loop": receive_on_loop,
-    "pyzmq.subscribe_on_loop": subscribe_on_loop,
-    "pyzmq.request_on_loop": request_on_loop,
-    "pyzmq.request_pipelined": request_pipelined,
-    "pyzmq.publish": publish,
-    "pyzmq.subscribe": subscribe,
-    "pyzmq.echo_blocking": echo_blocking,
-    "pyzmq.request_blocking": request_blocking,
-    "pyzmq.echo_add_reader": echo_add_reader,
-    "pyzmq.request_window": request_window,
-    "pyzmq.request_futures": request_futures,
-}
+ROLES = roles_of("pyzmq", send_one_way, receive_one_way, receive_on_loop, publish, subscribe, subscribe_on_loop)
+ROLES |= roles_of("pyzmq", echo_blocking, request_blocking, request_pipelined)
+ROLES |= roles_of("pyzmq", echo_add_reader, request_on_loop, request_window, request_futures)

@@ -19,6 +19,7 @@ class Bar(NamedTuple):
     label: str
     value: float
     is_baseline: bool = False
+    spread: tuple[float, ...] = ()  # the minimum and the maximum of the runs, which the SVG shows as a line
 
 
 class Panel(NamedTuple):
@@ -27,8 +28,8 @@ class Panel(NamedTuple):
     title: str
     bars: Sequence[Bar]
 
-    def length(self, bar: Bar, longest: int) -> int:
-        return round(longest * bar.value / (max(each.value for each in self.bars) or 1))
+    def length(self, value: float, longest: int) -> int:
+        return round(longest * value / (max(max((bar.value, *bar.spread)) for bar in self.bars) or 1))
 
 
 def as_text(panels: Sequence[Panel], encoding: str) -> str:
@@ -38,7 +39,7 @@ def as_text(panels: Sequence[Panel], encoding: str) -> str:
     for panel in panels:
         lines += ["", panel.title]
         for bar in panel.bars:
-            drawn = (shaded if bar.is_baseline else solid) * panel.length(bar, BAR_COLUMNS)
+            drawn = (shaded if bar.is_baseline else solid) * panel.length(bar.value, BAR_COLUMNS)
             lines.append(f"  {bar.label:{label_columns}}  {drawn} {format_number(bar.value)}")
     return "\n".join(lines)
 
@@ -51,13 +52,16 @@ def as_svg(panels: Sequence[Panel]) -> str:
         elements.append(f'<text x="16" y="{y}" font-weight="bold">{escape(panel.title)}</text>')
         for bar in panel.bars:
             y += ROW_PX
-            length = panel.length(bar, BAR_PX)
+            length = panel.length(bar.value, BAR_PX)
+            ends = [LABEL_PX + panel.length(value, BAR_PX) for value in bar.spread or (bar.value,)]
             colour = "#a0a7b0" if bar.is_baseline else "#2166ac"
             elements += [
                 f'<text x="{LABEL_PX - 8}" y="{y}" text-anchor="end">{escape(bar.label)}</text>',
                 f'<rect x="{LABEL_PX}" y="{y - 13}" width="{length}" height="17" fill="{colour}"/>',
-                f'<text x="{LABEL_PX + length + 6}" y="{y}">{format_number(bar.value)}</text>',
+                f'<text x="{ends[-1] + 6}" y="{y}">{format_number(bar.value)}</text>',
             ]
+            if bar.spread:
+                elements.append(f'<path d="M{ends[0]} {y - 4}H{ends[-1]}" stroke="black"/>')
     size = f'width="{WIDTH_PX}" height="{y + ROW_PX}"'
     opening = f'<svg xmlns="http://www.w3.org/2000/svg" {size} font-family="sans-serif" font-size="13">'
     return "\n".join([opening, *elements, "</svg>\n"])

@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any
 
 import zmesh
-from harness.mesh import announce, config_of, timed
-from harness.runner import START_S, TLS, Channel, Job, Role, run_on_loop
+from harness.launcher import START_S, TLS, Channel, Job, Role
+from harness.mesh import Side, announce, side, timed
 from zmesh import AgentMessage, Capability, Choice, MessagePriority
 
 PAYLOAD = bytes(64)
@@ -461,19 +461,14 @@ async def _prepare(sender: Sender, setup: str) -> None:
             await sender.agent.request(METER, b"0")
 
 
-def _play(main: Callable[[zmesh.AgentNetwork, Channel, Job], Awaitable[None]], channel: Channel, job: Job) -> None:
+def _play(main: Side, channel: Channel, job: Job) -> None:
     if job.pattern in (UNSAMPLED, SAMPLED):
         from opentelemetry import trace
         from opentelemetry.sdk.trace import TracerProvider, sampling
 
         sampler = sampling.ALWAYS_ON if job.pattern == SAMPLED else sampling.DEFAULT_OFF
         trace.set_tracer_provider(TracerProvider(sampler))
-
-    async def joined() -> None:
-        async with zmesh.AgentNetwork(config_of(job, "side-0" if job.address else "listening")) as network:
-            await main(network, channel, job)
-
-    run_on_loop(job.loop, joined())
+    side(main)(channel, job)
 
 
 ROLES: dict[str, Role] = {"cliffs.receive": partial(_play, receive), "cliffs.send": partial(_play, send)}

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from itertools import takewhile
+from itertools import product, takewhile
 from pathlib import Path
 from typing import Any
 
-from harness.compare_rivals import library
-from harness.runner import CURVE, ENCRYPTED, TCP, TLS, TRANSPORTS, UNIX
-from harness.servers import fetched, from_pypi
+from harness import chart
+from harness.launcher import CURVE, ENCRYPTED, TCP, TLS, TRANSPORTS, UNIX
+from harness.runner import OURS
 
 # -- the systems and the cases -----------------------------------------------------------------------------------------
 
-OURS = "zmesh"
 IN_FLIGHT = 1000
 SUBSCRIBERS = 8
 NOBODY = "nobody"
@@ -283,54 +282,18 @@ def standings(case: Case, rows: Iterable[Mapping[str, Any]], kind: str) -> list[
 
 # -- the chart ---------------------------------------------------------------------------------------------------------
 
-# zmesh does not depend on matplotlib. These packages are downloaded into build/ when a chart is drawn.
-
-PACKAGES = (
-    "matplotlib",
-    "contourpy",
-    "cycler",
-    "fonttools",
-    "kiwisolver",
-    "numpy",
-    "packaging",
-    "pillow",
-    "pyparsing",
-    "python-dateutil",
-    "six",
-)
-WIDTH_INCHES, ROW_INCHES = 11.0, 2.7
-OURS_COLOUR, OTHERS_COLOUR = "#d9622b", "#8fa3b8"
-
 
 def draw(report: Mapping[str, Any], stem: Path) -> None:
-    """Write the chart as SVG. Raises ``ServerMissing`` if matplotlib cannot be downloaded."""
-    fetched("matplotlib", "matplotlib/__init__.py", from_pypi(*PACKAGES))
-    library("matplotlib", "matplotlib").use("Agg")
-    pyplot = library("matplotlib", "matplotlib.pyplot")
-    # A fixed salt makes the SVG file reproducible.
-    pyplot.rcParams |= {"svg.fonttype": "none", "svg.hashsalt": "zmesh", "font.size": 9}
-    cases = measured_cases(report)
-    size = (WIDTH_INCHES, ROW_INCHES * len(cases))
-    figure, panels = pyplot.subplots(len(cases), len(KINDS), figsize=size, layout="constrained", squeeze=False)
-    for row, case in zip(panels, cases, strict=True):
-        for panel, kind in zip(row, KINDS, strict=True):
-            _draw_case(panel, case, kind, standings(case, report["cases"][case.name]["rows"], kind))
-    figure.savefig(f"{stem}.svg", metadata={"Date": None})
-    pyplot.close(figure)
-
-
-def _draw_case(panel: Any, case: Case, kind: str, found: list[Standing]) -> None:
-    for place, each in enumerate(found):
-        colour, figure = OURS_COLOUR if each.key == OURS else OTHERS_COLOUR, each.figure
-        spread = [[figure.value - figure.minimum], [figure.maximum - figure.value]]
-        panel.barh(place, figure.value, color=colour, xerr=spread, error_kw={"elinewidth": 0.8, "ecolor": "#333333"})
-    panel.set_yticks(range(len(found)), [each.label for each in found])
-    panel.invert_yaxis()
-    panel.locator_params(axis="x", nbins=4)
-    title = case.title.replace(": ", f", {kind}\n") + (" (lower is better)" if case.less_is_better else "")
-    panel.set_title(title, fontsize=10, loc="right")
-    panel.xaxis.set_major_formatter(lambda value, _place: f"{value:,.0f}")
-    panel.spines[["top", "right"]].set_visible(False)
+    """Write the chart as SVG, with one panel for each table of the page."""
+    panels = []
+    for case, kind in product(measured_cases(report), KINDS):
+        bars = [
+            chart.Bar(each.label, each.figure.value, each.key != OURS, (each.figure.minimum, each.figure.maximum))
+            for each in standings(case, report["cases"][case.name]["rows"], kind)
+        ]
+        title = case.title.replace(": ", f", {kind}: ") + (" (lower is better)" if case.less_is_better else "")
+        panels.append(chart.Panel(title, bars))
+    Path(f"{stem}.svg").write_text(chart.as_svg(panels), encoding="utf-8")
 
 
 # If the output file contains these two markers, ``--write`` replaces only the text between them.

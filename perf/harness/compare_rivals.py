@@ -22,8 +22,9 @@ from collections.abc import Awaitable, Callable, Coroutine
 from pathlib import Path
 from typing import Any
 
-from harness.runner import TCP, TLS, UNIX, Channel, Job, Role, Stopwatch, latency_values, run_on_loop
+from harness.launcher import TCP, TLS, UNIX, Channel, Job, Role, roles_of, run_on_loop
 from harness.servers import SERVERS, free_port
+from harness.usage import Stopwatch, latency_values
 
 # -- the adapter interface ---------------------------------------------------------------------------------------------
 
@@ -703,16 +704,7 @@ async def request_many(adapter: Adapter, channel: Channel, job: Job) -> None:
     await adapter.request_all(bytes(job.size), job.warmup)
     watch = Stopwatch()
     answered = await adapter.request_all(bytes(job.size), job.count)
-    elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
-    channel.tell(sent=job.count, received=answered, elapsed_s=elapsed_s, **watch.values())
+    channel.tell(sent=job.count, received=answered, elapsed_s=watch.elapsed_s, **watch.values())
 
 
-ROLES: dict[str, Role] = {
-    "rival.receive": receive,
-    "rival.send": send,
-    "rival.publish": publish,
-    "rival.subscribe": subscribe,
-    "rival.echo": echo,
-    "rival.request_one": request_one,
-    "rival.request_many": request_many,
-}
+ROLES = roles_of("rival", receive, send, publish, subscribe, echo, request_one, request_many)

@@ -15,9 +15,8 @@ import tempfile
 import threading
 from pathlib import Path
 
-from clients import System, Values, first_line, serving
-
-from harness.runner import SideFailed
+from harness.launcher import SideFailed
+from harness.programs import Samples, System, first_line, running_node
 
 TIMEOUT_S = 300
 IN_FLIGHT = (1, 100)  # how many tasks publish at a time, each of which waits for its event to be stored
@@ -114,7 +113,7 @@ AS_NODES = (ZMESH_PUBLISHER % 'zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="s
 AS_CLIENTS = (ZMESH_PUBLISHER % "zmesh.AsyncClient()", ZMESH_LOOP)
 
 
-def measure_durable(systems: list[System], value: str, count: int, runs: int, values: Values) -> None:
+def measure_durable(systems: list[System], value: str, count: int, runs: int, values: Samples) -> None:
     """Add the runs of each case to ``values``. ``systems`` has zmesh, and perhaps NATS. ``value`` defines the event."""
     zmesh, *rivals = systems
     for in_flight in IN_FLIGHT * runs:
@@ -130,7 +129,7 @@ def measure_durable(systems: list[System], value: str, count: int, runs: int, va
                 (directory / "bytecode").symlink_to(zmesh.directory / "bytecode")
                 system = zmesh._replace(directory=directory)
                 if programs is AS_CLIENTS:
-                    stack.enter_context(serving(system, '"banner"', "-m", "zmesh.tools.node", "--json"))
+                    stack.enter_context(running_node(system.start))
                 rates = {zmesh.name: _rate(system, value, programs, *arguments), **theirs}
             for name, rate in rates.items():
                 values[f"zmesh as {arrangement}, {in_flight} in flight: durable events per second"][name].append(rate)

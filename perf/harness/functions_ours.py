@@ -14,8 +14,8 @@ from numpy.typing import NDArray
 
 import zmesh
 from harness.functions_rivals import ASYNC, MAX_CHARS, TEXT, Summary, calls_per_second, report_rates
+from harness.launcher import START_S, Channel, Job, roles_of
 from harness.mesh import announce, config_of, side, timed
-from harness.runner import START_S, Channel, Job, Role
 
 # -- the comparison with other systems ---------------------------------------------------------------------------------
 
@@ -263,11 +263,4 @@ async def call_map(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> N
     channel.tell(took_s=took_s, times_the_best=took_s / best_s)
 
 
-ROLES: dict[str, Role] = {
-    "zmesh.serve": serve,
-    "zmesh.call": call,
-    "costs.serve": serve_costs,
-    "costs.call": call_costs,
-    "map.work": work,
-    "map.call": call_map,
-}
+ROLES = roles_of("zmesh", serve, call, serve_costs, call_costs, work, call_map)

@@ -23,7 +23,7 @@ from typing import Any
 import msgspec
 
 from harness.compare_rivals import REQUEST_TIMEOUT_S, client_tls_context, library
-from harness.runner import Channel, Job, Role, run_on_loop
+from harness.launcher import Channel, Job, Role, run_on_loop
 from harness.servers import SERVERS, free_port
 
 # These values of ``job.pattern`` select whether the server runs an ``async def`` or a plain ``def``.

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import argparse
-import importlib.metadata
-import sys
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
-from tempfile import TemporaryDirectory
 
 from harness.compare_run import NO_RIVAL, install, made_identity, serving, versions
 from harness.functions_ours import ACTOR_CASES, BY_ID, BY_NAME_TO_FOUR, COSTS, LARGE, MANY, ONE, READ_ONLY, WITH_ARRAY
 from harness.functions_rivals import ASYNC, IN_FLIGHT, PLAIN
-from harness.rivals import RivalMissing
-from harness.runner import OURS, RUN_S, TLS, UNIX, Contender, Goal, Job, Process, Results, benchmark_parser, loop_names
-from harness.servers import SERVERS, ServerMissing, fetched, from_pypi
+from harness.launcher import RUN_S, TLS, UNIX, Group, Job, Process
+from harness.runner import OURS, Contender, Goal, Results, benchmark_parser, loop_names, rounds
+from harness.servers import fetched, from_pypi, versions_in
 
 MAP, MAP_CALLS = "map/24", 24
 # Each throughput measurement has a warm-up phase and a measured phase of these lengths.
@@ -44,40 +42,33 @@ def fetch(rival: str) -> str:
     if rival == "grpc":
         install("grpcio")
         fetched("protobuf", "google/protobuf/__init__.py", from_pypi("protobuf"))
-        return f"{versions('grpcio')}, {_versions_in('protobuf', 'protobuf')}"
+        return f"{versions('grpcio')}, {versions_in('protobuf', 'protobuf')}"
     fetched("fastapi", "fastapi/__init__.py", from_pypi(*WEB, with_dependencies=True))
-    return _versions_in("fastapi", *WEB[:-1], "pydantic")
+    return versions_in("fastapi", *WEB[:-1], "pydantic")
 
 
-def _versions_in(directory: str, *names: str) -> str:
-    found = {each.name: each.version for each in importlib.metadata.distributions(path=[str(SERVERS / directory)])}
-    return ", ".join(f"{name} {found[name]}" for name in names)
-
-
-def _start(stack: ExitStack, first: Job, *others: Job) -> Process:
-    """Start processes in one home directory, each after the previous one is ready. Return the last process."""
-    home = stack.enter_context(TemporaryDirectory(prefix="zmesh-perf-"))
-    last = stack.enter_context(Process(first.at_home(home)))
-    for job in others:
-        last = stack.enter_context(Process(job.at_home(home).towards(last.ask())))
-    return last
+@contextmanager
+def _calling(*jobs: Job) -> Iterator[Process]:
+    """Start the serving processes, and yield the last process, which calls them."""
+    with Group() as group:
+        for job in jobs[:-1]:
+            group.start(job)
+        yield group.launch(jobs[-1])
 
 
 def measure_costs(results: Results, case: str, scale: float, loop: str) -> None:
     """Measure each kind of call that ``COSTS[case]`` lists, with one server process and one calling process."""
     in_flight, count, kinds = COSTS[case]
-    job = partial(Job, count=max(in_flight, int(count * scale)), size=0, warmup=0, pattern=case, loop=loop)
-    with ExitStack() as stack:
-        calling = _start(stack, job("costs.serve"), job("costs.call", in_flight=in_flight))
+    job = partial(Job, count=max(in_flight, int(count * scale)), pattern=case, loop=loop)
+    with _calling(job("zmesh.serve_costs"), job("zmesh.call_costs", in_flight=in_flight)) as calling:
         for kind in kinds:
             results.add(case, Contender(OURS, f"{kind}, {loop}", dict, loop), calling.ask(RUN_S))
 
 
 def measure_map(results: Results, case: str, scale: float, loop: str) -> None:
     """Measure one call of ``map``. The caller and the two workers each run in their own process."""
-    job = partial(Job, count=max(2, int(MAP_CALLS * scale)), size=0, warmup=0, loop=loop)
-    with ExitStack() as stack:
-        calling = _start(stack, job("map.work"), job("map.work", number=1), job("map.call", number=2))
+    job = partial(Job, count=max(2, int(MAP_CALLS * scale)), loop=loop)
+    with _calling(job("zmesh.work"), job("zmesh.work", number=1), job("zmesh.call_map", number=2)) as calling:
         results.add(case, Contender(OURS, loop, dict, loop), calling.ask(RUN_S))
 
 
@@ -86,7 +77,7 @@ def measure_rates(results: Results, system: str, job: Job) -> None:
     contender = Contender(system, f"{system},{job.transport},{job.loop}", dict, job.loop, job.transport)
     with ExitStack() as stack:
         job = replace(job, address=stack.enter_context(serving("nats-py", job)) if system == "nats" else "")
-        calling = _start(stack, replace(job, role=f"{system}.serve"), replace(job, role=f"{system}.call"))
+        calling = stack.enter_context(_calling(*(replace(job, role=f"{system}.{role}") for role in ("serve", "call"))))
         for in_flight in IN_FLIGHT:
             results.add(f"{job.pattern}/{in_flight}", contender, calling.ask(RUN_S))
         if system == OURS:
@@ -107,9 +98,8 @@ def compare(results: Results, options: argparse.Namespace) -> None:
         base = Job("", int(MEASURED_MS * options.scale), 0, int(WARMUP_MS * options.scale), server_key=identity)
         for form in dict.fromkeys(case.partition("/")[0] for case in wanted):
             systems = [(OURS, TLS), *((rival, TLS) for rival in rivals if form in FORMS[rival]), (OURS, UNIX)]
-            for number in range(options.runs):
-                first = number % len(systems)
-                for system, transport in (*systems[first:], *systems[:first]):
+            for systems_in_turn in rounds(systems, options.runs):
+                for system, transport in systems_in_turn:
                     for loop in loop_names(options.loop):
                         measure_rates(results, system, replace(base, pattern=form, transport=transport, loop=loop))
             for case in wanted:
@@ -128,8 +118,5 @@ def run(argv: list[str], description: str) -> int:
             for loop in loop_names(options.loop) * options.runs:
                 measure(results, case, options.scale, loop)
             results.print_case(case)
-    try:
-        compare(results, options)
-    except (RivalMissing, ServerMissing) as error:
-        sys.exit(f"{sys.argv[0]}: {error}. Select other systems with --rival, or pass --rival {NO_RIVAL}")
+    compare(results, options)
     return results.finish()

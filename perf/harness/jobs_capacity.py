@@ -21,8 +21,10 @@ from typing import NamedTuple
 from harness.jobs_loads import END_TIMES_VARIABLE, JOBS_BY_LOAD, end_times
 from harness.jobs_nodes import Nodes, order
 from harness.jobs_rivals import redis
-from harness.runner import CURVE, OURS, RUN_S, Job, Measured, Process, SideFailed
+from harness.launcher import CURVE, RUN_S, Group, Job, Process, SideFailed
+from harness.runner import OURS, Measured
 from harness.servers import free_port
+from harness.usage import cpu_s, loopback_bytes
 
 FEW_WORKERS = 4
 MANY_WORKERS = 32
@@ -48,10 +50,6 @@ class Usage(NamedTuple):
     wire_bytes: float
 
 
-def _loopback_bytes() -> int:
-    return int(Path("/proc/net/dev").read_text().split(" lo:")[1].split()[0])
-
-
 def _children_cpu_s() -> float:
     """The CPU time of all running child processes, which are the servers, the workers and the caller."""
     tasks = Path("/proc").glob("[0-9]*/stat")
@@ -62,8 +60,7 @@ def _children_cpu_s() -> float:
         except OSError:
             continue
         if parent == os.getpid():
-            # This is the clock id that clock_getcpuclockid(3) returns on Linux. Python does not offer that function.
-            total_s += time.clock_gettime(~int(stat.parent.name) << 3 | 2)
+            total_s += cpu_s(int(stat.parent.name))
     return total_s
 
 
@@ -71,14 +68,14 @@ class Meter:
     """Measures the CPU time and the traffic since its creation."""
 
     def __init__(self) -> None:
-        self._start = Usage(_children_cpu_s(), _loopback_bytes())
+        self._start = Usage(_children_cpu_s(), loopback_bytes())
         self._started_at = time.monotonic()
 
     def read(self, idle_per_second: Usage) -> Usage:
         elapsed_s = time.monotonic() - self._started_at
         return Usage(
             _children_cpu_s() - self._start.cpu_s - idle_per_second.cpu_s * elapsed_s,
-            _loopback_bytes() - self._start.wire_bytes - idle_per_second.wire_bytes * elapsed_s,
+            loopback_bytes() - self._start.wire_bytes - idle_per_second.wire_bytes * elapsed_s,
         )
 
 
@@ -136,12 +133,11 @@ def _start_celery(stack: ExitStack, workers: int) -> Process:
     """Start Redis, the workers, and a process that spawns jobs. Return that process."""
     port = free_port()
     stack.enter_context(redis(Path(stack.enter_context(TemporaryDirectory(prefix="zmesh-"))), port))
-    job = Job("celery.work_on_loads", workers, 0, 0, address=f"redis://127.0.0.1:{port}")
-    processes = [stack.enter_context(Process(job.numbered(number))) for number in range(workers)]
-    for process in processes:
-        stack.callback(process.kill)
+    group = stack.enter_context(Group(ends_by_kill=True))
+    job = Job("celery.work_on_loads", workers, address=f"redis://127.0.0.1:{port}")
+    for process in [group.launch(job.numbered(number)) for number in range(workers)]:
         process.ask(RUN_S)
-    return stack.enter_context(Process(replace(job, role="celery.spawn_loads")))
+    return group.launch(replace(job, role="celery.spawn_loads"))
 
 
 def _costs_by_load(system: str, workers: int, loop: str, scale: float) -> dict[str, dict[str, float]]:
@@ -195,9 +191,9 @@ def measure_copies(loop: str, scale: float) -> Measured:
         nodes = Nodes(stack, loop, 3, 2, CURVE)
         worker, caller = nodes.all[-2:]
         order(worker, "serve unlimited")
-        before = _loopback_bytes()
+        before = loopback_bytes()
         _run_jobs(caller, f"queue_tasks unlimited {jobs} 0 {LARGE_VALUE_BYTES}", jobs)
-        return {"copies_per_link": (_loopback_bytes() - before) / (4 * jobs * LARGE_VALUE_BYTES)}
+        return {"copies_per_link": (loopback_bytes() - before) / (4 * jobs * LARGE_VALUE_BYTES)}
 
 
 def _start_queue(stack: ExitStack, loop: str, jobs: int) -> tuple[Process, Process]:

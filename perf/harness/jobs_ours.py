@@ -7,14 +7,14 @@ import os
 import resource
 import time
 from collections.abc import Awaitable, Callable
-from pathlib import Path
 from typing import Any
 
 import zmesh
 from harness import jobs_rivals
 from harness.jobs_loads import SLOW_RATE, record_end, spawn_load
-from harness.mesh import config_of
-from harness.runner import Channel, Job, Role, latency_values, run_on_loop
+from harness.launcher import Channel, Job, roles_of
+from harness.mesh import announce, config_of, side_with
+from harness.usage import latency_values, memory_kib
 from zmesh.functions.jobs.workers.claim_request import ClaimRequest
 
 # This many jobs run concurrently while the CPU time per step is measured.
@@ -119,10 +119,8 @@ class Commands:
         return {"leader": status.leader}
 
     async def usage(self) -> dict[str, float]:
-        pages = int(Path("/proc/self/statm").read_text().split()[1])  # noqa: ASYNC240  # /proc does not block.
         return {
-            "cpu_us": time.process_time() * 1e6,
-            "megabytes": pages * os.sysconf("SC_PAGE_SIZE") / 1e6,
+            "megabytes": memory_kib(os.getpid(), "VmRSS") * 1024 / 1e6,
             "peak_megabytes": resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024 / 1e6,
             "failed_claims": self._failed_claims,
         }
@@ -238,22 +236,18 @@ async def _many(call: Callable[[int], Awaitable[Any]], count: int) -> list[Any]:
     return results
 
 
-async def _execute_commands(channel: Channel, job: Job) -> None:
-    config = config_of(job, f"side-{job.number}").with_changes(voter=job.pattern == "voter")
-    async with zmesh.AgentNetwork(config) as network:
-        commands = Commands(network)
-        channel.tell(address=network.info().addresses[0])
-        while words := (await channel.next_command()).split():
-            channel.tell(**await getattr(commands, words[0])(*words[1:]) or {})
+@side_with(lambda job: config_of(job, f"side-{job.number}").with_changes(voter=job.pattern == "voter"))
+async def node(network: zmesh.AgentNetwork, channel: Channel, _job: Job) -> None:
+    commands = Commands(network)
+    announce(network, channel)
+    while words := (await channel.next_command()).split():
+        channel.tell(**await getattr(commands, words[0])(*words[1:]) or {})
 
 
-def _spawn(channel: Channel, job: Job) -> None:
+def spawn(channel: Channel, job: Job) -> None:
     with zmesh.connect(config_of(job, "spawner")) as mesh:
         remote = mesh.remote(began_ns)
         jobs_rivals.report_rate_and_latency(lambda: remote.spawn().result, channel, job)
 
 
-ROLES: dict[str, Role] = {
-    "zmesh.node": lambda channel, job: run_on_loop(job.loop, _execute_commands(channel, job)),
-    "zmesh.spawn": _spawn,
-}
+ROLES = roles_of("zmesh", node, spawn)

@@ -23,9 +23,10 @@ from pathlib import Path
 from typing import Any
 
 from harness.jobs_loads import SLOW_RATE, record_end, spawn_load
-from harness.rivals import RIVALS, RivalMissing
-from harness.runner import START_S, Channel, Job, Role, latency_values
-from harness.servers import SERVERS
+from harness.launcher import START_S, Channel, Job, Role
+from harness.rivals import RIVALS
+from harness.servers import SERVERS, ServerMissing
+from harness.usage import latency_values
 
 THREADS = 16  # client threads that submit jobs
 # DBOS polls its queue at this interval, instead of its default of 1 s.
@@ -79,7 +80,7 @@ def _server(command: list[Any], socket: Path, stop: int, **options: Any) -> Iter
             deadline = time.monotonic() + START_S
             while not socket.exists():
                 if server.poll() is not None or time.monotonic() > deadline:
-                    raise RivalMissing(f"{command[0]} does not serve")
+                    raise ServerMissing(f"{command[0]} does not serve")
                 time.sleep(0.05)
             yield
         finally:
@@ -90,10 +91,10 @@ def _server(command: list[Any], socket: Path, stop: int, **options: Any) -> Iter
 
 
 def postgres_programs() -> Path:
-    """Return the directory of PostgreSQL's programs. Raises ``RivalMissing``."""
+    """Return the directory of PostgreSQL's programs. Raises ``ServerMissing``."""
     found = shutil.which("initdb") or next(Path("/usr/lib/postgresql").glob("*/bin/initdb"), None)
     if found is None:
-        raise RivalMissing("DBOS needs PostgreSQL's initdb and postgres (Debian: apt-get install postgresql)")
+        raise ServerMissing("DBOS needs PostgreSQL's initdb and postgres (Debian: apt-get install postgresql)")
     return Path(found).resolve().parent
 
 

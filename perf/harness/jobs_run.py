@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import argparse
-import importlib.metadata
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -20,21 +18,9 @@ from harness.jobs_loads import JOBS_BY_LOAD
 from harness.jobs_nodes import Nodes, order
 from harness.jobs_ours import AT_ONCE
 from harness.jobs_rivals import postgres, postgres_programs, redis
-from harness.rivals import RivalMissing
-from harness.runner import (
-    OURS,
-    RUN_S,
-    Contender,
-    Goal,
-    Job,
-    Measured,
-    Process,
-    Results,
-    SideFailed,
-    benchmark_parser,
-    loop_names,
-)
-from harness.servers import SERVERS, ServerMissing, fetched, from_pypi
+from harness.launcher import RUN_S, Job, Process, SideFailed
+from harness.runner import OURS, Contender, Goal, Measured, Results, benchmark_parser, loop_names, rounds
+from harness.servers import fetched, from_pypi, versions_in
 
 RATE, START = "rate", "start"
 JOBS, STARTS, STEPS = 3200, 100, 200
@@ -235,7 +221,7 @@ def measure_system(system: str, variant: str, loop: str, scale: float) -> tuple[
         else:
             home = Path(stack.enter_context(TemporaryDirectory(prefix="zmesh-")))
             address = stack.enter_context(postgres(home) if system == "dbos" else redis(home))
-            job = Job(f"{system}.work", 0, 0, 0, pattern=variant, address=address)
+            job = Job(f"{system}.work", pattern=variant, address=address)
             worker = stack.enter_context(Process(job))
             worker.ask()
             if system == "celery":
@@ -254,8 +240,7 @@ def _end_with_children(worker: Process) -> None:
 def fetch(rival: str) -> str:
     """Download a competing job queue if necessary, and return the versions of its packages as one string."""
     fetched(rival, f"{rival}/__init__.py", from_pypi(*PACKAGES[rival], with_dependencies=True))
-    found = {each.name: each.version for each in importlib.metadata.distributions(path=[str(SERVERS / rival)])}
-    versions = [f"{name} {found[name]}" for name in PACKAGES[rival]]
+    versions = [versions_in(rival, *PACKAGES[rival])]
     if rival == "dbos":
         versions.append(subprocess.check_output([postgres_programs() / "postgres", "--version"], text=True).strip())
     return ", ".join(versions)
@@ -268,9 +253,8 @@ def compare(results: Results, options: argparse.Namespace, loop: str) -> None:
     print("", *map(fetch, rivals), sep="\n")
     systems = [(OURS, "1"), *[("dbos", "queue")] * ("dbos" in rivals), (OURS, "3")]
     systems += [("celery", pool) for pool in POOLS if "celery" in rivals]
-    for number in range(options.runs if wanted else 0):
-        first = number % len(systems)
-        for system, variant in (*systems[first:], *systems[:first]):
+    for systems_in_turn in rounds(systems, options.runs if wanted else 0):
+        for system, variant in systems_in_turn:
             name = f"{system},{variant}{'-voters' if system == OURS else ''}"
             for case, measured in zip((RATE, START), measure_system(system, variant, loop, options.scale), strict=True):
                 results.add(case, Contender(system, name, dict), measured)
@@ -303,11 +287,8 @@ def run(argv: list[str], description: str) -> int:
     parser.add_argument("--rival", action="append", choices=[*PACKAGES, "none"], help="default: all; may be repeated")
     options = parser.parse_args(argv)
     results, loop = Results(GOALS, options), loop_names(options.loop)[0]
-    try:
-        compare(results, options, loop)
-        compare_workers(results, options, loop)
-    except (RivalMissing, ServerMissing) as error:
-        sys.exit(f"{sys.argv[0]}: {error}. Select other systems with --rival, or pass --rival none")
+    compare(results, options, loop)
+    compare_workers(results, options, loop)
     cases: dict[str, Callable[[str, float], Measured]] = {
         "step/1": partial(measure_steps, 1),
         "step/3": partial(measure_steps, 3),
@@ -324,8 +305,5 @@ def run(argv: list[str], description: str) -> int:
         **{f"tenfold/{what}": partial(measure_tenfold, what) for what in TENFOLD},
     }
     for case, measure in cases.items():
-        if results.wants(case):
-            for _ in range(options.runs):
-                results.add(case, Contender(OURS, loop, dict, loop), measure(loop, options.scale))
-            results.print_case(case)
+        results.measure(case, [Contender(OURS, loop, partial(measure, loop, options.scale), loop)])
     return results.finish()

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import zmesh
-from harness.runner import (
+from harness.launcher import (
     BATCH_REQUESTS,
     CURVE,
     STALL_S,
@@ -31,11 +31,11 @@ from harness.runner import (
     Channel,
     Job,
     Role,
-    Stopwatch,
     done_or_stalled,
-    latency_values,
+    roles_of,
     run_on_loop,
 )
+from harness.usage import Stopwatch, latency_values
 
 # These are agent ids. One benchmark process listens for connections, and its agent has the id ``LISTENING``. The other
 # processes connect to it, and their agents are numbered from ``CONNECTING``.
@@ -56,16 +56,6 @@ NODE_MODULES = (
 Side = Callable[[zmesh.AgentNetwork, Channel, Job], Coroutine[Any, Any, None]]
 
 
-def side(main: Side) -> Role:
-    """Turn ``main`` into the entry point of a child process. The child starts a node, and passes it to ``main``."""
-
-    @functools.wraps(main)
-    def play(channel: Channel, job: Job) -> None:
-        run_on_loop(job.loop, _joined(main, channel, job))
-
-    return play
-
-
 def config_of(job: Job, node_id: str) -> zmesh.NetworkConfig:
     """Return the settings for a benchmark node that uses ``job.transport``."""
     return zmesh.NetworkConfig(
@@ -80,9 +70,24 @@ def config_of(job: Job, node_id: str) -> zmesh.NetworkConfig:
     )
 
 
-async def _joined(main: Side, channel: Channel, job: Job) -> None:
-    async with zmesh.AgentNetwork(config_of(job, f"side-{job.number}" if job.address else "listening")) as network:
-        await main(network, channel, job)
+def side_with(configure: Callable[[Job], zmesh.NetworkConfig]) -> Callable[[Side], Role]:
+    """Return a decorator that makes a role of a coroutine function. The role starts a node, and passes it on."""
+
+    def decorate(main: Side) -> Role:
+        async def joined(channel: Channel, job: Job) -> None:
+            async with zmesh.AgentNetwork(configure(job)) as network:
+                await main(network, channel, job)
+
+        @functools.wraps(main)
+        def play(channel: Channel, job: Job) -> None:
+            run_on_loop(job.loop, joined(channel, job))
+
+        return play
+
+    return decorate
+
+
+side = side_with(lambda job: config_of(job, f"side-{job.number}" if job.address else "listening"))
 
 
 # -- checking the transport --------------------------------------------------------------------------------------------
@@ -239,6 +244,13 @@ def announce(network: zmesh.AgentNetwork, channel: Channel) -> None:
     channel.tell(address=network.info().addresses[0])
 
 
+async def ready_agent(network: zmesh.AgentNetwork, peer: int = LISTENING, own: int = CONNECTING) -> zmesh.Agent:
+    """Register the agent ``own``, and return it once this node knows the agent ``peer``."""
+    agent = await network.register_agent(own)
+    await network.registry.wait_for_agent(peer, timeout_s=START_S)
+    return agent
+
+
 def policy_of(rules: int) -> bytes:
     """Return a policy with ``rules`` rules, the last of which lets both processes send to each other."""
     others = "".join(f'[team-{n}]\nroles = ["team-{n}"]\nmay.publish-to = ["team.{n}.>"]\n' for n in range(1, rules))
@@ -258,8 +270,7 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 @side
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Send one-way messages, and wait until the last is acknowledged."""
-    agent = await network.register_agent(CONNECTING)
-    await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
+    agent = await ready_agent(network)
     if job.rules:
         await network.apply_policy(policy_of(job.rules), timeout_s=START_S)
     await send_all(network, agent, LISTENING, channel, job)
@@ -337,8 +348,7 @@ async def echo(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 @side
 async def request_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Measure the latency of one request at a time."""
-    agent = await network.register_agent(CONNECTING)
-    await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
+    agent = await ready_agent(network)
     await _round_trips(agent, job, job.warmup)
     async with timed(network, job.transport) as watch:
         samples_ns = await _round_trips(agent, job, job.count)
@@ -359,12 +369,11 @@ async def _round_trips(agent: zmesh.Agent, job: Job, count: int) -> list[int]:
 @side
 async def request_many(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Measure the throughput of ``job.in_flight`` tasks, each of which awaits one request at a time."""
-    agent = await network.register_agent(CONNECTING)
-    await network.registry.wait_for_agent(LISTENING, timeout_s=START_S)
+    agent = await ready_agent(network)
     await _request_all(agent, job, job.warmup)
     async with timed(network, job.transport) as watch:
         sent, answered = await _request_all(agent, job, job.count)
-        elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+        elapsed_s = watch.elapsed_s
     channel.tell(sent=sent, received=answered, elapsed_s=elapsed_s, **watch.values())
 
 
@@ -388,12 +397,4 @@ async def _request_all(agent: zmesh.Agent, job: Job, count: int) -> tuple[int, i
     return sent, sent - lost
 
 
-ROLES: dict[str, Role] = {
-    "zmesh.receive": receive,
-    "zmesh.send": send,
-    "zmesh.publish": publish,
-    "zmesh.subscribe": subscribe,
-    "zmesh.echo": echo,
-    "zmesh.request_one": request_one,
-    "zmesh.request_many": request_many,
-}
+ROLES = roles_of("zmesh", receive, send, publish, subscribe, echo, request_one, request_many)

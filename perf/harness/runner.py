@@ -1,320 +1,31 @@
-"""Starts the processes of a benchmark, and reports their measurements. All scripts use these terms:
+"""Parses a benchmark's options, runs its cases, and reports the results. All scripts use these terms:
 
 - A *case* is one workload, such as ``one-way/64``.
 - A *contender* is a system in one configuration. A *rival* is a system other than zmesh.
 - A *run* measures one contender once, and a *round* has one run of every contender.
-- A *side* is a child process of a run, such as the sender or the receiver.
-- A *role* is the function that a side executes, and a ``Job`` holds its parameters.
 
-The script starts each side by running itself with the hidden option ``--role JOB``, or by forking (see ``forking``).
-The script controls the sides over pipes, so the network carries only the measured messages. All local processes share
-``time.monotonic_ns``, so a sender's timestamp can be subtracted from a receiver's.
+``launcher.py`` starts the processes of a run.
 """
 
 from __future__ import annotations
 
 import argparse
-import asyncio
-import contextlib
-import gc
 import importlib.util
-import io
+import itertools
 import json
 import math
-import multiprocessing
 import os
-import select
+import re
 import signal
 import statistics
-import subprocess
 import sys
-import time
-import weakref
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Final, NoReturn, Self, TypeVar, cast
+from typing import NoReturn, TypeVar
 
-# After this long without a message, the run ends, and the remaining messages count as lost.
-STALL_S = 15.0
-# This is the timeout for the measured part of a run.
-RUN_S = 120.0
-# This is the timeout for starting, connecting and warming up. It allows for a busy machine.
-START_S = 60.0
-BATCH_BYTES = 64 * 1024
-BATCH_REQUESTS = 5  # requests that a task sends between two checks of the time limit
-ROLE_FLAG = "--role"
-
-Values = Mapping[str, float | str]
-T = TypeVar("T")
-
-# These are the transports that a benchmark can use. With UNIX, large payloads may go through shared memory.
-UNIX, TCP, TLS, CURVE = "unix", "tcp", "tls", "curve"
-ENCRYPTED: Final = (TLS, CURVE)
-# These are the transports that zmesh supports. It has no unencrypted TCP.
-TRANSPORTS: Final = (UNIX, TLS, CURVE)
-
-
-class SideFailed(Exception):
-    """A child process exited or timed out before it sent the expected report."""
-
-
-@dataclass(frozen=True, slots=True)
-class Job:
-    """The parameters of one child process of one run. This class is unrelated to ``zmesh.Job``."""
-
-    role: str
-    count: int  # messages or requests that are measured
-    # This is the payload size in bytes. Warm-up messages are one byte shorter, so that receivers can recognize them.
-    size: int
-    warmup: int  # messages or requests before the clock starts
-    in_flight: int = 1  # requests open at a time
-    subscribers: int = 0
-    # This is the number of rules in the access policy, or 0 for no policy.
-    rules: int = 0
-    number: int = 0  # the index among the processes with the same ``role``
-    # This selects the workload, if the process can run more than one.
-    pattern: str = ""
-    transport: str = UNIX
-    loop: str = ""  # "uvloop", "asyncio", or "" for a process without an event loop
-    home: str = ""  # the home directory that the zmesh processes share
-    listen: str = "tcp://127.0.0.1:0"
-    address: str = ""  # where the other process listens
-    server_key: str = ""
-    # The sender stops after this many seconds, even if it has not sent ``count`` messages. 0 means no limit.
-    duration_s: float = 0.0
-
-    def batches(self, count: int, batch: int = 0) -> Iterator[int]:
-        """Split ``count`` operations into batches, and stop early after ``duration_s``.
-
-        The clock is read only between batches. By default, a batch has ``BATCH_BYTES`` of payload.
-        """
-        batch = (batch or max(2, BATCH_BYTES // max(self.size, 1))) if self.duration_s else count
-        deadline = time.monotonic() + self.duration_s
-        while count > 0:
-            yield min(batch, count)
-            count -= batch
-            if time.monotonic() >= deadline:
-                return
-
-    def at_home(self, home: str) -> Job:
-        return replace(self, home=home)
-
-    def numbered(self, number: int) -> Job:
-        return replace(self, number=number)
-
-    def shares(self, count: int) -> list[int]:
-        """Divide ``count`` requests evenly among ``in_flight`` tasks."""
-        each, rest = divmod(count, self.in_flight)
-        return [each + (index < rest) for index in range(self.in_flight)]
-
-    def towards(self, peer: Values) -> Job:
-        """Return a copy of these parameters with the address and server key from ``peer``."""
-        return replace(self, address=str(peer["address"]), server_key=str(peer.get("server_key", "")))
-
-
-class Channel:
-    """A child process's connection to the benchmark script.
-
-    Reports are sent on standard output, so ``print`` is redirected to standard error.
-    """
-
-    def __init__(self) -> None:
-        self._out = os.fdopen(os.dup(1), "w", buffering=1)
-        os.dup2(2, 1)
-
-    def tell(self, **values: float | str) -> None:
-        """Send a report to the script, as one line of JSON."""
-        self._out.write(json.dumps(values) + "\n")
-
-    def wait(self) -> None:
-        """Block until the script says to continue. Exit if the script is gone."""
-        if not sys.stdin.readline():
-            raise SystemExit("the benchmark script that started this side is gone")
-
-    def told_within(self, seconds: float) -> bool:
-        """Wait up to ``seconds``, and return whether the script has said to continue."""
-        ready = bool(select.select([sys.stdin], [], [], seconds)[0])
-        if ready:
-            self.wait()
-        return ready
-
-    async def wait_async(self) -> None:
-        """Wait until the script says to continue, without blocking the event loop."""
-        await asyncio.get_running_loop().run_in_executor(None, self.wait)
-
-    async def next_command(self) -> str:
-        """Return the script's next command, or "" when the script ends this process."""
-        return await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
-
-    async def until_ended(self) -> None:
-        """Wait until the script stops this process. Exiting earlier could leave received messages unacknowledged."""
-        await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
-
-
-Role = Callable[[Channel, Job], None]
-
-
-class _ForkedSide:
-    """A forked child process, with the part of the ``subprocess.Popen`` interface that ``Process`` uses."""
-
-    def __init__(self, role: Role, job: Job) -> None:
-        child_input, stdin = os.pipe()
-        stdout, child_output = os.pipe()
-        self.stdin = os.fdopen(stdin, "wb", 0)
-        self.stdout = os.fdopen(stdout, "rb", 0)
-        _script_ends.update((self.stdin, self.stdout))
-
-        def play() -> None:
-            # The fork has inherited the parent's ends of all pipes. Close them, or no child would ever get EOF on
-            # stdin.
-            for pipe in _script_ends:
-                pipe.close()
-            signal.signal(signal.SIGINT, signal.SIG_DFL)
-            sys.stdin = os.fdopen(child_input)
-            os.dup2(child_output, 1)
-            role(Channel(), job)
-
-        self._process = multiprocessing.get_context("fork").Process(target=play, name=job.role)
-        self._process.start()
-        self.pid = cast("int", self._process.pid)
-        os.close(child_input)
-        os.close(child_output)
-
-    def poll(self) -> int | None:
-        return self._process.exitcode
-
-    def wait(self, timeout: float | None = None) -> int:
-        self._process.join(timeout)
-        if self._process.exitcode is None:
-            raise subprocess.TimeoutExpired(self._process.name, timeout or 0)
-        return self._process.exitcode
-
-    def send_signal(self, number: int) -> None:
-        if self.poll() is None:
-            os.kill(self.pid, number)
-
-    def kill(self) -> None:
-        self._process.kill()
-
-
-_forked_roles: dict[str, Role] = {}
-_script_ends: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
-
-
-@contextlib.contextmanager
-def forking(roles: Mapping[str, Role], modules: Iterable[str]) -> Iterator[None]:
-    """Within the ``with`` block, start the child processes for ``roles`` by forking.
-
-    Forking is much faster than starting a new interpreter. ``modules`` are imported first, so children inherit them.
-    """
-    for module in modules:
-        with contextlib.suppress(ImportError):
-            importlib.import_module(module)
-    _forked_roles.update(roles)
-    # Without this, garbage collection in a forked child would write to the shared memory pages, and so copy them.
-    gc.freeze()
-    try:
-        yield
-    finally:
-        gc.unfreeze()
-        _forked_roles.clear()
-
-
-class Process:
-    """The script's handle to a child process.
-
-    Leaving the ``with`` block closes the child's standard input, and kills the child if it does not exit.
-    """
-
-    def __init__(self, job: Job, inside: Sequence[str] = ()) -> None:
-        """Start the child process. ``inside`` is a command prefix, such as ``ip netns exec NAME``."""
-        self._role = job.role
-        self._buffer = b""
-        self._child: subprocess.Popen[bytes] | _ForkedSide
-        if job.role in _forked_roles:
-            self._child = _ForkedSide(_forked_roles[job.role], job)
-            return
-        self._child = subprocess.Popen(
-            [*inside, sys.executable, sys.argv[0], ROLE_FLAG, json.dumps(asdict(job))],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            bufsize=0,
-        )
-
-    def ask(self, timeout_s: float = START_S) -> dict[str, Any]:
-        """Return the child process's next report. Raises ``SideFailed`` if the child process exits or times out."""
-        output = self._child.stdout
-        assert output is not None
-        deadline = time.monotonic() + timeout_s
-        while b"\n" not in self._buffer:
-            if not select.select([output], [], [], max(0.0, deadline - time.monotonic()))[0]:
-                raise SideFailed(f"{self._role} sent no report for {timeout_s:.0f} s")
-            chunk = output.read(65536)
-            if not chunk:
-                raise SideFailed(f"{self._role} ended early with exit code {self._child.wait()}")
-            self._buffer += chunk
-        line, _, self._buffer = self._buffer.partition(b"\n")
-        values: dict[str, Any] = json.loads(line)
-        return values
-
-    def tell(self, command: str = "go") -> None:
-        """Send a command to the child process. The default command tells a waiting child to continue."""
-        assert self._child.stdin is not None
-        try:
-            self._child.stdin.write(f"{command}\n".encode())
-        except BrokenPipeError:
-            raise SideFailed(f"{self._role} ended early with exit code {self._child.wait()}") from None
-
-    @property
-    def pid(self) -> int:
-        return self._child.pid
-
-    @property
-    def is_running(self) -> bool:
-        return self._child.poll() is None
-
-    def signal(self, number: int) -> None:
-        """Send a signal to the child process, unless it has exited."""
-        self._child.send_signal(number)
-
-    def kill(self) -> None:
-        """Kill the child process, and wait for it to exit."""
-        self._child.kill()
-        self._child.wait()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        assert self._child.stdin is not None
-        assert self._child.stdout is not None
-        self._child.stdin.close()
-        try:
-            self._child.wait(timeout=10 if error is None else 0)
-        except subprocess.TimeoutExpired:
-            self._child.kill()
-            self._child.wait()
-        self._child.stdout.close()
-
-
-class Stopwatch:
-    """Measures this process's wall time and CPU time since the stopwatch was created."""
-
-    def __init__(self) -> None:
-        self.started_ns = time.monotonic_ns()
-        self._cpu_started_ns = time.process_time_ns()
-        self._thread_started_ns = time.thread_time_ns()
-
-    def values(self) -> dict[str, float]:
-        """Return the CPU usage so far. A ``cpu_percent`` of 100 means one fully busy core."""
-        cpu_ns = time.process_time_ns() - self._cpu_started_ns
-        thread_cpu_ns = time.thread_time_ns() - self._thread_started_ns
-        percent = 100.0 * cpu_ns / (time.monotonic_ns() - self.started_ns)
-        return {"cpu_percent": percent, "cpu_ns": cpu_ns, "thread_cpu_ns": thread_cpu_ns}
+from harness.launcher import ENCRYPTED, SideFailed
+from harness.servers import ServerMissing
 
 
 def run_script(main: Callable[[list[str]], int]) -> NoReturn:
@@ -323,39 +34,15 @@ def run_script(main: Callable[[list[str]], int]) -> NoReturn:
         sys.exit(main(sys.argv[1:]))
     except SideFailed as error:
         sys.exit(f"{sys.argv[0]}: {error}")
+    except ServerMissing as error:
+        sys.exit(f"{sys.argv[0]}: {error}; leave that system out with --rival (see --help)")
     except KeyboardInterrupt:
         sys.exit(128 + signal.SIGINT)
 
 
-def play_role(argv: list[str], roles: Mapping[str, Role]) -> bool:
-    """If this is a child process, started with ``--role``, run its function from ``roles`` and return True."""
-    if argv[:1] != [ROLE_FLAG]:
-        return False
-    job = Job(**json.loads(argv[1]))
-    roles[job.role](Channel(), job)
-    return True
-
-
-async def done_or_stalled(done: asyncio.Event, progress: Callable[[], int]) -> None:
-    """Wait until ``done`` is set, or until ``progress()`` has not changed for ``STALL_S`` seconds.
-
-    While ``progress()`` is 0, the longer timeout ``START_S`` applies, because the other process may still be starting.
-    """
-    before = -1
-    while not done.is_set() and progress() != before:
-        before = progress()
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(done.wait(), STALL_S if before else START_S)
-
-
-def latency_values(samples_ns: list[int]) -> dict[str, float]:
-    """Return the 50th, 99th and 99.9th percentile of the samples, in microseconds."""
-    ordered = sorted(samples_ns)
-    last = len(ordered) - 1
-    return {
-        f"{name}_us": ordered[min(last, int(len(ordered) * share))] / 1000
-        for name, share in (("p50", 0.50), ("p99", 0.99), ("p999", 0.999))
-    }
+def forward(script: str, *arguments: str) -> NoReturn:
+    """Replace this process with another script, whose path is relative to ``perf/``."""
+    os.execv(sys.executable, [sys.executable, str(Path(__file__).parents[1] / script), *arguments])
 
 
 def loop_names(choice: str | None) -> list[str]:
@@ -366,134 +53,40 @@ def loop_names(choice: str | None) -> list[str]:
     return [choice or ("uvloop" if installed else "asyncio")]
 
 
-def runner_for(name: str) -> asyncio.Runner:
-    if name == "uvloop":
-        import uvloop
-
-        return asyncio.Runner(loop_factory=uvloop.new_event_loop)
-    return asyncio.Runner()
-
-
-def run_on_loop(name: str, main: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine on the event loop called ``name``."""
-    with runner_for(name) as runner:
-        return runner.run(main)
-
-
 # -- results, as a table and as JSON -----------------------------------------------------------------------------------
 
 # A benchmark runs in rounds, and each round measures every system once. The machine's speed varies over time, so
 # systems are compared only within a round. The table shows the median of the per-round ratios.
 
 OURS = "zmesh"
+# A metric's name states its unit. The first pattern that matches applies, and plain counts have no unit.
 UNITS = {
-    "messages_per_second": "1/s",
-    "messages_per_second_receiver": "1/s",
-    "requests_per_second": "1/s",
-    "megabytes_per_second": "MB/s",
-    "lost": "messages",
-    "cpu_percent_sender": "%",
-    "cpu_percent_receiver": "%",
-    "p50_us": "us",
-    "p99_us": "us",
-    "p999_us": "us",
-    "fdatasync_p50_us": "us",
-    "p50_in_fdatasyncs": "x",
-    "p99_in_fdatasyncs": "x",
-    "p50_s": "s",
-    "p99_s": "s",
-    "max_s": "s",
-    "agreed_s": "s",
-    "told_s": "s",
-    "started_s": "s",
-    "answered_s": "s",
-    "cpu_ms_per_node": "ms",
-    "of_the_loop_ms": "ms",
-    "of_libzmq_ms": "ms",
-    "cpu_ms_per_second_per_node": "ms/s",
-    "pss_mb_per_node": "MB",
-    "connections_per_node": "",
-    "descriptors_of_the_hub": "",
-    "descriptors_of_a_robot": "",
-    "descriptors_mean": "",
-    "telemetry_s": "s",
-    "commands_s": "s",
-    "counter_s": "s",
-    "watch_s": "s",
-    "lock_s": "s",
-    "quorum_s": "s",
-    "removed_by_s": "s",
-    "cpu_s": "s",
-    "cpu_us_per_message": "us",
-    "events_per_cpu_second": "1/s",
-    "bytes_per_second_per_node": "B/s",
-    "with_tcp_ip_bytes_per_second_per_node": "B/s",
-    "frames_per_second_per_node": "1/s",
-    "traffic_over_steady": "x",
-    "busiest_over_steady": "x",
-    "node_hours": "h",
-    "false_deaths": "nodes",
-    "false_deaths_of_healthy": "nodes",
-    "false_deaths_per_1000_node_hours": "1/1000h",
-    "bound95_per_1000_node_hours": "1/1000h",
-    "bad_removed": "nodes",
-    "healthy_removed": "nodes",
-    "views": "views",
-    "distinct_sizes": "sizes",
-    "megabytes_per_node": "MB",
-    "seeds_per_cpu_second": "1/s",
-    "delivered_percent": "%",
-    "extra_copies_per_node": "",
-    "extra_copies_per_node_growing": "",
-    "hops_max": "hops",
-    "hops_p99": "hops",
-    "hops_mean": "hops",
-    "to_the_last_p50_s": "s",
-    "to_the_last_max_s": "s",
-    "frame_bytes_per_node": "B",
-    "announcement_bytes_per_node": "B",
-    "announcements_per_node": "",
-    "survivors": "nodes",
-    "whole_again_s": "s",
-    "late_messages": "messages",
-    "cpu_s_per_simulated_minute": "s",
-    "cpu_us_per_request": "us",
-    "times_the_writes": "x",
-    "cpu_us_sender": "us",
-    "cpu_us_receiver": "us",
-    "times_by_id": "x",
-    "times_a_function": "x",
-    "times_the_other": "x",
-    "idle_cpu_ratio": "x",
-    "times_the_best": "x",
-    "took_s": "s",
-    "pictures_per_second": "1/s",
-    "longest_publish_ms": "ms",
-    "fast_got_percent": "%",
-    "fast_oldest_ms": "ms",
-    "slow_oldest_ms": "ms",
-    "kills": "",
-    "jobs_per_second": "1/s",
-    "stored_p50_us": "us",
-    "cpu_us_per_step": "us",
-    "cpu_us_per_job": "us",
-    "kilobytes_per_job": "KB",
-    "failed_claims_per_job": "",
-    "copies_per_link": "",
-    "dispatcher_megabytes": "MB",
-    "store_megabytes": "MB",
-    "worker_megabytes": "MB",
-    "peak_growth_megabytes": "MB",
-    "peak_growth_at_a_tenth_megabytes": "MB",
-    "kib_exchanged": "KiB",
-    "synchronised_s": "s",
-    "since_it_goes_on_s": "s",
-    "bytes_per_key": "B",
-    "megabytes_grown": "MB",
+    r"^times_|_(ratio|over_steady|in_fdatasyncs)$": "x",
+    r"_per_1000_node_hours$": "1/1000h",
+    r"_ms_per_second": "ms/s",
+    r"megabytes_per_second": "MB/s",
+    r"bytes_per_second": "B/s",
+    r"_per_(cpu_)?second": "1/s",
+    r"_percent": "%",
+    r"_us(_|$)": "us",
+    r"_ms(_|$)": "ms",
+    r"_s(_|$)": "s",
+    r"_hours$": "h",
+    r"megabytes|_mb_": "MB",
+    r"kilobytes": "KB",
+    r"^kib_": "KiB",
+    r"bytes": "B",
+    r"^hops_": "hops",
+    r"^lost$|_messages$": "messages",
+    r"^false_deaths|_removed$|^survivors$": "nodes",
+    r"^views$": "views",
+    r"_sizes$": "sizes",
 }
-RATIO_METRICS = ("jobs_per_second", "messages_per_second", "requests_per_second", "p50_us", "p99_us", "cpu_us_per_job")
+RATIO_METRICS = ["jobs_per_second", "messages_per_second", "requests_per_second", "p50_us", "p99_us"]
+RATIO_METRICS += ["cpu_us_per_job", "loop_cpu_us"]
 
 Measured = Mapping[str, float]
+T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -573,11 +166,25 @@ class Results:
         self._offered[case] = None
         return is_selected(case, self._options.case)
 
+    def measure(self, case: str, contenders: Iterable[Contender]) -> None:
+        """If ``--case`` selects the case, measure its contenders in ``--runs`` rounds, and print the results."""
+        if not self.wants(case):
+            return
+        contenders = list(contenders)
+        for order in rounds(contenders, self._options.runs):
+            measured = {}
+            for contender in order:
+                self.start_run(case, contender)
+                measured[contender] = contender.measure()
+            for contender in contenders:
+                self.add(case, contender, measured[contender])
+        self.print_case(case)
+
     def finish(self) -> int:
         """Write the ``--json`` file if requested, and return the exit code."""
         if self._runs and self._options.json:
             rows = [asdict(row) for case in self._runs for row in (*self.figure_rows(case), *self.ratio_rows(case))]
-            self._options.json.write_text(json.dumps(rows, indent=1) + "\n", encoding="utf-8")
+            write_json(self._options.json, rows)
         for suffix in self._options.case or [""]:
             if not any(case.endswith(suffix) for case in self._runs):
                 print(f"no case ends in {suffix!r}; there are: {', '.join(self._offered)}", file=sys.stderr)
@@ -596,7 +203,7 @@ class Results:
         for contender, runs in self._runs[case].items():
             for metric in runs[0]:
                 values = [run[metric] for run in runs]
-                yield _row(contender.system, contender.variant, case, metric, values, UNITS[metric])
+                yield _row(contender.system, contender.variant, case, metric, values)
 
     def ratio_rows(self, case: str) -> Iterator[Row]:
         """Yield rows that divide zmesh's results by those of each comparable system, run by run."""
@@ -608,7 +215,7 @@ class Results:
                     if metric in measured[ours][0]:
                         ratios = [mine[metric] / theirs[metric] for mine, theirs in pairs]
                         variant = f"{ours.variant} / {rival.variant}"
-                        yield _row(f"{OURS}/{rival.system}", variant, case, f"{metric}_ratio", ratios, "x")
+                        yield _row(f"{OURS}/{rival.system}", variant, case, f"{metric}_ratio", ratios)
 
     def print_case(self, case: str) -> None:
         """Print a case's table, followed by its ratios and goals."""
@@ -661,6 +268,13 @@ def file_to_write(text: str) -> Path:
     return path
 
 
+def checkout(text: str) -> Path:
+    """Parse an argument that names the root directory of a zmesh checkout."""
+    if not Path(text, "zmesh", "__init__.py").is_file():
+        raise argparse.ArgumentTypeError(f"{text} has no package zmesh; name the top directory of a checkout")
+    return Path(text).resolve()
+
+
 def script_parser(description: str) -> argparse.ArgumentParser:
     """Return a parser whose ``--help`` shows a script's docstring with its line breaks."""
     text = description.replace("``", "`")
@@ -680,24 +294,35 @@ def benchmark_parser(description: str, least_runs: int = 1, runs: int = 3) -> ar
         "--scale", type=above_zero, default=1.0, help="length of a run: 0.1 is ten times shorter (default: 1)"
     )
     parser.add_argument("--loop", choices=["uvloop", "asyncio", "both"], help="default: uvloop where installed")
-    parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the rows to FILE")
+    add_json_option(parser)
     return parser
 
 
-def run_interleaved(results: Results, case: str, contenders: Sequence[Contender], runs: int) -> None:
-    """Measure each contender ``runs`` times, and print the results. The order of the contenders rotates each round."""
+def add_json_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--json", type=file_to_write, metavar="FILE", help="write the results to FILE")
+
+
+def write_json(path: Path | None, results: object) -> None:
+    """Write the results to the file that ``--json`` names, if any."""
+    if path is not None:
+        path.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
+
+
+def rounds(contenders: Sequence[T], runs: int) -> Iterator[list[T]]:
+    """Yield the order of the contenders in each round. Each round starts with the next contender."""
     for number in range(runs):
         first = number % len(contenders)
-        measured = {}
-        for contender in (*contenders[first:], *contenders[:first]):
-            results.start_run(case, contender)
-            measured[contender] = contender.measure()
-        for contender in contenders:
-            results.add(case, contender, measured[contender])
-    results.print_case(case)
+        yield [*contenders[first:], *contenders[:first]]
 
 
-def _row(system: str, variant: str, case: str, metric: str, values: Sequence[float], unit: str) -> Row:
+def seeded(measure: Callable[[int], Measured]) -> Callable[[], Measured]:
+    """Return a function that passes the seed 1 to ``measure`` in its first run, 2 in its second, and so on."""
+    seeds = itertools.count(1)
+    return lambda: measure(next(seeds))
+
+
+def _row(system: str, variant: str, case: str, metric: str, values: Sequence[float]) -> Row:
+    unit = next((unit for pattern, unit in UNITS.items() if re.search(pattern, metric)), "")
     median = statistics.median(values)
     return Row(system, variant, case, metric, median, unit, min(values), max(values), len(values))
 

@@ -11,18 +11,15 @@ import contextlib
 import functools
 import gc
 import os
-import tempfile
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import aclosing
-from dataclasses import dataclass, replace
 from itertools import pairwise
-from pathlib import Path
-from typing import Any
 
 import zmesh
-from harness.mesh import config_of, timed
-from harness.runner import RUN_S, START_S, Channel, Job, Process, Role, Stopwatch, latency_values, run_on_loop
+from harness.launcher import START_S, Channel, Group, Job, Process, Role, roles_of
+from harness.mesh import Side, config_of, side_with, timed
+from harness.usage import Stopwatch, latency_values, memory_kib
 from zmesh.state.api.strong_keys import Transaction
 from zmesh.state.protocol.raft.messages import RaftStatus
 from zmesh.state.strong.replica import RaftReplica
@@ -33,26 +30,18 @@ PLACES = LEADER, FOLLOWER, OUTSIDE = "leader", "follower", "outside"
 POLL_S = 0.02
 # A voter counts as ready if it has fewer uncommitted Raft log entries than this.
 MAX_UNCOMMITTED = 100
-TICK_NS = 1_000_000_000 // os.sysconf("SC_CLK_TCK")
-
-Side = Callable[[zmesh.AgentNetwork, Channel, Job], Coroutine[Any, Any, None]]
 
 
 def node(main: Side) -> Role:
-    """Turn ``main`` into the entry point of a child process. The process starts a node, and passes it to ``main``."""
+    """Make a role of ``main``. The role starts a node, and reports that it has joined before it runs ``main``."""
 
+    @side_with(lambda job: config_of(job, f"node-{job.number}").with_changes(client=job.number >= VOTERS))
     @functools.wraps(main)
-    def play(channel: Channel, job: Job) -> None:
-        run_on_loop(job.loop, _joined(main, channel, job))
-
-    return play
-
-
-async def _joined(main: Side, channel: Channel, job: Job) -> None:
-    config = config_of(job, f"node-{job.number}").with_changes(client=job.number >= VOTERS)
-    async with zmesh.AgentNetwork(config) as network:
+    async def joined(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
         channel.tell(joined=1)
         await main(network, channel, job)
+
+    return joined
 
 
 # -- waiting for the Raft group ----------------------------------------------------------------------------------------
@@ -103,71 +92,26 @@ async def hosts_clients(network: zmesh.AgentNetwork, job: Job) -> bool:
 # -- controlling the nodes from the script -----------------------------------------------------------------------------
 
 
-@dataclass
-class Group:
-    """The node processes of one run: by default three Raft voters, and optionally a fourth process for the clients."""
-
-    job: Job
-    processes: list[Process]
-
-    @classmethod
-    @contextlib.contextmanager
-    def of(cls, job: Job, size: int = 0) -> Iterator[Group]:
-        """Start the nodes in a temporary home directory, and kill them when the block ends."""
-        with tempfile.TemporaryDirectory(prefix="zmesh-perf-") as home, contextlib.ExitStack() as stack:
-            group = cls(job.at_home(home), [])
-            stack.callback(group.kill)
-            for _ in range(size or (VOTERS + (job.pattern == OUTSIDE))):
-                group.processes.append(group.start(len(group.processes)))
-            yield group
-
-    def start(self, number: int, role: str = "") -> Process:
-        """Start one node, and wait until it has joined."""
-        process = Process(replace(self.job.numbered(number), role=role or self.job.role))
-        try:
-            process.ask()
-        except BaseException:
-            process.kill()
-            raise
-        return process
-
-    def restart(self, number: int) -> None:
-        """Restart a killed node with its existing files."""
-        _end(self.processes[number])
-        self.processes[number] = self.start(number)
-
-    def kill(self) -> None:
-        for process in self.processes:
-            _end(process)
-
-    def asking(self) -> Process:
-        """Wait until all nodes are ready, and return the process that runs the clients."""
-        asked = [process.ask() for process in self.processes]
-        return next(process for process, report in zip(self.processes, asked, strict=True) if report["hosts_clients"])
-
-    def run(self) -> dict[str, float]:
-        """Run the clients, and return their report together with the CPU time of all processes."""
-        asking = self.asking()
-        before_ns = cpu_ns(process.pid for process in self.processes)
-        asking.tell()
-        report = asking.ask(RUN_S)
-        used_ns = cpu_ns(process.pid for process in self.processes) - before_ns
-        return {**report, "all_cpu_us": used_ns / 1000}
+@contextlib.contextmanager
+def started(job: Job, size: int = 0) -> Iterator[Group]:
+    """Start numbered nodes in turn: by default three Raft voters, and a fourth if the clients run outside."""
+    with Group(ends_by_kill=True) as group:
+        for number in range(size or (VOTERS + (job.pattern == OUTSIDE))):
+            group.start(job.numbered(number))
+        yield group
 
 
-def _end(process: Process) -> None:
-    process.kill()
-    process.__exit__(None, None, None)
+def clients_of(group: Group) -> Process:
+    """Wait until all nodes are ready, and return the process that runs the clients."""
+    (process,) = [process for process in group.processes if process.ask()["hosts_clients"]]
+    return process
 
 
-def cpu_ns(pids: Iterable[int]) -> int:
-    """Return the total CPU time of the processes, with the resolution of a clock tick."""
-    return sum(_cpu_ticks(pid) for pid in pids) * TICK_NS
-
-
-def _cpu_ticks(pid: int) -> int:
-    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    return int(fields[11]) + int(fields[12])
+def run_clients(group: Group) -> dict[str, float]:
+    """Run the clients, and return their report together with the CPU time of all processes."""
+    clients = clients_of(group)
+    before_s = group.cpu_s()
+    return clients.order() | {"all_cpu_us": (group.cpu_s() - before_s) * 1e6}
 
 
 # -- reading and writing the Raft store --------------------------------------------------------------------------------
@@ -192,9 +136,9 @@ async def _repeat(operation: Operation, count: int) -> int:
 
 async def run_concurrently(operation: Operation, job: Job, count: int) -> tuple[int, float]:
     """Run ``count`` operations in ``job.in_flight`` tasks. Return ``(number of successes, elapsed seconds)``."""
-    started = time.monotonic()
+    watch = Stopwatch()
     done = sum(await asyncio.gather(*(_repeat(operation, share) for share in job.shares(count))))
-    return done, time.monotonic() - started
+    return done, watch.elapsed_s
 
 
 def writing(network: zmesh.AgentNetwork, job: Job) -> Operation:
@@ -247,9 +191,9 @@ async def write_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> 
         samples_ns = []
         async with timed(network, job.transport):
             for _ in range(job.count):
-                started = time.monotonic_ns()
+                began_ns = time.monotonic_ns()
                 await put()
-                samples_ns.append(time.monotonic_ns() - started)
+                samples_ns.append(time.monotonic_ns() - began_ns)
         channel.tell(**latency_values(samples_ns))
         await channel.wait_async()
 
@@ -301,7 +245,6 @@ DIFFERING = 10
 # The benchmarks wait for a flush to disk after this many writes.
 BATCH = 1000
 PUTS = 10  # writes per transaction when filling the Raft store
-PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 async def _until_there(network: zmesh.AgentNetwork, prefix: str, count: int) -> None:
@@ -332,7 +275,7 @@ async def count(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None
     watch = Stopwatch()
     for _ in range(job.count):
         await counter.add()
-    elapsed_s = (time.monotonic_ns() - watch.started_ns) / 1e9
+    elapsed_s = watch.elapsed_s
     assert await counter.value() == job.count + job.warmup
     channel.tell(done=job.count, elapsed_s=elapsed_s, **watch.values())
     await channel.wait_async()
@@ -352,7 +295,7 @@ async def spread(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> Non
             changed_ns.append(time.monotonic_ns())
             await register.set(number)
             await asyncio.sleep(BETWEEN_S)
-        channel.tell(changed=_as_text(changed_ns))
+        channel.tell(changed=changed_ns)
     else:
         seen_ns = [0] * job.count
         async for value in register.watch():
@@ -360,12 +303,8 @@ async def spread(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> Non
                 seen_ns[value] = time.monotonic_ns()
             if value == job.count - 1:
                 break
-        channel.tell(seen=_as_text(seen_ns))
+        channel.tell(seen=seen_ns)
     await channel.wait_async()
-
-
-def _as_text(times_ns: list[int]) -> str:
-    return " ".join(map(str, times_ns))
 
 
 # -- resynchronization after an outage ---------------------------------------------------------------------------------
@@ -451,18 +390,8 @@ async def _fill_strong(network: zmesh.AgentNetwork, job: Job, first: int, end: i
 
 def _resident_bytes() -> int:
     gc.collect()
-    return int(Path("/proc/self/statm").read_text().split()[1]) * PAGE_BYTES
+    return memory_kib(os.getpid(), "VmRSS") * 1024
 
 
-ROLES: dict[str, Role] = {
-    "state.write": write,
-    "state.read": read,
-    "state.write_one": write_one,
-    "state.mortal": report_leadership,
-    "state.persistent": write_continuously,
-    "state.count": count,
-    "state.spread": spread,
-    "state.write_apart": write_apart,
-    "state.be_apart": be_apart,
-    "state.fill": fill,
-}
+ROLES = roles_of("state", write, read, write_one, report_leadership, write_continuously)
+ROLES |= roles_of("state", count, spread, write_apart, be_apart, fill)

@@ -12,19 +12,8 @@ from itertools import groupby
 from pathlib import Path
 
 from harness import chart
-from harness.runner import (
-    CURVE,
-    OURS,
-    TLS,
-    UNIX,
-    Contender,
-    Goal,
-    Results,
-    Row,
-    file_to_write,
-    format_number,
-    run_interleaved,
-)
+from harness.launcher import CURVE, TLS, UNIX
+from harness.runner import OURS, Contender, Goal, Results, Row, file_to_write, format_number
 
 WIDTH = 100
 # A result is marked as noisy if (maximum - minimum) / median of its runs exceeds this value.
@@ -136,7 +125,7 @@ class Summary(Results):
         self._progress = ProgressLine(options.runs * sum(len(each.contenders) for each in wanted))
         try:
             for workload in wanted:
-                run_interleaved(self, workload.case, workload.contenders, options.runs)
+                self.measure(workload.case, workload.contenders)
         finally:
             self._progress.clear()
         exit_code = self.finish()

@@ -19,26 +19,23 @@ from functools import partial
 from typing import NamedTuple
 
 import zmesh
-from harness.runner import (
+from harness.launcher import (
     CURVE,
-    OURS,
     RUN_S,
     START_S,
     TLS,
     UNIX,
     Channel,
-    Contender,
     Job,
-    Measured,
     Process,
     Role,
     SideFailed,
-    latency_values,
-    loop_names,
     run_on_loop,
     runner_for,
 )
+from harness.runner import OURS, Contender, Measured, loop_names
 from harness.summary import Summary, Table, Workload, size_label
+from harness.usage import latency_values
 
 SINK = "perf.sink"
 ECHO = "perf.echo"
@@ -127,7 +124,7 @@ async def _serve(loop: str) -> None:
 
     async def run_subscribers(message: zmesh.AgentMessage) -> AsyncIterator[bytes]:
         """Start subscriber processes, yield their agent ids, and stop them when the requester leaves."""
-        job = Job("peer.subscribe", 0, 0, 0, loop=loop, address=network.info().addresses[0])
+        job = Job("peer.subscribe", loop=loop, address=network.info().addresses[0])
         stack = ExitStack()
         try:
             processes = [stack.enter_context(Process(job)) for _ in range(min(int(message.payload), MAX_SUBSCRIBERS))]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,9 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
 from harness import compare_rivals, compare_run
-from harness.compare_page import BEGIN, CASES, END, SYSTEMS, page, put_into, standings
+from harness.compare_page import BEGIN, CASES, END, SYSTEMS, draw, page, put_into, standings
 from harness.compare_run import PACKAGES, Records
-from harness.runner import Job
+from harness.launcher import Job
 
 
 def rows(variant: str, value: float, delivered_percent: float = 100, **ratios: float) -> list[dict[str, Any]]:
@@ -59,6 +60,16 @@ def test_encrypted_runs_are_compared_only_with_each_other() -> None:
     assert "Faster than zmesh: eclipse-zenoh (TLS)." in written
     panels = [[each.transport for each in standings(CASES[1], found, kind)] for kind in ("unencrypted", "encrypted")]
     assert panels == [["unix", "unix"], ["tls", "tls", "curve"]]
+
+
+def test_chart_has_a_bar_and_a_range_for_each_contender(tmp_path: Path) -> None:
+    found = [*rows("unix,zmesh", 1000), *rows("tls,zenoh", 400)]
+    found[0] |= {"minimum": 500, "maximum": 2000}
+    draw(report(small=found), tmp_path / "chart")
+    chart = (tmp_path / "chart.svg").read_text()
+    assert ">zmesh (Unix socket)<" in chart.partition(", encrypted:")[0]
+    assert ">eclipse-zenoh (TLS)<" in chart.partition(", encrypted:")[2]
+    assert re.search(r'width="220" .*\n.*1,000</text>\n<path d="M410 \d+H740"', chart)
 
 
 def test_page_reports_lost_messages() -> None:

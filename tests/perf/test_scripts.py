@@ -295,6 +295,20 @@ def test_a_queue_over_five_nodes_loses_nothing() -> None:
 
 
 @pytest.mark.slow
+def test_a_short_crash_test_of_shared_state_finds_no_violation() -> None:
+    """With this seed, the leader is killed after 1.3 s."""
+    output = run("state_soak.py", "--seconds", 2, "--seed", 28, preset="lan")
+    assert "| SIGKILL of the leader | 1 |" in output
+    assert "| strong keys are linearizable | yes" in output
+
+
+@pytest.mark.slow
+def test_many_functions_compares_each_size_with_none(rows_of: Any) -> None:
+    rows = rows_of("many_functions.py", "--functions", 10, "--requests", 2)
+    assert ratios_in(rows, "loop_cpu_us") == {f"{size} other functions / 0 other functions" for size in (1, 10)}
+
+
+@pytest.mark.slow
 def test_a_revoked_machine_is_gone_everywhere_within_five_seconds() -> None:
     output = run("revocation.py", "--machines", 3, "--rounds", 1)
     maxima = [int(number.replace(",", "")) for number in re.findall(r"max ([\d,]+) ms", output)]

@@ -14,7 +14,8 @@ import pytest
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
 from harness import summary, two_machines
-from harness.runner import CURVE, TCP, TLS, UNIX, Contender, benchmark_parser
+from harness.launcher import CURVE, TCP, TLS, UNIX
+from harness.runner import Contender, benchmark_parser
 from latency import ROUND_TRIP_TABLE
 from throughput import ONE_WAY_TABLE
 

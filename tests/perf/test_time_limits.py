@@ -13,7 +13,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
 import latency
 import throughput
-from harness.runner import UNIX, Job
+from harness.launcher import UNIX, Job
 
 SCALE = 0.02
 LOOPS = ["asyncio"]

@@ -19,11 +19,11 @@ import durable
 import latency
 import state
 import throughput
-import ways
 from harness import compare_run
 from harness.compare_page import CASES
+from harness.launcher import CURVE, TLS, TRANSPORTS, UNIX, Job, SideFailed
 from harness.mesh import WrongTransport, _tcp_sockets, config_of, timed
-from harness.runner import CURVE, TLS, TRANSPORTS, UNIX, Job, Results, SideFailed
+from harness.runner import Results
 
 from tests.support.real_meshes import Mesh, agents, in_loop, link_of, node_of, until
 
@@ -42,7 +42,7 @@ CONTENDERS = {
     "latency, many": latency.many_in_flight(1, LOOPS),
     "throughput": throughput.one_way_contenders(throughput.ONE_WAY[0], 1, LOOPS),
     "fan-out": throughput.fan_out_contenders(throughput.FAN_OUT, 2, 1, LOOPS),
-    "ways": ways.contenders("one-way/64", 1, LOOPS[0]),
+    "ways": compare_run.transport_contenders("one-way/64", 1, LOOPS[0]),
     "durable": durable.many(1, LOOPS, TRANSPORTS, ["redis", "nats", "etcd"], "delivered"),
     "state": state.strong(state.WRITES, Namespace(scale=1, clients=None, rival=["etcd", "pysyncobj"]), LOOPS),
 }

@@ -1,6 +1,6 @@
 """Shared state while processes are killed and stopped, files are damaged, and disks are full.
 
-Acknowledged writes survive, and nodes that can continue do (docs/reference/state.md). ``perf/state_soak.py`` does
+Acknowledged writes survive, and nodes that can continue do (docs/reference/state.md). ``tests/crashes`` does
 the same at random, for as long as one likes.
 """
 

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import sqlite3
-import sys
 from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
-
-from harness.durable_soak import BATCH_SIZE, NUMBER_BYTES, PROCESS_BITS, DeliveryChecker, Numbers
+from tests.crashes.durable_messages import BATCH_SIZE, NUMBER_BYTES, PROCESS_BITS, DeliveryChecker, Numbers
 
 SECOND = 1 << PROCESS_BITS  # the first number of the second process
 

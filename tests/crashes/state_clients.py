@@ -1,4 +1,4 @@
-"""The nodes and clients that ``perf/state_soak.py`` runs. The clients log every call and its result.
+"""The nodes and clients of the crash test in ``shared_state.py``. The clients log every call and its result.
 
 The clients switch to new keys every ``ROUND_S`` seconds. This keeps each key's history short enough to check. It also
 leaves the old keys untouched, so the end of the test can verify that early writes have survived.
@@ -20,8 +20,10 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from harness.launcher import Channel, Job, roles_of
+from harness.mesh import side_with
+
 import zmesh
-from harness.runner import Channel, Job, Role, run_on_loop
 from zmesh.state.api.strong_keys import StrongValue, Transaction
 
 # -- the call log, with one line for the start of a call and one for its end -------------------------------------------
@@ -317,35 +319,34 @@ def _text(value: bytes | None) -> str | None:
 # -- a node ------------------------------------------------------------------------------------------------------------
 
 
-def serve(channel: Channel, job: Job) -> None:
-    """Run one node and its clients. ``job.count`` says how many times the node has been restarted."""
-    run_on_loop(job.loop, _serve(channel, job))
-
-
-async def _serve(channel: Channel, job: Job) -> None:
-    home = Path(job.home)
-    config = zmesh.NetworkConfig(
+def _config(job: Job) -> zmesh.NetworkConfig:
+    return zmesh.NetworkConfig(
         mesh="soak",
         node_id=f"node-{job.number}",
-        home=home,
+        home=Path(job.home),
         listen=job.listen,
         bootstrap=tuple(address for address in job.address.split() if address != job.listen),
         mdns=False,
     )
+
+
+@side_with(_config)
+async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Run the clients of one node. ``job.count`` says how many times the node has been restarted."""
+    home = Path(job.home)
     records, guarded = CallLog(home, f"{job.number}-{job.count}"), FencedCounter(home / GUARDED)
-    async with zmesh.AgentNetwork(config) as network:
-        channel.tell(joined=1)
-        make = partial(_Client, network, records=records, guarded=guarded)
-        stop = asyncio.ensure_future(channel.wait_async())
-        names = [f"{number}.{job.count}" for number in range(job.number, CLIENTS, job.subscribers)]
-        noting = asyncio.create_task(_note_leader(network, home / LEADER))
-        await asyncio.gather(*(make(name).run(stop) for name in names))
-        noting.cancel()
-        channel.tell(stopped=1)
-        await channel.wait_async()
-        await make(f"last-{job.number}").read_all((home / "quorum-keys").read_text().split())
-        channel.tell(read=1)
-        await channel.wait_async()
+    channel.tell(joined=1)
+    make = partial(_Client, network, records=records, guarded=guarded)
+    stop = asyncio.ensure_future(channel.wait_async())
+    names = [f"{number}.{job.count}" for number in range(job.number, CLIENTS, job.subscribers)]
+    noting = asyncio.create_task(_note_leader(network, home / LEADER))
+    await asyncio.gather(*(make(name).run(stop) for name in names))
+    noting.cancel()
+    channel.tell(stopped=1)
+    await channel.wait_async()
+    await make(f"last-{job.number}").read_all((home / "quorum-keys").read_text().split())
+    channel.tell(read=1)
+    await channel.wait_async()
     records.close()
     guarded.close()
 
@@ -365,6 +366,4 @@ async def _note_leader(network: zmesh.AgentNetwork, path: Path) -> None:
         await asyncio.sleep(POLL_S)
 
 
-ROLES: dict[str, Role] = {
-    "soak.state": serve,
-}
+ROLES = roles_of("state", serve)

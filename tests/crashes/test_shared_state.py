@@ -1,19 +1,16 @@
-"""The soak test of shared state detects lost and duplicate writes, stale reads, and locks with two holders."""
+"""The crash test of shared state detects lost and duplicate writes, stale reads, and locks with two holders."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
-
-from harness.soak_clients import GUARDED, CallLog, FencedCounter
-from state_soak import HistoryChecker, verdicts
+from tests.crashes.shared_state import HistoryChecker, verdicts
+from tests.crashes.state_clients import GUARDED, CallLog, FencedCounter
 
 
 @pytest.fixture

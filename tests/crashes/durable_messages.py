@@ -1,29 +1,31 @@
-"""The crash test of ``perf/durable.py --soak``, which kills and suspends a sender and a receiver at random.
+"""Kills the sender and the receiver of durable messages, or suspends them for up to a minute, every 0.2 to 30 s.
 
-No durable message may be lost, applied twice, or handled out of order.
+Run: ``python -m tests.crashes durable --seconds 600``. SIGTERM ends the faults early.
+
+The handler commits each message to a database with ``zmesh.once``. No message may be lost, applied twice, or handled
+out of order.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import os
 import random
-import signal
 import sqlite3
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 
-import zmesh
+from harness.launcher import START_S, Channel, Job, roles_of
 from harness.mesh import CONNECTING, LISTENING, announce, side
-from harness.runner import START_S, Channel, Job, Process, Role, SideFailed
 from harness.servers import node_port
+
+import zmesh
+from tests.crashes.nodes import CrashingNodes, show
 
 # -- finding lost, duplicate and reordered messages --------------------------------------------------------------------
 
@@ -256,79 +258,29 @@ STOPPED_S = (1.0, 60.0)
 STALL_S = 120.0
 POLL_S = 0.2
 PROGRESS_S = 30.0
-# The test tolerates this many unexpected exits. A restarted node can fail just because another program took its port.
-MAX_UNEXPECTED_EXITS = 10
 
 
-class _Soak:
-    """Runs and restarts the sender's and the receiver's processes."""
+class _Soak(CrashingNodes):
+    """The sender's and the receiver's processes."""
 
-    def __init__(self, home: str, loop: str) -> None:
-        self._home = Path(home)
-        self.peak_kb = 0
-        self.unexpected_exits = 0
-        self.checker = DeliveryChecker(self._home / ACCEPTED, self._home / DATABASE)
-        addresses = [f"tcp://127.0.0.1:{port}" for port in (node_port(), node_port())]
-        job = Job("soak.receive", 0, PAYLOAD_BYTES, 0, loop=loop, home=home)
-        self._jobs = [
-            dataclasses.replace(job, listen=addresses[0], address=addresses[1]),
-            dataclasses.replace(job, role="soak.send", number=1, listen=addresses[1], address=addresses[0]),
-        ]
-        self.processes = [Process(self._jobs[RECEIVER])]
+    def __init__(self) -> None:
+        super().__init__()
+        self.checker = DeliveryChecker(self.home / ACCEPTED, self.home / DATABASE)
+
+    def start_both(self, loop: str) -> None:
+        receiver, sender = (f"tcp://127.0.0.1:{node_port()}" for _ in range(2))
         # Wait until the receiver has created the mesh and its tables.
-        self.processes[RECEIVER].ask(START_S)
-        self.processes.append(Process(self._jobs[SENDER]))
-
-    def kill(self, *which: int) -> None:
-        """Kill the given processes, and restart them."""
-        self.sample_memory()
-        for one in which:
-            self.processes[one].kill()
-        for one in which:
-            self.processes[one].__exit__(None, None, None)
-            self._jobs[one] = dataclasses.replace(self._jobs[one], count=self._jobs[one].count + 1)
-            self.processes[one] = Process(self._jobs[one])
-
-    def stop(self, which: int, seconds: float) -> None:
-        """Suspend one process for ``seconds``."""
-        self.processes[which].signal(signal.SIGSTOP)
-        time.sleep(seconds)
-        self.processes[which].signal(signal.SIGCONT)
-
-    def restart_exited(self) -> None:
-        """Restart the processes that exited unexpectedly. Raises ``SideFailed`` if that happens too often."""
-        for one, process in enumerate(self.processes):
-            if process.is_running:
-                continue
-            self.unexpected_exits += 1
-            if self.unexpected_exits > MAX_UNEXPECTED_EXITS:
-                raise SideFailed("too many processes have exited unexpectedly; see their errors above")
-            self.kill(one)
-
-    def sample_memory(self) -> None:
-        """Update ``peak_kb``, the highest resident memory that either process has reached."""
-        for process in self.processes:
-            with contextlib.suppress(OSError, StopIteration):
-                lines = Path(f"/proc/{process.pid}/status").read_text().splitlines()
-                line = next(line for line in lines if line.startswith("VmHWM"))
-                self.peak_kb = max(self.peak_kb, int(line.split()[1]))
-
-    def end(self) -> None:
-        """Shut down both processes gracefully."""
-        self.sample_memory()
-        for process in self.processes:
-            with contextlib.suppress(SideFailed):
-                process.tell()
-            process.__exit__(None, None, None)
+        self.launch(Job("durable.receive", loop=loop, listen=receiver, address=sender)).ask()
+        self.launch(Job("durable.send", number=1, loop=loop, listen=sender, address=receiver))
 
     def journals_bytes(self) -> int:
         """Return the total size of both journal files. The files never shrink, so this is also their peak size."""
-        return sum(path.stat().st_size for path in self._home.glob("*/nodes/*/messages.sqlite"))
+        return sum(path.stat().st_size for path in self.home.glob("*/nodes/*/messages.sqlite"))
 
     def left(self) -> int:
         """Count the messages left in both journals. Call this after both processes have exited."""
         found = 0
-        for path in self._home.glob("*/nodes/*/messages.sqlite"):
+        for path in self.home.glob("*/nodes/*/messages.sqlite"):
             with closing(sqlite3.connect(path)) as connection:
                 for table in ("outbox", "inbox"):
                     found += connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0]  # noqa: S608  # fixed names
@@ -360,12 +312,14 @@ class _FaultSchedule:
         which = RECEIVER if "receiver" in fault else SENDER
         if "STOP" in fault:
             seconds = STOPPED_S[0] * (STOPPED_S[1] / STOPPED_S[0]) ** self._rng.random()
-            self._soak.stop(which, seconds)
+            self._soak.suspend([which])
+            time.sleep(seconds)
+            self._soak.resume()
             self.stopped_s += seconds
         elif "both" in fault:
-            self._soak.kill(RECEIVER, SENDER)
+            self._soak.crash([RECEIVER, SENDER])
         else:
-            self._soak.kill(which)
+            self._soak.crash([which])
 
     def _wait(self, seconds: float) -> bool:
         """Wait for ``seconds``, and restart any process that exits meanwhile. Return False if the test is over."""
@@ -396,26 +350,18 @@ class _FaultSchedule:
 
 
 def run(seconds: float, messages: float, seed: int, loop: str) -> int:
-    """Inject faults, wait for the outstanding messages, and print a report.
-
-    SIGTERM stops the fault injection early. Returns exit code 1 if a message was lost, applied twice, or reordered.
-    """
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
-    with tempfile.TemporaryDirectory(prefix="zmesh-soak-") as home:
-        soak = _Soak(home, loop)
-        try:
-            schedule = _FaultSchedule(soak, random.Random(seed), seconds, messages)
-            started = time.monotonic()
-            with contextlib.suppress(KeyboardInterrupt):
-                schedule.run()
-            for process in soak.processes:
-                process.signal(signal.SIGCONT)
-            soak.processes[SENDER].tell()
-            soak.processes[SENDER].ask(START_S)
-            _wait_for_all(soak.checker)
-            elapsed_s = time.monotonic() - started
-        finally:
-            soak.end()
+    """Inject faults, wait for the outstanding messages, and print a report. Return 1 if a guarantee was violated."""
+    with _Soak() as soak:
+        soak.start_both(loop)
+        schedule = _FaultSchedule(soak, random.Random(seed), seconds, messages)
+        started = time.monotonic()
+        with contextlib.suppress(KeyboardInterrupt):
+            schedule.run()
+        soak.resume()
+        soak.processes[SENDER].order()
+        _wait_for_all(soak.checker)
+        elapsed_s = time.monotonic() - started
+        soak.end()
         return _report(soak, schedule, elapsed_s, seed)
 
 
@@ -447,15 +393,11 @@ def _report(soak: _Soak, schedule: _FaultSchedule, elapsed_s: float, seed: int) 
         "out of order": f"{checker.out_of_order}",
         "left in either journal": f"{soak.left()}",
         "handled per second": f"{checker.handled.count / elapsed_s:,.0f}",
-        "peak memory of a process, MB": f"{soak.peak_kb / 1024:.0f}",
+        "peak memory of a process, MB": f"{soak.peak_kib / 1024:.0f}",
         "both journals' files, MB": f"{soak.journals_bytes() / 1e6:.0f}",
     }
-    for name, value in lines.items():
-        print(f"| {name} | {value} |", flush=True)
+    show(lines)
     return int(checker.missing > 0 or checker.doubled > 0 or checker.out_of_order > 0)
 
 
-ROLES: dict[str, Role] = {
-    "soak.receive": receive,
-    "soak.send": send,
-}
+ROLES = roles_of("durable", receive, send)

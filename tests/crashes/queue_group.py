@@ -1,4 +1,6 @@
-"""The crash test of ``perf/durable.py --queue``. It kills and restarts the five nodes of a queue group, one at a time.
+"""Kills the five nodes of a queue group in turn, and restarts each after 0.5 s or 14 s.
+
+Run: ``python -m tests.crashes queue --messages 20000``.
 
 Every node publishes and consumes. Each message must take effect exactly once. To check this, all handlers record their
 messages in one SQLite file, using ``zmesh.once``.
@@ -7,19 +9,28 @@ messages in one SQLite file, using ``zmesh.once``.
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import os
 import random
-import tempfile
 import time
+from dataclasses import replace
 from itertools import cycle
 from pathlib import Path
 
-import zmesh
-from harness.durable_soak import ACCEPTED, BATCH_SIZE, DATABASE, NUMBER_BYTES, PROCESS_BITS, DeliveryChecker, recorder
+from harness.launcher import Channel, Job, roles_of
 from harness.mesh import announce, side
-from harness.runner import START_S, Channel, Job, Process, Role
 from harness.servers import node_port
+
+import zmesh
+from tests.crashes.durable_messages import (
+    ACCEPTED,
+    BATCH_SIZE,
+    DATABASE,
+    NUMBER_BYTES,
+    PROCESS_BITS,
+    DeliveryChecker,
+    recorder,
+)
+from tests.crashes.nodes import CrashingNodes, show
 
 NODES = 5
 GROUP, QUEUE = "soak", "members"
@@ -53,59 +64,35 @@ async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
     await channel.wait_async()
 
 
-class _Nodes:
-    """Starts, restarts and stops the node processes of the test."""
-
-    def __init__(self, home: str, messages: int, loop: str) -> None:
-        self.checker = DeliveryChecker(Path(home) / ACCEPTED, Path(home) / DATABASE)
-        addresses = [f"tcp://127.0.0.1:{node_port()}" for _ in range(NODES)]
-        job = Job("soak.queue", 0, PAYLOAD_BYTES, messages, loop=loop, home=home)
-        self._jobs = [
-            dataclasses.replace(job, number=at, count=at, listen=address, address=addresses[0] if at else "")
-            for at, address in enumerate(addresses)
-        ]
-        self.processes = [Process(self._jobs[0])]
-        # Wait until the first node has created the mesh.
-        self.processes[0].ask(START_S)
-        self.processes += map(Process, self._jobs[1:])
-        for process in self.processes[1:]:
-            process.ask(START_S)
-
-    def restart(self, number: int) -> None:
-        """Restart a killed node. The new process numbers its messages from an unused range, to keep them unique."""
-        job = self._jobs[number]
-        self._jobs[number] = dataclasses.replace(job, count=job.count + NODES)
-        self.processes[number].__exit__(None, None, None)
-        self.processes[number] = Process(self._jobs[number])
-        self.processes[number].ask(START_S)
-
-    def end(self) -> None:
-        """Shut down all nodes gracefully."""
-        for process in self.processes:
-            process.tell()
-        for process in self.processes:
-            process.__exit__(None, None, None)
+def _start(nodes: CrashingNodes, messages: int, loop: str) -> None:
+    addresses = [f"tcp://127.0.0.1:{node_port()}" for _ in range(NODES)]
+    job = Job("queue.publish", warmup=messages, loop=loop)
+    # Wait until the first node has created the mesh. The others then connect to it.
+    nodes.start(replace(job, listen=addresses[0]))
+    for process in [nodes.launch(replace(job, number=at, count=at, listen=addresses[at])) for at in range(1, NODES)]:
+        process.ask()
 
 
 def run(messages: int, seed: int, loop: str) -> int:
     """Kill and restart nodes until all messages are handled. Return 1 if a message was lost or applied twice."""
     rng = random.Random(seed)
-    with tempfile.TemporaryDirectory(prefix="zmesh-soak-") as home:
+    with CrashingNodes() as nodes:
         started = time.monotonic()
         kills = 0
-        nodes = _Nodes(home, messages, loop)
+        checker = DeliveryChecker(nodes.home / ACCEPTED, nodes.home / DATABASE)
+        _start(nodes, messages, loop)
         for number in cycle(range(NODES)):
-            if _is_all_handled(nodes.checker, messages, rng.uniform(*UP_S)):
+            if _is_all_handled(checker, messages, rng.uniform(*UP_S)):
                 break
             nodes.processes[number].kill()
             kills += 1
             time.sleep(rng.choice(DOWN_S))
-            nodes.restart(number)
+            # The new process numbers its messages from an unused range, to keep them unique.
+            nodes.restart(number, count=nodes.processes[number].job.count + NODES).ask()
         elapsed_s = time.monotonic() - started
         # Give late duplicates time to arrive.
         time.sleep(1.0)
         nodes.end()
-        checker = nodes.checker
         checker.read()
         lines = {
             "seconds": f"{elapsed_s:,.0f}",
@@ -117,8 +104,7 @@ def run(messages: int, seed: int, loop: str) -> int:
             "lost": f"{checker.missing}",
             "applied twice": f"{checker.doubled}",
         }
-        for name, value in lines.items():
-            print(f"| {name} | {value} |", flush=True)
+        show(lines)
         return int(checker.missing > 0 or checker.doubled > 0)
 
 
@@ -133,4 +119,4 @@ def _is_all_handled(checker: DeliveryChecker, messages: int, within_s: float) ->
     return False
 
 
-ROLES: dict[str, Role] = {"soak.queue": publish}
+ROLES = roles_of("queue", publish)

@@ -1,0 +1,102 @@
+"""Measures time, CPU time, memory and traffic. Figures of other processes come from Linux's /proc."""
+
+from __future__ import annotations
+
+import cProfile
+import io
+import pstats
+import re
+import sys
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, nullcontext
+from pathlib import Path
+
+
+class Stopwatch:
+    """Measures this process's wall time and CPU time since the stopwatch was created."""
+
+    def __init__(self) -> None:
+        self.started_ns = time.monotonic_ns()
+        self._cpu_started_ns = time.process_time_ns()
+        self._thread_started_ns = time.thread_time_ns()
+
+    @property
+    def elapsed_s(self) -> float:
+        return (time.monotonic_ns() - self.started_ns) / 1e9
+
+    def values(self) -> dict[str, float]:
+        """Return the CPU usage so far. A ``cpu_percent`` of 100 means one fully busy core."""
+        cpu_ns = time.process_time_ns() - self._cpu_started_ns
+        thread_cpu_ns = time.thread_time_ns() - self._thread_started_ns
+        percent = 100.0 * cpu_ns / (time.monotonic_ns() - self.started_ns)
+        return {"cpu_percent": percent, "cpu_ns": cpu_ns, "thread_cpu_ns": thread_cpu_ns}
+
+
+def quantile(values: Iterable[float], share: float) -> float:
+    ordered = sorted(values)
+    return ordered[min(len(ordered) - 1, int(share * len(ordered)))]
+
+
+def latency_values(samples_ns: list[int]) -> dict[str, float]:
+    """Return the 50th, 99th and 99.9th percentile of the samples, in microseconds."""
+    shares = {"p50_us": 0.5, "p99_us": 0.99, "p999_us": 0.999}
+    return {name: quantile(samples_ns, share) / 1000 for name, share in shares.items()}
+
+
+def duration_values(samples_s: list[float]) -> dict[str, float]:
+    """Return the median, the 99th percentile and the maximum of the samples."""
+    return {"p50_s": quantile(samples_s, 0.5), "p99_s": quantile(samples_s, 0.99), "max_s": max(samples_s)}
+
+
+def cpu_s(pid: int) -> float:
+    """Return the CPU time of all threads of a process."""
+    # This is the clock id that clock_getcpuclockid(3) returns on Linux. Python does not offer that function.
+    return time.clock_gettime(~pid << 3 | 2)
+
+
+def memory_kib(pid: int, name: str) -> int:
+    """Return a figure of a process's memory. Raises ``OSError`` or ``KeyError`` if the process has exited.
+
+    ``VmRSS`` is the resident memory, and ``VmHWM`` its peak. ``Pss`` divides each shared page among the processes that
+    use it, and ``Private_Dirty`` leaves shared pages out.
+    """
+    path = Path(f"/proc/{pid}", "status" if name.startswith("Vm") else "smaps_rollup")
+    return int(dict(re.findall(r"(\w+):\s+(\d+) kB", path.read_text()))[name])
+
+
+def loopback_bytes() -> int:
+    """Return the bytes sent over the loopback interface, including headers."""
+    return int(Path("/proc/net/dev").read_text().split(" lo:")[1].split()[0])
+
+
+PROFILE_LINES = 30
+
+
+@contextmanager
+def profiled(name: str, unit: str, count: int, *, uses_cprofile: bool) -> Iterator[None]:
+    """Print each thread's CPU time per ``unit`` to standard error, for a ``with`` block with ``count`` of them."""
+    profile = cProfile.Profile()
+    before_ns = _thread_ns()
+    process_ns = time.process_time_ns()
+    with profile if uses_cprofile else nullcontext():
+        yield
+    used_ns = {thread: ns - before_ns.get(thread, 0) for thread, ns in _thread_ns().items()}
+    used_ns["ZeroMQ and others"] = time.process_time_ns() - process_ns - sum(used_ns.values())
+    report = io.StringIO()
+    print(f"\n{name}{', under cProfile' if uses_cprofile else ''}: CPU us per {unit}", file=report)
+    for thread, ns in used_ns.items():
+        print(f"  {thread:24} {ns / 1000 / count:8.2f}", file=report)
+    if uses_cprofile:
+        pstats.Stats(profile, stream=report).strip_dirs().sort_stats("tottime").print_stats(PROFILE_LINES)
+    # A single write keeps this report from interleaving with those of the other processes.
+    sys.stderr.write(report.getvalue())
+
+
+def _thread_ns() -> dict[str, int]:
+    return {
+        thread.name: time.clock_gettime_ns(time.pthread_getcpuclockid(thread.ident))
+        for thread in threading.enumerate()
+        if thread.ident is not None
+    }
