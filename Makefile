@@ -25,6 +25,7 @@ help:
 	@echo 'make mistakes  switch off safety rules and plant mistakes, one at a time, and see the tests catch each'
 	@echo 'make mutants   mutation testing of FILES with their tests (TESTS, SINCE, SAMPLE, SEED)'
 	@echo 'make docs      generate the reference pages for commands and settings'
+	@echo 'make blocking  generate the methods of the blocking classes from the async ones'
 	@echo 'make site      build the manual as a site with search, in build/site'
 	@echo 'make bench     measure; writes perf/results/*.json'
 	@echo 'make compare   install other libraries, compare with them, and write perf/results/comparison.md'
@@ -180,6 +181,7 @@ check: $(VENV)/.installed-dev
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/python docs/reference.py --check
+	$(BIN)/python dev/generate_blocking.py --check
 
 # tests/selection.py describes the three tiers.
 TIER_OPTIONS = $(TESTS) $(if $(RECORD),--record)
@@ -247,6 +249,11 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/newest.py --transport unix --transport tls --json perf/results/newest.json
 	$(BIN)/python perf/names.py --json perf/results/names.json
 	$(BIN)/python perf/coordinator.py --runs 1 --json perf/results/coordinator.json
+
+# `make check` fails when these classes are stale.
+.PHONY: blocking
+blocking: $(VENV)/.installed-dev
+	$(BIN)/python dev/generate_blocking.py
 
 # `make check` fails when these pages are stale.
 .PHONY: docs

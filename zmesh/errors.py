@@ -39,7 +39,7 @@ The three branches say who is at fault. Catch ``NetworkError`` for all of them.
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Any, Final, Literal, Self
 
 __all__ = [
     "AddressInUse",
@@ -78,6 +78,17 @@ __all__ = [
 ]
 
 
+# The failures that zmesh's own code must tell from others of the same class.
+Case = Literal["", "ambiguous_job", "cut_off", "no_description", "no_journal", "unknown_capability"]
+
+# Between nodes of all versions, a failure has only a class name and a message. The messages that a receiver interprets
+# are therefore part of the protocol, and are all defined here: these four, and ``InvalidArguments.at``. Keep them.
+CUT_OFF: Final = "the agent's node was cut off: whether the agent acted on the request is unknown"
+DISK_FULL: Final = "disk is full"
+MAYBE_APPLIED: Final = "the call to {actor} may or may not have taken effect: "
+NO_JOURNAL: Final = "durable events are stored on a node's disk, which a client lacks"
+
+
 class NetworkError(Exception):
     """The base class of all exceptions that zmesh defines."""
 
@@ -87,6 +98,26 @@ class NetworkError(Exception):
     """Internal. How many workers the call lost during that outage."""
     missing_function: str = ""
     """Internal. The function whose worker the call has lost or not found. A waiting job resumes once it has one."""
+    case: Case = ""
+    """Internal. Identifies the failure for code that handles it specially."""
+    _summary: str = ""
+
+    @classmethod
+    def with_ending(cls, summary: str, ending: str) -> Self:
+        """Internal. Create an error whose message ends with advice or an outcome, which some callers leave out."""
+        error = cls(summary + ending)
+        error._summary = summary
+        return error
+
+    def with_case(self, case: Case) -> Self:
+        """Internal. Set ``case``, and return this error."""
+        self.case = case
+        return self
+
+    @property
+    def summary(self) -> str:
+        """Internal. The message without the ``ending`` of ``with_ending``."""
+        return self._summary or str(self)
 
 
 class UsageError(NetworkError):
@@ -135,6 +166,11 @@ class InvalidArguments(UsageError):
 
         That is a bug in the handler. If uncaught, the error is reported as a handler failure, not as a bad request.
         """
+
+    @classmethod
+    def at(cls, function: str, path: str, problem: str) -> Self:
+        """Internal. Create the error in the form from which ``path`` is read, on any node and in any version."""
+        return cls(f"{function}: argument `{path}`: {problem}" if path else f"{function}: {problem}")
 
     @property
     def path(self) -> str:

@@ -13,7 +13,7 @@ import pytest
 import zmesh
 from tests.client.apis import EVERY_KIND
 from tests.support.real_meshes import PATIENCE_S
-from zmesh.client.request_queue import result_of
+from zmesh.client.sender import result_of
 from zmesh.node.clients.messages import Op, Options, Request
 
 LOW = zmesh.MessagePriority.LOW

@@ -288,8 +288,9 @@ def test_each_call_says_what_is_missing_until_a_worker_runs(worker, mesh):
     worker.serve()
     worker.leave()
     for call in (mesh.functions, lambda: halve(2), lambda: next(mesh.remote(count)(1))):
-        with pytest.raises(zmesh.UnknownFunction, match=r"no other node of the mesh .* Start 'zmesh-node"):
+        with pytest.raises(zmesh.UnknownFunction, match=r"no other node of the mesh .* Start 'zmesh-node") as failure:
             call()
+        assert str(failure.value).count("zmesh-node --agent") == 1
     worker.serve(share)
     assert halve(2) == 1
 

@@ -9,8 +9,19 @@ from math import inf
 import pytest
 
 import zmesh
-from zmesh.client.connection import Connection, MustResend, OpenCall, ResendCounter, TimeLimits
-from zmesh.node.clients.messages import ClientCredit, ClientHello, NodeReply, Op, Options, ReplyKind, Request, frame
+from zmesh.client.attachment import Attachment, PendingRequest
+from zmesh.client.connection import Connection, MustResend, OpenCall, TimeLimits
+from zmesh.node.clients.messages import (
+    ClientCredit,
+    ClientHello,
+    Failure,
+    NodeReply,
+    Op,
+    Options,
+    ReplyKind,
+    Request,
+    frame,
+)
 
 pytestmark = pytest.mark.computes
 IDEMPOTENT = Options(idempotent=True)
@@ -98,10 +109,16 @@ def test_a_closing_node_cannot_restart_a_stream_that_has_had_items(connection, o
 
 
 def test_a_request_that_keeps_ending_its_nodes_is_given_up():
-    resends = ResendCounter()
+    pending = PendingRequest(Request(Op.CALL, "share"), Attachment(zmesh.NetworkConfig()))
     with pytest.raises(zmesh.PeerLost, match=r"share: .* on every attempt"):  # noqa: PT012  # a stall resets the count
         for _ in range(100):
-            resends.count(Request(Op.CALL, "share"))
+            pending.begin_attempt(is_attached=True)
+
+
+def test_a_released_node_reports_its_lack_of_a_journal_only_in_words():
+    text = "durable events are stored on a node's disk, which a client lacks: start zmesh-node on this machine"
+    assert Failure(["JournalError"], [text], {}).to_error().case == "no_journal"
+    assert Failure(["JournalError"], ["the disk is full"], {}).to_error().case == ""
 
 
 def test_a_reader_gives_credit_for_half_of_the_window_in_items_or_bytes(connection):

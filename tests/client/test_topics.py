@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 import zmesh
+from tests.client.apis import Awaiting
 from tests.client.test_programs import output_of
 from tests.support.real_meshes import PATIENCE_S, config
 from zmesh.client.connection import OpenCall
@@ -193,6 +194,40 @@ def test_durable_events_need_a_node_with_a_disk(api):
         api.topic("orders").publish(1, durable=True)
     with pytest.raises(zmesh.JournalError, match="start zmesh-node"):
         api.topic("orders").subscribe(queue="billing", durable=True)
+
+
+@pytest.mark.parametrize("kind", ["blocking", "async"])
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [({"unix_sockets": False}, "ZMESH_UNIX_SOCKETS=0"), ({"zone": "north"}, "worker refused this client: .*zone")],
+)
+def test_error_of_a_durable_event_says_why_the_client_could_not_attach(make_worker, kind, settings, reason):
+    worker = make_worker()
+    worker.serve()
+    client_config = config(worker.home, None, **settings)
+    api = (
+        zmesh.connect(client_config) if kind == "blocking" else Awaiting(zmesh.AsyncClient(client_config), worker.loop)
+    )
+    try:
+        for attempt in (
+            lambda: api.topic("orders").publish(1, durable=True),
+            lambda: api.topic("orders").subscribe(queue="billing", durable=True).receive(),
+            lambda: api.send(7, durable=True),
+        ):
+            with pytest.raises(zmesh.JournalError, match=reason) as failure:
+                attempt()
+            assert "start zmesh-node" not in str(failure.value)
+    finally:
+        api.close()
+
+
+def test_error_of_a_durable_event_says_that_run_keeps_the_client_from_attaching(make_worker):
+    worker = make_worker()
+    worker.serve()
+    with zmesh.connect(config(worker.home, None)) as mesh:
+        mesh.run(lambda _network: None)
+        with pytest.raises(zmesh.JournalError, match=r"after mesh\.run"):
+            mesh.topic("orders").publish(1, durable=True)
 
 
 def test_durable_event_is_kept_until_it_is_handled(api, node):

@@ -40,8 +40,9 @@ def test_errors_say_that_no_other_node_was_found() -> None:
         registry = alone()
         with pytest.raises(RequestTimeout, match=r"within 0\.001 s: no other node of the mesh has been found"):
             await registry.wait_for_agent(9, 0.001)
-        with pytest.raises(UnknownAgent, match="known: none; no other node of the mesh has been found"):
+        with pytest.raises(UnknownAgent, match="known: none; no other node of the mesh has been found") as failure:
             registry.capable("echo")
+        assert failure.value.case == "unknown_capability"  # so the gateway hides the list of known names
 
     asyncio.run(wait())
 

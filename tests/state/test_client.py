@@ -151,8 +151,9 @@ async def test_where_nobody_can_begin_the_store_the_error_says_where_to_start_a_
     requests = GroupRequests(asyncio.get_running_loop(), lambda: now, lambda *_: None, list, lambda _: ())
     request = requests.submit(SubmitCommands, b"command", requests.deadline(5.0))
     now = 5.0
-    with pytest.raises(MinorityPartition, match=r"that created the mesh; nothing was changed"):
+    with pytest.raises(MinorityPartition, match=r"that created the mesh; nothing was changed") as failure:
         await request.future
+    assert failure.value.summary.endswith("that created the mesh")
 
 
 async def _answered_after_the_leader_stopped(size: int) -> float:

@@ -123,6 +123,7 @@ async def test_an_etcd_that_refuses_to_serve_is_absent_until_it_answers() -> Non
             await store.value("key", PATIENCE_S)
         checking = asyncio.create_task(store.check_until_answered())
         await until(lambda: store.absence, "the check has failed")
+        assert "may or may not" not in store.absence
         with pytest.raises(MinorityPartition, match=r"start etcd on http://127\.0\.0\.1.*nothing was changed"):
             await store.grant(1.0, PATIENCE_S, lambda: None)
         is_back = True

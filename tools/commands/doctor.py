@@ -495,7 +495,7 @@ async def strong_store(network: AgentNetwork) -> Finding:
             return Finding(True, "the etcd store is responding", details=(f"it uses {usage}",))
         status = await network.state.strong_status(timeout_s=timeout_s)
     except NetworkError as error:
-        return Finding(False, str(error).removesuffix("; nothing was changed"), WITHOUT_STORE)
+        return Finding(False, error.summary, WITHOUT_STORE)
     if status.absence:
         return Finding(False, status.absence, WITHOUT_STORE)
     if not status.voters:

@@ -103,7 +103,7 @@ async def _job(context: CommandContext, job_id: str, function: str | None, *, an
         if not found:
             raise
     except UsageError as error:
-        if str(error).endswith("name the function too"):
+        if error.case == "ambiguous_job":
             raise UsageError(f"{error}, with --function NAME") from None
         raise
     if len(found) == 1 and (any_prefix or (len(job_id) >= MIN_PREFIX_CHARS and _RANDOM_ID.fullmatch(found[0].id))):

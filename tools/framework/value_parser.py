@@ -77,7 +77,9 @@ def arguments_of(
             first = first.replace("-", "_")
             if first not in known:
                 advice = nearest(first, known) if known else "; it takes no arguments"
-                raise _refusal(function, first, f"unknown{advice} (write a value that contains = as NAME=TEXT)")
+                raise InvalidArguments.at(
+                    function, first, f"unknown{advice} (write a value that contains = as NAME=TEXT)"
+                )
             by_name.setdefault(first + dot + rest, []).append(each)
     positional = [each for each in assignments if not each.name]
     free = [name for name in known if name not in {path.partition(".")[0] for path in by_name}]
@@ -101,7 +103,7 @@ def arguments_of(
         try:
             _put(from_words, path.split("."), _combined(_schema_at(schema, path), given, files))
         except ValueError as error:
-            raise _refusal(function, path, str(error)) from None
+            raise InvalidArguments.at(function, path, str(error)) from None
     merged: dict[str, Any] = _merged(arguments, from_words)
     _refuse_misspelt_fields(function, schema, merged)
     return merged
@@ -110,7 +112,7 @@ def arguments_of(
 def _refuse_misspelt_fields(function: str, schema: Schema, arguments: dict[str, Any]) -> None:
     for path, meant in unknown_fields(schema, arguments):
         if meant is not None:
-            raise _refusal(function, path, f"unknown; did you mean {meant!r}?")
+            raise InvalidArguments.at(function, path, f"unknown; did you mean {meant!r}?")
 
 
 def ignored_fields(schema: Schema, arguments: object) -> list[str]:
@@ -190,7 +192,7 @@ def _argument_file(
     unused = [name for name in known if name not in fields]
     if len(unknown) < len(fields) and all(difflib.get_close_matches(name, unused) for name in unknown):
         advice = f"to pass the whole file as `{parameter}`, write {parameter}=@FILE"
-        raise _refusal(function, unknown[0], f"unknown in {file!r}{nearest(unknown[0], unused)} ({advice})")
+        raise InvalidArguments.at(function, unknown[0], f"unknown in {file!r}{nearest(unknown[0], unused)} ({advice})")
     return {}
 
 
@@ -198,10 +200,6 @@ def _merged(base: Any, override: Any) -> Any:
     if not (isinstance(base, dict) and isinstance(override, dict)):
         return override
     return base | {name: _merged(base.get(name), value) for name, value in override.items()}
-
-
-def _refusal(function: str, path: str, problem: str) -> InvalidArguments:
-    return InvalidArguments(f"{function}: argument `{path}`: {problem}")
 
 
 def _put(parent: Any, path: Sequence[str], value: Any) -> None:

@@ -145,7 +145,10 @@ class NetworkConfig:
     mdns: bool = _unless_set(True)
     """Whether to discover nodes on the local network with mDNS, and to announce this node there."""
     unix_sockets: bool = _unless_set(True)
-    """Whether nodes of the same machine and user communicate over unencrypted Unix sockets instead of TCP."""
+    """Whether nodes of the same machine and user communicate over unencrypted Unix sockets instead of TCP.
+
+    Without them, a client cannot attach to ``zmesh-node``. It runs its own node, which cannot store durable messages.
+    """
     tls: bool = _unless_set(False)
     """Whether to use TLS 1.3 with nodes that also choose it. Otherwise, the transport is ZeroMQ with CURVE."""
     zone: str = _unless_set("")
@@ -1068,7 +1071,8 @@ COMMON_SETTINGS = (
     ),
     Setting(
         "unix_sockets",
-        "use Unix sockets instead of TCP between nodes of the same user on this machine (default: yes)",
+        "use Unix sockets instead of TCP between nodes of the same user on this machine; without them, clients cannot "
+        "attach to zmesh-node, and so cannot use durable messages (default: yes)",
         ValueKind.SWITCH,
     ),
     _TRANSPORT,

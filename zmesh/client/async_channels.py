@@ -10,29 +10,17 @@ from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 from weakref import WeakSet
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.lazy import load
 from zmesh.base.process.threads import in_thread
-from zmesh.client.attachment import Attachment, Search
-from zmesh.client.connection import (
-    CHECK_S,
-    LATE_S,
-    READ_BYTES,
-    Connection,
-    MustResend,
-    OpenCall,
-    ResendCounter,
-    TimeLimits,
-)
-from zmesh.errors import NotJoined, PeerLost, ProtocolViolation, UnknownFunction, UsageError
+from zmesh.client.attachment import Attachment, PendingRequest, Search
+from zmesh.client.connection import CHECK_S, LATE_S, READ_BYTES, Connection, MustResend, OpenCall, TimeLimits
+from zmesh.errors import NotJoined, PeerLost, ProtocolViolation, UsageError
 from zmesh.functions.callee import OnProgress
 from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Request
-
-if TYPE_CHECKING:  # an attached client imports no node
-    from zmesh.client.own_node import LocalOperations
 
 CLOSED: Final = "this client is closed: create a new one with zmesh.AsyncClient()"
 
@@ -160,7 +148,7 @@ class OwnChannel:
         from zmesh.client.own_node import LocalOperations, client_network
 
         self._network = client_network(config)
-        self._operations: LocalOperations = LocalOperations(self._network)
+        self._operations = LocalOperations(self._network)
         self._joined = asyncio.Event()  # or joining has failed
         self._must_leave = asyncio.Event()
         self._error: Exception | None = None
@@ -328,37 +316,28 @@ class Dispatcher:
         self._closer = None
 
     async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
-        limits = TimeLimits.of(request, self._attaching.config.request_timeout_s)
-        resends = ResendCounter()
+        pending = PendingRequest(request, self._attaching)
         while True:
-            channel = await self._channel_for(request, limits)
+            channel = await self._channel_for(pending)
             try:
-                return await channel.perform(request, limits, on_progress)
-            except MustResend:
-                pass
-            except UnknownFunction:
-                if not await self._attaches_after_miss(channel, request, limits):
+                return await channel.perform(request, pending.limits, on_progress)
+            except (MustResend, UsageError) as error:
+                if not pending.handle_failure(error):
                     raise
-            resends.count(request)
 
     async def items(self, request: Request, on_progress: OnProgress | None = None) -> AsyncGenerator[bytes]:
-        limits = TimeLimits.of(request, self._attaching.config.request_timeout_s)
-        resends = ResendCounter()
-        has_had_items = False
+        pending = PendingRequest(request, self._attaching)
         while True:
-            channel = await self._channel_for(request, limits)
+            channel = await self._channel_for(pending)
             try:
-                async with aclosing(channel.items(request, limits, on_progress)) as items:
+                async with aclosing(channel.items(request, pending.limits, on_progress)) as items:
                     async for item in items:
-                        has_had_items = True
+                        pending.may_miss = False
                         yield item
                 return
-            except MustResend:
-                pass
-            except UnknownFunction:
-                if has_had_items or not await self._attaches_after_miss(channel, request, limits):
+            except (MustResend, UsageError) as error:
+                if not pending.handle_failure(error):
                     raise
-            resends.count(request)
 
     def open(self, request: Request) -> AsyncReplyStream:
         self._check_usable()
@@ -367,8 +346,7 @@ class Dispatcher:
         return stream
 
     async def try_attach(self, request: Request) -> bool:
-        limits = TimeLimits.of(request, self.config.request_timeout_s)
-        return isinstance(await self._channel_for(request, limits), AttachedChannel)
+        return isinstance(await self._channel_for(PendingRequest(request, self._attaching)), AttachedChannel)
 
     async def close(self) -> None:
         self.is_closed = True
@@ -390,42 +368,36 @@ class Dispatcher:
             self._attachment = Attachment(self._config or NetworkConfig())
         return self._attachment
 
-    async def _channel_for(self, request: Request, limits: TimeLimits) -> Channel:
+    async def _channel_for(self, pending: PendingRequest) -> Channel:
+        """Begin an attempt. While one task looks for the machine's node, the others keep using the client's own."""
         self._check_usable()
         channel = self.channel
-        if channel is not None and channel.is_usable and (type(channel) is AttachedChannel or self._choosing.locked()):
-            return channel
-        return await self._choose_in_turn(request, limits, has_missed=False)
+        is_chosen = type(channel) is AttachedChannel or (pending.miss is None and self._choosing.locked())
+        if channel is None or not (is_chosen and channel.is_usable):
+            channel = await self._choose_in_turn(pending)
+        pending.begin_attempt(is_attached=type(channel) is AttachedChannel)
+        return channel
 
-    async def _attaches_after_miss(self, channel: Channel, request: Request, limits: TimeLimits) -> bool:
-        """If the client's own node has found no worker, the machine's node may be restarting, or just have started."""
-        if isinstance(channel, AttachedChannel):
-            return False
-        return isinstance(await self._choose_in_turn(request, limits, has_missed=True), AttachedChannel)
-
-    async def _choose_in_turn(self, request: Request, limits: TimeLimits, *, has_missed: bool) -> Channel:
+    async def _choose_in_turn(self, pending: PendingRequest) -> Channel:
         choosing = self._choosing  # ``reopen`` may replace it meanwhile
-        wait_s = limits.left_s() + LATE_S
+        wait_s = pending.limits.left_s() + LATE_S
         try:
             async with asyncio.timeout(None if wait_s == inf else wait_s):
                 await choosing.acquire()
         except TimeoutError:
-            raise limits.timeout(request, "this machine's node is not responding") from None
+            raise pending.limits.timeout(pending.request, "this machine's node is not responding") from None
         try:
-            self.channel = await self._choose(request, limits, has_missed=has_missed)
+            self.channel = await self._choose(pending)
         finally:
             choosing.release()
         return self.channel
 
-    async def _choose(self, request: Request, limits: TimeLimits, *, has_missed: bool) -> Channel:
+    async def _choose(self, pending: PendingRequest) -> Channel:
         self._check_usable()
         current = self.channel if self.channel is not None and self.channel.is_usable else None
         if isinstance(current, AttachedChannel):
             return current
-        if current is None or has_missed:
-            connection = await self._open(self._attaching.search(request, limits, has_missed=has_missed))
-        else:
-            connection = await self._open(self._attaching.look())
+        connection = await self._open(pending.search(has_own_node=current is not None))
         channel: Channel
         if connection is not None:
             protocol = partial(AttachedChannel, connection)

@@ -1,4 +1,4 @@
-"""``Attachment``: finds a node of this machine that accepts a client, and waits for one that restarts."""
+"""Which node gets a client's request: ``PendingRequest`` decides, and ``Attachment`` finds the machine's node."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
 from zmesh.base.process.portability import socket_path
 from zmesh.base.process.private_sockets import is_of_this_user
-from zmesh.client.connection import READ_BYTES, Connection, TimeLimits
-from zmesh.errors import ConfigurationError, ProtocolViolation
+from zmesh.client.connection import READ_BYTES, Connection, MustResend, TimeLimits
+from zmesh.errors import ConfigurationError, PeerLost, ProtocolViolation, UnknownFunction, UsageError
 from zmesh.node.clients.messages import (
     MIN_VERSION,
     SOCKET_NAME,
@@ -33,6 +33,9 @@ NEXT_NODE_S: Final = 0.5  # without a welcome, until the next node of the machin
 LOOK_INTERVAL_S: Final = 1.0  # between two looks for a node, while the client has its own
 MIN_DELAY_S: Final = 0.0005  # between two polls; it grows, since hundreds of clients may wait for one node
 MAX_DELAY_S: Final = 0.2
+# A request that has been sent again so often, each time within a second, is probably what ends its nodes.
+MAX_QUICK_RESENDS: Final = 8
+NO_NODE: Final = "no zmesh-node is running on this machine"
 # Yields how long to sleep, and returns a connection that the node has welcomed, or None.
 Search = Generator[float, None, Connection | None]
 
@@ -58,6 +61,64 @@ def green_library() -> str:
     return ""
 
 
+class PendingRequest:
+    """A request without a result yet. For both clients, it decides where the request goes, and whether it goes again.
+
+    A client uses a connection that it already has, or else runs ``search``, or else uses its own node. It calls
+    ``begin_attempt`` before it sends the request, and ``handle_failure`` if that attempt fails.
+
+    A request whose node has gone is sent to the next node, if the connection has found that safe. A request for which
+    the client's own node finds no worker (a miss) is sent to the machine's node, which may be restarting.
+    """
+
+    def __init__(self, request: Request, attachment: Attachment) -> None:
+        self.request = request
+        self.limits = TimeLimits.of(request, attachment.config.request_timeout_s)
+        self.may_miss = False  # The attempt is on a node of this process, and has had no item yet.
+        self.miss: UnknownFunction | None = None  # While this is set, only the machine's node will do.
+        self.why_not_attached = ""  # if the client has not even searched
+        self._attachment = attachment
+        self._quick_resends = 0
+        self._sent_at = -inf
+
+    def search(self, *, has_own_node: bool, until: float = inf) -> Search:
+        """Look for the machine's node. The reader of a stream waits ``until`` a monotonic time, except after a miss."""
+        if self.miss is not None:
+            return self._attachment.search(self.request, self.limits, has_missed=True)
+        if has_own_node:
+            return self._attachment.look()
+        return self._attachment.search(self.request, self.limits, until=until)
+
+    def begin_attempt(self, *, is_attached: bool) -> None:
+        """Raises the miss if the machine's node was not found, and ``PeerLost`` after too many quick resends."""
+        try:
+            if self.miss is not None and not is_attached:
+                raise self.miss
+        finally:
+            self.miss = None
+        self.may_miss = not is_attached
+        now = time.monotonic()
+        self._quick_resends = self._quick_resends + 1 if now - self._sent_at < 1 else 0
+        self._sent_at = now
+        if self._quick_resends > MAX_QUICK_RESENDS:
+            raise PeerLost(
+                f"{self.request.function or self.request.op}: the node on this machine closed the connection on every "
+                "attempt: see that node's log"
+            )
+
+    def handle_failure(self, error: MustResend | UsageError) -> bool:
+        """Return whether to send the request again. Otherwise the caller raises the error."""
+        if isinstance(error, MustResend):
+            return True
+        if self.may_miss and isinstance(error, UnknownFunction):
+            self.miss = error.with_traceback(None)  # Its frames would keep a dropped client alive.
+            return True
+        refusal = self.why_not_attached or self._attachment.refusal
+        if self.may_miss and error.case == "no_journal" and refusal != NO_NODE:
+            error.args = (f"{error.summary}: {refusal}",)
+        return False
+
+
 class Attachment:
     """Decides whether a client attaches, and opens its connections.
 
@@ -68,7 +129,7 @@ class Attachment:
 
     def __init__(self, config: NetworkConfig) -> None:
         self.config = config
-        self.refusal = "no zmesh-node is running on this machine"  # why the last search has found no node
+        self.refusal = NO_NODE  # why the last search has found no node
         self._hello = ClientHello(
             MIN_VERSION,
             float(config.request_timeout_s),
@@ -84,7 +145,8 @@ class Attachment:
         has_own_name = config.node_id is not None and "node_id" not in config.found_elsewhere
         self._is_possible = config.unix_sockets and not has_own_name
         if not self._is_possible:
-            self.refusal = "a client with node_id set, or with unix_sockets off, cannot use this machine's zmesh-node"
+            setting = "node_id set" if has_own_name else "unix_sockets off (ZMESH_UNIX_SOCKETS=0)"
+            self.refusal = f"a client with {setting} cannot attach to this machine's zmesh-node"
         self._restart_wait_s = max(RESTART_WAIT_S, config.effective_timings.least_wait_s)
         self._was_attached = False
         self._missing_since: float | None = None

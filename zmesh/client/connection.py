@@ -21,6 +21,7 @@ from zmesh.base.model import Capability
 from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, PeerLost, RequestTimeout, UsageError
 from zmesh.functions.callee import OnProgress
 from zmesh.messaging.protocol.progress import Progress
+from zmesh.node.clients.local_nodes import LocalNodes
 from zmesh.node.clients.messages import (
     CALLS,
     HEARTBEAT_S,
@@ -48,8 +49,6 @@ CHECK_S: Final = 0.25  # between two checks of the time limits, while a request 
 LATE_S: Final = 1.0  # a node reports a timeout itself, with its cause: the client waits so much longer for that
 MIN_RESULT_WAIT_S: Final = 10.0  # for the node, in ``Job.result``: an ended job has a result, however short the timeout
 MAX_REPLY_BYTES: Final = 2**32
-# A request that has been sent again so often, each time within a second, is probably what ends its nodes.
-MAX_QUICK_RESENDS: Final = 8
 FORKED: Final = (
     "this call was started in the parent process, and cannot continue after a fork: repeat the call in this process"
 )
@@ -96,25 +95,6 @@ class TimeLimits(NamedTuple):
         what = request.function or request.op
         limit_s = self.total_s if self.began + self.total_s <= time.monotonic() else self.silence_s
         return RequestTimeout(f"{what} timed out after {limit_s:g} s: {why}")
-
-
-class ResendCounter:
-    """Keeps a request from being sent again without end."""
-
-    def __init__(self) -> None:
-        self._count = 0
-        self._last = -inf
-
-    def count(self, request: Request) -> None:
-        """Raises ``PeerLost``."""
-        now = time.monotonic()
-        self._count = self._count + 1 if now - self._last < 1 else 1
-        self._last = now
-        if self._count > MAX_QUICK_RESENDS:
-            raise PeerLost(
-                f"{request.function or request.op}: the node on this machine closed the connection on every attempt: "
-                "see that node's log"
-            )
 
 
 class OpenCall:
@@ -211,7 +191,7 @@ class Connection:
         request.id = self._last_id
         request.wants_progress = on_progress is not None
         call = OpenCall(request, limits, on_progress)
-        if "zmesh.node.network" in sys.modules:  # otherwise no handler runs in this process
+        if LocalNodes.exist:
             _inherit_from_handler(request)
         if "opentelemetry.trace" in sys.modules:
             _trace(call, _tracing_of(self.node_id))

@@ -21,7 +21,7 @@ from zmesh.base.process.loop import loop_factory
 from zmesh.base.process.threads import new_runner, use_daemon_threads
 from zmesh.client.connection import FORKED
 from zmesh.client.own_node import client_network
-from zmesh.client.portal import LEFT, LoopPortal, PortalSession
+from zmesh.client.portal import LEFT, LoopPortal
 from zmesh.errors import NotJoined, UsageError
 from zmesh.functions.service import is_serving_here
 from zmesh.functions.thread_pool import SERVED, check_cancelled
@@ -174,7 +174,7 @@ def serving_portal() -> LoopPortal | None:
 
 def run_in(portal: LoopPortal, work: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     """See ``BlockingClient.run``."""
-    with contextlib.closing(PortalSession(portal, None)) as session:
+    with contextlib.closing(portal.session(None)) as session:
         return session.run(partial(_run, portal, work, args, kwargs))
 
 

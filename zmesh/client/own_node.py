@@ -48,23 +48,19 @@ class LocalOperations:
         self._meeting = asyncio.Lock()
 
     async def perform(self, request: Request, on_progress: OnProgress | None) -> bytes:
-        if self._is_alone():
-            await self._network._node_on_loop.peer_finder.meet_local_nodes()
-        if self._must_meet_clients and request.op.rules.area == "topics":
-            await self._meet_clients()
+        await self._meet_others(request)
         try:
             result = await self._operations.perform(request, on_progress)
         except UnknownFunction as error:
             raise self._explained(error) from None
         if request.op is Op.FUNCTIONS and result == encode([]) and self._is_alone():
             raise no_node_found(self._network, "no functions are known")
+        if request.op is Op.DESCRIBE and result == encode([]):  # As an error, this is a miss like any other.
+            raise UnknownFunction(f"no worker describes {request.function!r:.200}").with_case("no_description")
         return result
 
     async def items(self, request: Request, on_progress: OnProgress | None) -> AsyncGenerator[bytes]:
-        if self._is_alone():
-            await self._network._node_on_loop.peer_finder.meet_local_nodes()
-        if self._must_meet_clients and request.op.rules.area == "topics":
-            await self._meet_clients()
+        await self._meet_others(request)
         try:
             async with aclosing(self._operations.items(request, on_progress)) as items:
                 async for item in items:
@@ -72,17 +68,20 @@ class LocalOperations:
         except UnknownFunction as error:
             raise self._explained(error) from None
 
-    async def _meet_clients(self) -> None:
-        async with self._meeting:
-            if self._must_meet_clients:
-                await meet_other_clients(self._network._node_on_loop)
-                self._must_meet_clients = False
+    async def _meet_others(self, request: Request) -> None:
+        if self._is_alone():
+            await self._network._node_on_loop.peer_finder.meet_local_nodes()
+        if self._must_meet_clients and request.op.rules.area == "topics":
+            async with self._meeting:
+                if self._must_meet_clients:
+                    await meet_other_clients(self._network._node_on_loop)
+                    self._must_meet_clients = False
 
     def _is_alone(self) -> bool:
         return self._network.config.client and self._network.is_alone
 
     def _explained(self, error: UnknownFunction) -> UnknownFunction:
-        return no_node_found(self._network, str(error).partition(", nor any")[0]) if self._is_alone() else error
+        return no_node_found(self._network, error.summary) if self._is_alone() else error
 
 
 def no_node_found(network: AgentNetwork, what: str) -> UnknownFunction:

@@ -66,6 +66,9 @@ class LoopPortal:
                 self._is_woken = False
                 raise
 
+    def session(self, on_progress: OnProgress | None, owner: object = None) -> PortalSession:
+        return PortalSession(self, on_progress, owner)
+
     def failure(self) -> BaseException | None:
         """The error for calls that will never end; None while they can."""
         return NotJoined(LEFT) if self.loop is not None and self.loop.is_closed() else None

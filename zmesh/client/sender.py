@@ -8,13 +8,15 @@ from __future__ import annotations
 
 import sys
 import time
+from collections import deque
 from collections.abc import AsyncGenerator, Coroutine, Generator
 from math import inf
 from typing import Any, Protocol, TypeVar
 
 from zmesh.base.process.tracebacks import own_lines
-from zmesh.client.request_queue import RequestQueue, SessionSource, result_of
-from zmesh.errors import InternalError, NetworkError
+from zmesh.client.attachment import Attachment, PendingRequest
+from zmesh.client.connection import MustResend, TimeLimits
+from zmesh.errors import InternalError, NetworkError, UsageError
 from zmesh.functions.callee import OnProgress
 from zmesh.node.clients.messages import Request
 
@@ -47,6 +49,140 @@ class RequestSender(Protocol):
         """Return whether the request would now go to the machine's node, and not to the client's own node."""
 
 
+class Attempt(Protocol):
+    """A request that one node has got. The methods that wait raise its error, or ``MustResend``."""
+
+    @property
+    def must_resend(self) -> bool: ...
+
+    def is_ready(self) -> bool:
+        """Whether ``result`` would return without waiting."""
+
+    def result(self) -> bytes: ...
+
+    def next_item(self, until: float | None = None) -> bytes | None:
+        """The next item of a stream; None at its end. Raises ``TimeoutError`` at the monotonic time ``until``."""
+
+
+class NodeSession(Protocol):
+    """One thread's access to one node: a connection to it, or a portal to its event loop."""
+
+    is_attached: bool
+
+    @property
+    def is_usable(self) -> bool:
+        """Whether it takes new requests."""
+
+    def start(self, request: Request, limits: TimeLimits, /) -> Attempt: ...
+
+    def close(self) -> None:
+        """Cancel the requests that are open."""
+
+
+class SessionSource(Protocol):
+    """A ``BlockingClient``."""
+
+    @property
+    def _attaching(self) -> Attachment: ...
+
+    def _idle_session(self, on_progress: OnProgress | None) -> NodeSession | None: ...
+
+    def _session_for(
+        self, pending: PendingRequest, on_progress: OnProgress | None, until: float = inf
+    ) -> NodeSession: ...
+
+
+class QueuedRequest(PendingRequest):
+    """A request in a ``RequestQueue``, with its latest attempt."""
+
+    attempt: Attempt
+
+
+class RequestQueue:
+    """The open requests of one blocking call, map or stream. One thread takes their results in order, and closes it."""
+
+    def __init__(self, client: SessionSource, on_progress: OnProgress | None) -> None:
+        self.pending: deque[QueuedRequest] = deque()
+        self._client = client
+        self._on_progress = on_progress
+        self._sessions: list[NodeSession] = []  # earlier ones finish the calls that their nodes have begun
+
+    def start(self, request: Request, limits: TimeLimits | None = None) -> None:
+        queued = QueuedRequest(request, self._client._attaching)
+        queued.limits = limits or queued.limits
+        self._send(queued)
+        self.pending.append(queued)
+
+    def is_first_ready(self) -> bool:
+        return self.pending[0].attempt.is_ready()
+
+    def take_first(self) -> bytes:
+        """Wait for the result of the oldest request."""
+        first = self.pending[0]
+        while True:
+            try:
+                result = first.attempt.result()
+            except (MustResend, UsageError) as error:
+                if not first.handle_failure(error):
+                    raise
+            else:
+                self.pending.popleft()
+                return result
+            self._resend()
+
+    def next_item(self, until: float | None = None) -> bytes | None:
+        """Wait for an item of the oldest request; None at the end of its stream. See ``Attempt.next_item``."""
+        first = self.pending[0]
+        while True:
+            try:
+                item = first.attempt.next_item(until)
+            except (MustResend, UsageError) as error:
+                if not first.handle_failure(error):
+                    raise
+            else:
+                first.may_miss = False
+                return item
+            self._resend(inf if until is None else until)
+
+    def close(self) -> None:
+        while self._sessions:
+            self._sessions.pop().close()
+
+    def _send(self, queued: QueuedRequest, until: float = inf) -> None:
+        session = self._sessions[-1] if self._sessions else None
+        if session is None or not session.is_usable or (queued.miss is not None and not session.is_attached):
+            session = self._client._session_for(queued, self._on_progress, until)
+            self._sessions.append(session)
+        queued.begin_attempt(is_attached=session.is_attached)
+        queued.attempt = session.start(queued.request, queued.limits)
+
+    def _resend(self, until: float = inf) -> None:
+        if len(self.pending) == 1:
+            self.close()
+        for each in self.pending:
+            if each.miss is not None or each.attempt.must_resend:
+                self._send(each, until)
+
+
+def result_of(client: SessionSource, request: Request, on_progress: OnProgress | None = None) -> bytes:
+    """Make one request. Whatever ends the waiting cancels it."""
+    limits = TimeLimits.of(request, client._attaching.config.request_timeout_s)
+    session = client._idle_session(on_progress)
+    if session is not None:  # the fast path of an attached client, which saves about a tenth of its CPU time
+        try:
+            return session.start(request, limits).result()
+        except MustResend:
+            pass
+        finally:
+            session.close()
+    requests = RequestQueue(client, on_progress)
+    try:
+        requests.start(request, limits)
+        return requests.take_first()
+    finally:
+        requests.close()
+
+
 class BlockingSender:
     """The ``RequestSender`` of a ``BlockingClient``. Its coroutines never suspend, and any thread may use it."""
 
@@ -60,7 +196,7 @@ class BlockingSender:
         return BlockingReplyStream(self._client, request)
 
     async def try_attach(self, request: Request) -> bool:
-        session = self._client._session_for(request, self._client._limits_of(request), None)
+        session = self._client._session_for(PendingRequest(request, self._client._attaching), None)
         session.close()
         return session.is_attached
 

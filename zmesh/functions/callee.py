@@ -127,7 +127,7 @@ class Callee(NamedTuple):
         try:
             if self.key is not None:
                 if "key" in kwargs:
-                    raise InvalidArguments(f"{self.name}: argument `key`: given twice, to remote() and in the call")
+                    raise InvalidArguments.at(self.name, "key", "given twice, to remote() and in the call")
                 kwargs = {**kwargs, "key": self.key}
             if self.signature is not None:
                 return self.signature.pack_arguments(args, kwargs)

@@ -66,6 +66,7 @@ def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
 
     folded = {each.casefold(): each for each in sorted(known)}
     close = [folded[each] for each in difflib.get_close_matches(name[:200].casefold(), folded, n=3)]
+    summary = f"no node serves the function {name!r:.200}"
     if close:
         advice = f"; did you mean {' or '.join(map(repr, close))}?"
     elif known:
@@ -73,7 +74,8 @@ def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
         advice = f"; the mesh has {', '.join(map(repr, sorted(known)[:MAX_NAMED]))}{more}"
     else:
         advice = ", nor any other: start a worker with 'zmesh-node --agent MODULE', or run 'zmesh doctor' if you have"
-    return UnknownFunction(f"no node serves the function {name!r:.200}{advice}")
+        return UnknownFunction.with_ending(summary, advice)
+    return UnknownFunction(summary + advice)
 
 
 def timed_out(what: str, timeout_s: float) -> str:
@@ -151,7 +153,7 @@ class Catalog:
         error = self.denied(name) or unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
         why = self._registry.table.why_missing()
         if why:
-            error = UnknownFunction(f"{error} ({why})")
+            error.args = (f"{error} ({why})",)
         error.missing_function = name
         return error
 

@@ -191,9 +191,9 @@ class Signature:
         if len(named) != count + len(kwargs):
             for name in self._by_position[: len(args)]:
                 if name in kwargs:
-                    raise _refusal(self.name, name, "given twice, by position and by keyword")
+                    raise InvalidArguments.at(self.name, name, "given twice, by position and by keyword")
             taken = ", ".join(self._by_position) or "nothing"
-            raise _refusal(
+            raise InvalidArguments.at(
                 self.name, "", f"got too many positional arguments ({len(args)}): it takes {taken} by position"
             )
         try:
@@ -240,7 +240,7 @@ class Signature:
             problem += f". To set a timeout in Python, use remote({self.name}, timeout_s=...)"
         elif path in JobOptions._fields and problem.startswith(UNKNOWN):
             problem += f". To set this option of a job in Python, use remote({self.name}, {path}=...).spawn(...)"
-        raise _refusal(self.name, path, problem)
+        raise InvalidArguments.at(self.name, path, problem)
 
     def arguments_as_json(self, arguments: Mapping[str, Any]) -> bytes:
         """Checked arguments, with only their declared fields. Raises ``Mismatch``."""
@@ -258,13 +258,13 @@ class Signature:
         try:
             given = self._recorded_arguments.restore(data)
         except Mismatch as error:
-            raise _refusal(self.name, error.path, error.problem) from None
+            raise InvalidArguments.at(self.name, error.path, error.problem) from None
         for field in self._recorded_arguments.type.fields:  # type: ignore[attr-defined]  # arguments are a record
             if field.name not in given and field.name not in self._defaults:
-                raise _refusal(self.name, field.name, MISSING)
+                raise InvalidArguments.at(self.name, field.name, MISSING)
         for name in given:
             if name not in self.names:
-                raise _refusal(self.name, name, UNKNOWN)
+                raise InvalidArguments.at(self.name, name, UNKNOWN)
         return asdict(self._struct(**given))
 
     @cached_property
@@ -399,13 +399,8 @@ def pack_named(function: str, arguments: Mapping[str, Any], encode: Callable[[An
             try:
                 encode({name: value})
             except Mismatch as error:
-                raise _refusal(function, name, error.problem) from None
-        raise _refusal(function, whole.path, whole.problem) from None
-
-
-def _refusal(function: str, path: str, problem: str) -> InvalidArguments:
-    """``InvalidArguments.path`` reads this form."""
-    return InvalidArguments(f"{function}: argument `{path}`: {problem}" if path else f"{function}: {problem}")
+                raise InvalidArguments.at(function, name, error.problem) from None
+        raise InvalidArguments.at(function, whole.path, whole.problem) from None
 
 
 def _fields_of(resolved: graph.Type) -> list[graph.RecordField]:

@@ -48,6 +48,7 @@ from zmesh.node.admin.recovery import StoreRecovery
 from zmesh.node.admin.refusals import FrontendRefusal
 from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo, Node
+from zmesh.node.clients.local_nodes import LocalNodes
 from zmesh.node.context import Context
 from zmesh.node.environment import Environment
 from zmesh.node.messenger import LocalMessages, Messenger
@@ -119,6 +120,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             config: The node's settings. By default, they come from the ``ZMESH_*`` variables.
             planes: A simulation's environment, which replaces real sockets and disks.
         """
+        LocalNodes.exist = True
         self._environment = planes
         self.config = _checked(config) if config is not None else NetworkConfig()
         """The settings of this node."""

@@ -115,7 +115,8 @@ class AgentIndex:
                 (agent_id, node_id, weight) for agent_id, node_id, weight in healthy if node_id == self._last_resort
             ]
         if not found:
-            raise UnknownAgent(f"no active agent has the capability {capability!r}{self._why_none(capability, idle)}")
+            error = UnknownAgent(f"no active agent has the capability {capability!r}{self._why_none(capability, idle)}")
+            raise error if capable else error.with_case("unknown_capability")
         return found
 
     def queues_of(self, group: str) -> list[tuple[str, str]]:

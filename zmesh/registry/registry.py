@@ -248,7 +248,7 @@ class Registry:
             found = self.table.index.capable(capability, self._why_idle)
         except UnknownAgent as error:
             if why := self.table.why_missing():
-                raise UnknownAgent(f"{error}; {why}") from None
+                error.args = (f"{error}; {why}",)
             raise
         return [entry for entry in found if self.home_of(entry[0]) == entry[1]] or found
 

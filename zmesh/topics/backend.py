@@ -11,7 +11,6 @@ from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import UsageError
 from zmesh.messaging.validation import checked_group, checked_queue
 
-NO_JOURNAL: Final = "durable events are stored on a node's disk, which a client lacks: start zmesh-node on this machine"
 FORBIDDEN_GAP: Final = "because the mesh policy did not allow this node to subscribe at the time"
 # The topic, the payload, its encoding, the key, whether it was retained, and the id if the event is durable.
 EncodedEvent = tuple[str, bytes, int, str, bool, str]

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from msgspec.structs import astuple
 
 from zmesh.base.model import Encoding, MissedMessages
-from zmesh.errors import JournalError, NotJoined
+from zmesh.errors import NO_JOURNAL, JournalError, NotJoined
 from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.service import FunctionService
 from zmesh.messaging.agent import Agent
@@ -21,7 +21,6 @@ from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.security.policy.rules import Act
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
-    NO_JOURNAL,
     PLAIN,
     RETAIN,
     EventBatch,
@@ -44,6 +43,10 @@ QUEUE_LIMIT: Final = 1000
 # A durable subscription that has lost its zmesh-node retries until that node is back. This delay paces the retries.
 NO_JOURNAL_DELAY_S: Final = 0.25
 _PACKED: Final = Encoding.PACKED
+
+
+def _no_journal() -> JournalError:
+    return JournalError.with_ending(NO_JOURNAL, ": start zmesh-node on this machine").with_case("no_journal")
 
 
 def _retained_of(node: Any) -> RetainedValues:
@@ -78,7 +81,7 @@ class LocalTopics:
             await _retained_of(node).writer.retain(topic)
         if durable:
             if node.config.client:
-                raise JournalError(NO_JOURNAL)
+                raise _no_journal()
             await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
         for payload, key in map(astuple, batch.events):
             if options.classes and not (sealed or (durable and key)):
@@ -104,7 +107,7 @@ class LocalTopics:
         node = self._functions.node()
         if options.durable and node.config.client:
             await asyncio.sleep(NO_JOURNAL_DELAY_S)
-            raise JournalError(NO_JOURNAL)
+            raise _no_journal()
         metadata = {"name": options.program} if options.program else None
         agent = node.agent_manager.register(queue_member_id(node, options), (), None, metadata, None, 1, QUEUE_LIMIT)
         mailbox = node.plane.mailboxes[agent.agent_id]

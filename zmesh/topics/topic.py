@@ -23,7 +23,6 @@ from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
     CLEAR,
     FORBIDDEN_GAP,
-    NO_JOURNAL,
     PLAIN,
     RETAIN,
     BatchStream,
@@ -387,7 +386,7 @@ class Subscription(Generic[T]):
                 self._rejection = None
             batch = await stream.receive(None if deadline == inf else max(0.0, deadline - stream.clock()))
         except JournalError as error:
-            if not self._starts or str(error) != NO_JOURNAL:
+            if not self._starts or error.case != "no_journal":
                 raise
             # The client has fallen back on a node of its own, so the subscription keeps waiting for the zmesh-node.
             self._stream = None

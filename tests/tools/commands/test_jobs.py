@@ -53,6 +53,13 @@ def test_a_job_is_started_answered_retried_and_read_from_a_shell(tmp_path):
         assert "jobs cancel --all --state queued" in shell("audit", "search", "cancel")
 
 
+def test_an_id_that_two_functions_have_asks_for_the_function(tmp_path):
+    with node_here(tmp_path, "--agent", "tests.gateway.support.office"):
+        for call in (("report", "tides"), ("double", "1")):
+            assert run_via_node("call", *call, "--id", "one", home=tmp_path).returncode == 0
+        assert b"with --function NAME" in run_via_node("jobs", "show", "one", home=tmp_path).stderr
+
+
 @pytest.mark.parametrize(
     ("schema", "words", "answer"),
     [

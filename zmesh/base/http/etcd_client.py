@@ -175,9 +175,12 @@ class EtcdClient:
                 return await self._ask_all(path, request, attempt_s, reasons)
         except TimeoutError:
             if is_queued and not self.is_failing:
-                raise MinorityPartition(f"etcd is busy with earlier requests of this node{self._if_silent}") from None
+                raise self._unanswered("etcd is busy with earlier requests of this node") from None
             self.is_failing = True
-            raise MinorityPartition(f"etcd did not answer in time: {_describe(reasons)}{self._if_silent}") from None
+            raise self._unanswered(f"etcd did not answer in time: {_describe(reasons)}") from None
+
+    def _unanswered(self, reason: str) -> MinorityPartition:
+        return MinorityPartition.with_ending(reason, self._if_silent)
 
     async def _ask_all(self, path: str, request: bytes, attempt_s: float, reasons: Reasons) -> bytes:
         attempts = 0
@@ -223,9 +226,8 @@ class EtcdClient:
             self._leaderless_since = now
         self._leaderless_at = now
         if now - self._leaderless_since > max(ELECTION_S, self._least_wait_s):
-            raise MinorityPartition(
+            raise self._unanswered(
                 f"etcd has had no leader for a long time: start its missing members ({_describe(reasons)})"
-                f"{self._if_silent}"
             )
 
     async def _ask_one(self, endpoint: str, path: str, request: bytes, timeout_s: float) -> bytes:

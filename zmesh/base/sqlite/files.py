@@ -22,7 +22,7 @@ from zmesh.base.process.portability import SQLITE_FULL_SYNC, full_sync
 from zmesh.base.public import exported_from
 from zmesh.base.sqlite.encryption import check_mark, connect_encrypted, encrypt_file, find_key, is_plain
 from zmesh.base.sqlite.reserve import MIN_BYTES, reserve_of
-from zmesh.errors import JournalError
+from zmesh.errors import DISK_FULL, JournalError
 
 # -- kinds of files ----------------------------------------------------------------------------------------------------
 
@@ -166,7 +166,7 @@ def explain(error: sqlite3.Error, path: Path) -> JournalError:
     code = getattr(error, "sqlite_errorcode", sqlite3.SQLITE_ERROR) & 0xFF
     if code == sqlite3.SQLITE_FULL:
         return JournalError(
-            f"cannot write to the journal {path}, because the disk is full: free some space, then try again"
+            f"cannot write to the journal {path}, because the {DISK_FULL}: free some space, then try again"
         )
     if is_of_another_process(error):
         return JournalError(

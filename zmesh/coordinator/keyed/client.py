@@ -25,10 +25,11 @@ from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
 from zmesh.coordinator.keyed.host import KeyedHost
-from zmesh.coordinator.keyed.runner import CUT_OFF, NOT_HERE, Factory, KeyedAgent, KeyedRunner
+from zmesh.coordinator.keyed.runner import NOT_HERE, Factory, KeyedAgent, KeyedRunner
 from zmesh.coordinator.keyed.table import SLOTS, HostEntry, Slot, SlotTable, slot_of
 from zmesh.coordinator.keyed.turns import TURN, AgentKey, Cycle, DeadlockProbe, unless_deadlocked
 from zmesh.errors import (
+    CUT_OFF,
     HandlerFailed,
     MinorityPartition,
     NetworkError,

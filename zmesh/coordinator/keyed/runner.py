@@ -28,7 +28,7 @@ from zmesh.coordinator.keyed.states import KeyedStates
 from zmesh.coordinator.keyed.table import SLOTS, SlotTable, slot_of
 from zmesh.coordinator.keyed.turns import TURN, AgentKey, DeadlockProbe, Turn, TurnAbandoned
 from zmesh.coordinator.singletons import LEASE_CHECK_S, LeasedWork
-from zmesh.errors import MinorityPartition, UsageError
+from zmesh.errors import CUT_OFF, MinorityPartition, UsageError
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.state.api.locks import Lock
@@ -55,7 +55,6 @@ MAX_WAITING: Final = 4096  # requests for one key; the senders of further ones t
 SERVED = b"\0"
 NOT_HERE = b"\1"
 # Callers, including those of earlier releases, compare this text: do not reword it.
-CUT_OFF: Final = "the agent's node was cut off: whether the agent acted on the request is unknown"
 HUNG: Final = "the handler took too long and was cancelled; the request may or may not have been processed"
 
 
@@ -279,7 +278,8 @@ class KeyedRunner:
         fence = running.slot.fence
         key = running.name.key
         if fence is None:
-            raise MinorityPartition(CUT_OFF)  # never: the turns of a slot that is not served are interrupted
+            # This never happens, because the turns of a slot that is not served are interrupted.
+            raise MinorityPartition(CUT_OFF).with_case("cut_off")
         state = StrongValue(self.states, f"{self._name}/{key}", TIMEOUT_S, lambda: fence)
         context = copy_context()  # tasks that the agent starts now do not belong to its first request
         context.run(DEADLINE.set, None)
@@ -301,7 +301,8 @@ class KeyedRunner:
                 self._report_cancelled(running, turn, error)
                 raise
             if not self._is_closing:
-                raise MinorityPartition(CUT_OFF if is_cut_off else HUNG) from None
+                failure = MinorityPartition(CUT_OFF).with_case("cut_off") if is_cut_off else MinorityPartition(HUNG)
+                raise failure from None
         except Exception as error:
             self._report_failure(running, error)
             raise

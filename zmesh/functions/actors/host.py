@@ -16,9 +16,10 @@ from zmesh.base.process.loop import finished
 from zmesh.coordinator.coordination import start_router, stop_router
 from zmesh.coordinator.keyed.client import KEY_BYTES
 from zmesh.coordinator.keyed.router import KeyRouter
-from zmesh.coordinator.keyed.runner import CUT_OFF, NOT_HERE, KeyedRunner
+from zmesh.coordinator.keyed.runner import NOT_HERE, KeyedRunner
 from zmesh.coordinator.keyed.turns import AgentKey, DeadlockProbe
 from zmesh.errors import (
+    MAYBE_APPLIED,
     ExpectedError,
     HandledElsewhere,
     HandlerFailed,
@@ -172,7 +173,7 @@ class ActorHost:
         key = key_of(payload) or self._checked_key(method, payload)
         encoded_key = key.encode()
         if not 0 < len(encoded_key) <= KEY_BYTES:
-            raise InvalidArguments(f"{method.server.name}: argument `key`: it must have 1 to {KEY_BYTES} bytes")
+            raise InvalidArguments.at(method.server.name, "key", f"it must have 1 to {KEY_BYTES} bytes")
         call = ActorCall(key, message.sender_node or "", method.is_read_only)
         waiting_since = None
         while True:
@@ -304,7 +305,7 @@ class ActorHost:
             answer = await self._runner.answer_with(message, call.key.encode(), handle)
         except MinorityPartition as error:
             lease_lost = PeerLost("its node lost its lease, because it was cut off or its event loop was blocked")
-            raise self._maybe_applied(call, lease_lost if str(error) == CUT_OFF else error) from None
+            raise self._maybe_applied(call, lease_lost if error.case == "cut_off" else error) from None
         if failures:
             raise failures.pop()
         if answer == NOT_HERE:
@@ -378,7 +379,7 @@ class ActorHost:
         return _for_caller(type(cause), f"{AgentKey(self.name, call.key)} is unavailable and unchanged: {cause}")
 
     def _maybe_applied(self, call: ActorCall, cause: NetworkError) -> ExpectedError:
-        doubt = f"the call to {AgentKey(self.name, call.key)} may or may not have taken effect: "
+        doubt = MAYBE_APPLIED.format(actor=AgentKey(self.name, call.key))
         return _for_caller(PeerLost, doubt + str(cause).removeprefix(doubt))
 
     def _relayed(self, call: ActorCall, failure: HandlerFailed) -> Exception:

@@ -131,7 +131,8 @@ class JobService:
                 self._functions_by_suffix.setdefault(id_suffix(function), []).append(function)
             found = await self._generated_by(job_id) or await self._having(job_id, functions)
         if len(found) > 1:
-            raise UsageError(f"the functions {', '.join(found)} each have a job {job_id!r}: name the function too")
+            reason = f"the functions {', '.join(found)} each have a job {job_id!r}: name the function too"
+            raise UsageError(reason).with_case("ambiguous_job")
         if not found:
             no_store = ", or no node with a replica of the Raft store is running"
             why = f": {RETENTION_RULE}" if self._strong.exists else no_store

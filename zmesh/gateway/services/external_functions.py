@@ -157,8 +157,8 @@ class ExternalFunction:
             return _converted(payload, self._arguments, from_json=is_json(payload), to_json=self._uses_json)
         except Mismatch as error:
             self._slots.forgo(message)
-            where = f"argument `{error.path}`" if error.path else "the arguments are invalid"
-            raise InvalidArguments(f"{self.name}: {where}: {error.problem}") from None
+            problem = error.problem if error.path else f"the arguments are invalid: {error.problem}"
+            raise InvalidArguments.at(self.name, error.path, problem) from None
 
     def _checked_result(self, payload: bytes, *, to_json: bool) -> bytes:
         payload = payload or write(None, self._uses_json)

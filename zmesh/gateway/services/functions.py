@@ -34,7 +34,6 @@ if TYPE_CHECKING:
 
 FUNCTION_KEY: Final = "function"  # the key in the metadata of an agent that serves one
 ASK: Final = "ask"
-ALL_KNOWN: Final = "; capabilities known: "  # in the registry's error
 ALONE_HINT: Final = " (no other node of the mesh has been found)"
 ONE_WAY_HINT: Final = (
     " (connections to a node work in only one direction: 'zmesh doctor' on the gateway's machine says why)"
@@ -199,7 +198,7 @@ def with_suggestions(rights: ClientRights, capability: str, error: NetworkError)
         return error
     present = [agent for agent in rights.network.registry.agents() if agent.status is not NodeStatus.DISCONNECTED]
     known = {name for agent in present for name in agent.capabilities}
-    if capability in known and ALL_KNOWN not in str(error):  # it says why its agents get no work
+    if capability in known and error.case != "unknown_capability":  # it says why its agents get no work
         return error
     if denial := denial_of(rights.network, capability):
         return UnknownAgent(str(denial))

@@ -172,10 +172,10 @@ class DurableMessages:
             if self.outbox is not None and self.inbox is not None:
                 return self.outbox, self.inbox
             if self._storage is None:
-                raise JournalError(
-                    "durable messages need a data directory, and this node has none (a client node never has one): "
-                    "send without durable=True"
-                )
+                raise JournalError.with_ending(
+                    "durable messages need a data directory, and this node has none (a client node never has one)",
+                    ": send without durable=True",
+                ).with_case("no_journal")
             self._journal, outbox, inbox = await in_thread(self._read, self._storage)
             self.outbox = outbox
             self.inbox = inbox

@@ -33,8 +33,6 @@ HEADER_BYTES: Final = 5  # for each entry in a report
 MORE: Final = "its log has older matching entries too: use --until to see them"
 AWAY: Final = "it is disconnected, so its log was not searched"
 EARLIER: Final = "it runs an older version of zmesh that does not support remote audit searches"
-SILENT: Final = "it did not answer"
-_CAUSES: Final[dict[str, Cause]] = {AWAY: "off", EARLIER: "earlier_version"}
 
 
 class AuditSearch:
@@ -91,20 +89,12 @@ class AuditSearch:
         return [*found, *(AuditFindings(name, (), AWAY, Unreached(name, "off", AWAY)) for name in sorted(off))]
 
     async def _findings(self, node_id: str, query: AuditQuery, timeout_s: float) -> AuditFindings:
-        entries: Sequence[bytes] = ()
         if node_id == self._runtime.node_id:
-            entries, error_text = await self._search(query)
-        elif not self._registry.is_alive(node_id):
-            error_text = AWAY
-        elif self._registry.table.supports_audit(node_id):
-            entries, error_text = await self._ask(node_id, query, timeout_s)
-        else:
-            error_text = EARLIER
-        cause = _CAUSES.get(error_text, "silent" if error_text.startswith(SILENT) else "refused")
-        unreached = Unreached(node_id, cause, error_text) if error_text not in ("", MORE) else None
-        return AuditFindings(node_id, tuple(_decoded(entries))[::-1], error_text, unreached)
-
-    async def _ask(self, node_id: str, query: AuditQuery, timeout_s: float) -> tuple[Sequence[bytes], str]:
+            return _findings_of(node_id, *await self._search(query))
+        if not self._registry.is_alive(node_id):
+            return _findings_of(node_id, (), AWAY, "off")
+        if not self._registry.table.supports_audit(node_id):
+            return _findings_of(node_id, (), EARLIER, "earlier_version")
         entries: list[bytes] = []  # the newest first
 
         def make_request(ticket: int) -> AskAudit:
@@ -118,11 +108,11 @@ class AuditSearch:
         try:
             async with asyncio.timeout(timeout_s):
                 last = await self._rpc.call_multipart(node_id, make_request, AuditReport, collect)
-                return entries, last.error
+                return _findings_of(node_id, entries, last.error)
         except TimeoutError:
-            return entries, f"{SILENT} within {timeout_s:g} s"
+            return _findings_of(node_id, entries, f"it did not answer within {timeout_s:g} s", "silent")
         except NetworkError as error:
-            return entries, str(error)
+            return _findings_of(node_id, entries, str(error))
 
     # -- for other nodes -----------------------------------------------------------------------------------------------
 
@@ -172,6 +162,11 @@ def _encoded(entry: AuditEntry) -> bytes:
     if len(data) <= REPORT_BYTES - HEADER_BYTES:
         return data
     return encode_json(replace(entry, proof=b"", who=entry.who[:100], target=entry.target[:100], rule="", detail=""))
+
+
+def _findings_of(node_id: str, entries: Sequence[bytes], error_text: str, cause: Cause = "refused") -> AuditFindings:
+    unreached = Unreached(node_id, cause, error_text) if error_text not in ("", MORE) else None
+    return AuditFindings(node_id, tuple(_decoded(entries))[::-1], error_text, unreached)
 
 
 def _decoded(entries: Sequence[bytes]) -> Iterator[AuditEntry]:

@@ -4,7 +4,8 @@ A client describes each call as a ``Request`` with encoded arguments. An attache
 a node of its machine; a client with a node of its own hands it over directly. Either way ``Operations`` carries it out
 with the node's local backends. ``zmesh.client`` has the other side.
 
-- ``messages``: the messages on the socket, and their framing. Clients import only this module.
+- ``messages``: the messages on the socket, and their framing. Clients import this module.
+- ``local_nodes``: where the nodes of a process register for its clients, which import it too.
 - ``operations``: passes a request to the module for its area.
 - ``server``: accepts clients, and runs their requests with flow control.
 

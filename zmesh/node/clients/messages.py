@@ -18,7 +18,7 @@ from msgspec import Meta, Struct
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.model import Capability, MessagePriority
-from zmesh.errors import InternalError, NetworkError, ProtocolViolation
+from zmesh.errors import NO_JOURNAL, InternalError, JournalError, NetworkError, ProtocolViolation
 
 VERSION: Final = 5
 # The version of the first release with clients. Neither a node nor a client accepts an older one.
@@ -263,6 +263,8 @@ class Failure(Struct):
         error = kind.__new__(kind)
         error.args = tuple(self.args)
         vars(error).update(self.attributes)
+        if kind is JournalError and str(error).startswith(NO_JOURNAL):  # Version 0.6 sends no ``case``.
+            error.case = "no_journal"
         return error
 
 

@@ -23,6 +23,7 @@ from zmesh.functions.service import FunctionService
 from zmesh.messaging.job_work import as_job_work
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
 from zmesh.messaging.protocol.progress import Progress
+from zmesh.node.clients.local_nodes import LocalNodes
 from zmesh.node.clients.messages import (
     HEARTBEAT_S,
     MAX_OPEN_REQUESTS,
@@ -87,11 +88,6 @@ async def accepting_clients(network: AgentNetwork, *, is_ready: bool = True) -> 
             await asyncio.wait(clients.cancelled_tasks, timeout=CANCELLED_S)
 
 
-def accepts_clients_here() -> bool:
-    """Whether the event loop of this thread accepts clients. A blocking client in it must not wait for that loop."""
-    return any(server.thread is threading.current_thread() for server in list(_listening))
-
-
 class ClientServer:
     """The socket for clients, and what its connections share.
 
@@ -105,7 +101,6 @@ class ClientServer:
 
     def __init__(self, network: AgentNetwork, *, is_ready: bool) -> None:
         self.network = network
-        self.thread = threading.current_thread()
         self.is_ready = is_ready
         self.runtime = network._node_on_loop.plane.runtime
         self.is_closing = False
@@ -132,8 +127,8 @@ class ClientServer:
         self._listener.callback(Acceptor(listener, partial(ClientConnection, self), BACKLOG).close)
         direct_descriptors.add(descriptor)
         self._listener.callback(direct_descriptors.discard, descriptor)
-        _listening.add(self)
-        self._listener.callback(_listening.discard, self)
+        LocalNodes.accepting_threads[self] = threading.current_thread()
+        self._listener.callback(LocalNodes.accepting_threads.pop, self)
 
     def mark_ready(self) -> None:
         """The node and its workers serve all that they will."""
@@ -234,9 +229,6 @@ class ClientServer:
         for connection in list(self._connections):
             connection.abort()
         self._functions.close()
-
-
-_listening: Final[set[ClientServer]] = set()
 
 
 class ClientWindow:

@@ -261,10 +261,8 @@ class EtcdStore(StrongStore):
             try:
                 await self._read_nothing(max(TIMEOUT_S, self._least_wait_s))
             except MinorityPartition as error:
-                cause = str(error).removesuffix(IF_SILENT)
-                self._absence = (
-                    f"the etcd store is unavailable: start etcd on {self._machines}, or reduce its load ({cause})"
-                )
+                remedy = f"start etcd on {self._machines}, or reduce its load"
+                self._absence = f"the etcd store is unavailable: {remedy} ({error.summary})"
             except NetworkError:  # a refusal, which each call gets at once, with its reason
                 self._absence = ""
                 await asyncio.sleep(TIMEOUT_S)
@@ -280,7 +278,7 @@ class EtcdStore(StrongStore):
             try:
                 await self._read_nothing(GLANCE_S)
             except MinorityPartition:
-                raise MinorityPartition(f"{absence}; nothing was changed") from None
+                raise MinorityPartition.with_ending(absence, "; nothing was changed") from None
 
     # -- transactions and reads ----------------------------------------------------------------------------------------
 
@@ -367,8 +365,8 @@ class EtcdStore(StrongStore):
             async with asyncio.timeout(deadline - self.clock()) if self._opening.locked() else nullcontext():
                 await self._opening.acquire()
         except TimeoutError:
-            raise MinorityPartition(
-                f"etcd did not answer in time: check {self._machines}; nothing was changed"
+            raise MinorityPartition.with_ending(
+                f"etcd did not answer in time: check {self._machines}", "; nothing was changed"
             ) from None
         try:
             session = self.session

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.process.loop import LoopThread
-from zmesh.errors import MinorityPartition, NetworkError, Refused, StoreFull
+from zmesh.errors import DISK_FULL, MinorityPartition, NetworkError, Refused, StoreFull
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.flow_control import LARGE_BYTES
 from zmesh.state.protocol.kv_codec import (
@@ -231,7 +231,7 @@ class GroupRequests:
         if request is not None and request.failures:
             return _no_room(request)
         if startup := self._startup():
-            return MinorityPartition(f"{startup}; {UNKNOWN if is_sent else 'nothing was changed'}")
+            return unavailable(startup, is_sent)
         return _no_answer(is_sent)
 
     def _fail_without_majority(self, request: GroupRequest, members: Sequence[str]) -> None:
@@ -239,7 +239,7 @@ class GroupRequests:
         is_sent = request.sent > 0
         missing = self._missed_by_all(members, request.missed)
         if missing:
-            request.future.set_exception(_majority_lost(missing, is_sent))
+            request.future.set_exception(unavailable(explain_missing(missing), is_sent))
         elif not request.is_probe:
             error = self._absent(is_sent)
             if error is not None:
@@ -247,7 +247,7 @@ class GroupRequests:
 
     def _absent(self, is_sent: bool) -> MinorityPartition | None:
         absence = self._absence()
-        return MinorityPartition(f"{absence}; {UNKNOWN if is_sent else 'nothing was changed'}") if absence else None
+        return unavailable(absence, is_sent) if absence else None
 
     def _missed_by_all(self, members: Sequence[str], missed: Mapping[str, Sequence[str]]) -> Sequence[str]:
         """The voters that are gone, if every member that is up lacks a majority."""
@@ -456,7 +456,7 @@ class GroupRequests:
             if not node_id and not self._leader:
                 missing = self._missed_by_all(self.members(), missed)
                 if missing:
-                    raise _majority_lost(missing, is_sent=True)
+                    raise unavailable(explain_missing(missing), is_sent=True)
             await asyncio.sleep(RETRY.first_s)
         raise self._is_closed or _no_answer(is_sent=True)
 
@@ -594,7 +594,7 @@ def _first_batch(requests: list[GroupRequest]) -> list[GroupRequest]:
 
 def _no_answer(is_sent: bool) -> MinorityPartition:
     if not is_sent:
-        return MinorityPartition(f"{NO_REPLICA}; nothing was changed")
+        return unavailable(NO_REPLICA)
     return MinorityPartition(
         "the Raft store did not respond in time: a majority of its voters is unreachable, or they have no leader; "
         f"{UNKNOWN}"
@@ -604,7 +604,7 @@ def _no_answer(is_sent: bool) -> MinorityPartition:
 def _no_room(request: GroupRequest) -> MinorityPartition:
     names = sorted(request.failures)
     # Members of all versions describe their failure only in words. It may also be a damaged disk.
-    full = [name for name in names if "disk is full" in request.failures[name]]
+    full = [name for name in names if DISK_FULL in request.failures[name]]
     kind = StoreFull if full else MinorityPartition
     example = (full or names)[0]
     error = kind(
@@ -626,5 +626,7 @@ def _nobody_leads() -> MinorityPartition:
     )
 
 
-def _majority_lost(missing: Sequence[str], is_sent: bool) -> MinorityPartition:
-    return MinorityPartition(f"{explain_missing(missing)}; {UNKNOWN if is_sent else 'nothing was changed'}")
+def unavailable(reason: str, is_sent: bool = False) -> MinorityPartition:
+    if is_sent:
+        return MinorityPartition(f"{reason}; {UNKNOWN}")
+    return MinorityPartition.with_ending(reason, "; nothing was changed")

@@ -48,7 +48,7 @@ from zmesh.state.protocol.kv_store import (
     TxnDone,
 )
 from zmesh.state.strong.availability import QuorumMonitor
-from zmesh.state.strong.client.requests import ELECTION_S, Deadline, GroupRequests, MemberRequest, Submit
+from zmesh.state.strong.client.requests import ELECTION_S, Deadline, GroupRequests, MemberRequest, Submit, unavailable
 from zmesh.state.strong.client.watches import Check, WatchClient, nothing_refused
 from zmesh.state.strong.store import REFUSED_RETRY, StrongMember, StrongStatus, StrongStore, unexpected
 from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, VoterPlan, refusal_of
@@ -119,7 +119,7 @@ class StrongClient(StrongStore):
         self._requests.members()  # asks for a new store, which the owner of a restored authority may have allowed
         await asyncio.sleep(0)  # a program that tries again in a loop must let the node find the store
         if absence := self.absence:
-            raise MinorityPartition(f"{absence}; nothing was changed")
+            raise unavailable(absence)
 
     def _deadline(self, timeout_s: float) -> Deadline:
         """The deadline of a call. A timeout that the user has chosen is never extended.
