@@ -15,6 +15,7 @@ import traceback
 from collections.abc import Iterator
 from typing import Final
 
+from zmesh.base.interpreter.patches import replacing_stdin
 from zmesh.tools.framework.console import print_error
 from zmesh.tools.framework.terminal import request_line
 
@@ -47,10 +48,5 @@ class _DebuggerInput(io.TextIOWrapper):
 @contextlib.contextmanager
 def debugging_at_prompt(requests: socket.socket | None) -> Iterator[None]:
     """Let debuggers in this process request their lines on this socket. None means that there is no prompt."""
-    original = sys.stdin
-    with _DebuggerInput(requests) as replacement:
-        sys.stdin = replacement
-        try:
-            yield
-        finally:
-            sys.stdin = original
+    with _DebuggerInput(requests) as replacement, replacing_stdin(replacement):
+        yield

@@ -11,19 +11,18 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
-from functools import partial
+from collections.abc import Iterator
 from math import inf
 from traceback import walk_stack
 from types import FrameType
 from typing import Final
 
 from zmesh import AgentMessage, AgentNetwork, NodeStatus
+from zmesh.base.interpreter.patches import stopping_timer_before_exec
 from zmesh.base.process.tracebacks import calling_frame, is_user_file
 from zmesh.functions.context import RUNNING_JOB
 from zmesh.functions.jobs.diagnostics.labels import read_label
@@ -60,6 +59,7 @@ class HangWatchdog:
 
     # This limits how long a call or job without a deadline may block the event loop. A subclass sets a finite limit.
     _fallback_limit_s = inf
+    _uses_kernel_timer = True
 
     def __init__(self, network: AgentNetwork, *, is_strict: bool) -> None:
         """If ``is_strict`` is false, code may block beyond ``hang_timeout_s`` while its call or job has time left."""
@@ -85,13 +85,12 @@ class HangWatchdog:
     @contextlib.contextmanager
     def watching(self) -> Iterator[None]:
         signal.signal(HANG_SIGNAL, self._interrupt)
-        for name in ("execv", "execve"):  # All other ``os.exec*`` functions call these.
-            setattr(os, name, partial(_exec_without_timer, getattr(os, name)))
         blocked_loop_callbacks[self._loop_thread] = self._on_blocked
         self._tick(time.monotonic())
         self._timers.add(self._tick, self._timers.idle_interval_s / 2)
         try:
-            yield
+            with stopping_timer_before_exec() if self._uses_kernel_timer else contextlib.nullcontext():
+                yield
         finally:
             self._timers.remove(self._tick)
             del blocked_loop_callbacks[self._loop_thread]
@@ -164,9 +163,3 @@ class HangWatchdog:
             add_stacks(failure, [frame_stack(frame)])
             job.abort(failure)
         raise WorkerHung(reason)
-
-
-def _exec_without_timer(execute: Callable[..., None], *args: object, **kwargs: object) -> None:
-    """Stop the watchdog's timer, then call ``exec``. An inherited timer would kill the new program."""
-    signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-    execute(*args, **kwargs)

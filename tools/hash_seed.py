@@ -7,13 +7,11 @@ last seed, so that this usually happens before zmesh is imported too. This modul
 
 from __future__ import annotations
 
-import marshal
 import os
 import sys
 from contextlib import suppress
-from importlib.machinery import SourceFileLoader
 from itertools import pairwise
-from typing import Any, Final
+from typing import Final
 
 SEED_VARIABLE: Final = "PYTHONHASHSEED"
 # This variable shows that zmesh has set the seed, and not the user. Its value is empty, or a join string to use.
@@ -99,17 +97,3 @@ def _is_script_of_this_python(path: str) -> bool:
     with suppress(OSError), open(path, "rb") as file:
         return os.access(path, os.X_OK) and file.readline() == os.fsencode(f"#!{sys.executable}\n")
     return False
-
-
-def stabilize_set_literals() -> None:
-    """Make the modules that are compiled from now on behave as if they were loaded from ``__pycache__``.
-
-    The cache stores the members of a set literal sorted, and the order of insertion decides between colliding hashes.
-    Without this, the first worker after a deploy would see another order than all later ones, despite an equal seed.
-    """
-    compile_source = SourceFileLoader.source_to_code
-
-    def source_to_code(*arguments: Any, **options: Any) -> Any:
-        return marshal.loads(marshal.dumps(compile_source(*arguments, **options)))
-
-    SourceFileLoader.source_to_code = source_to_code  # type: ignore[method-assign]  # importlib has no hook for this

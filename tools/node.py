@@ -24,6 +24,7 @@ import zmesh
 import zmesh.gateway
 import zmesh.security
 from zmesh.base.config import NODE_SETTINGS, NetworkConfig, parse_http_address, parse_zmq_address, user_path
+from zmesh.base.interpreter.patches import stabilize_set_literals
 from zmesh.base.model import AgentMessage, MeshStatus, is_store_node, now_ms
 from zmesh.base.process.portability import abstract_address, is_output_of_container
 from zmesh.base.process.startup_watchdog import starting
@@ -42,7 +43,7 @@ from zmesh.tools.framework.output import (
     relayed_authority_warning,
 )
 from zmesh.tools.framework.terminal import StopRequest, stop_on_signals
-from zmesh.tools.hash_seed import HashSeed, seed_of, stabilize_set_literals
+from zmesh.tools.hash_seed import HashSeed, seed_of
 from zmesh.tools.node_agents import Application, echo_definition, load_application
 from zmesh.tools.node_lifecycle import finish_running_work, register, running, served_names, user_traceback
 from zmesh.tools.node_log import NodeLog

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from zmesh import AgentNetwork
+from zmesh.base.interpreter.patches import route_executor_calls
 from zmesh.functions.context import RUNNING_JOB
 from zmesh.functions.jobs.diagnostics.labels import run_call
 from zmesh.functions.thread_pool import ThreadCall, pools_with_abandoned_calls
@@ -57,7 +58,7 @@ class AbandonedThreads:
         self._network = network
         self._loop = asyncio.get_running_loop()
         self._run_in_executor = self._loop.run_in_executor
-        self._loop.run_in_executor = self._run_tracked  # type: ignore[method-assign]  # asyncio has no hook
+        route_executor_calls(self._loop, self._run_tracked)
         self._internal = internal
         self._executor_calls: set[_ExecutorCall] = set()  # those that are queued or running
 

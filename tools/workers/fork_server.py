@@ -16,8 +16,9 @@ import sys
 import time
 from typing import Final
 
+from zmesh.base.interpreter.patches import stabilize_set_literals
 from zmesh.base.process.portability import adopt_orphans, wait_for_input
-from zmesh.tools.hash_seed import HashSeed, stabilize_set_literals
+from zmesh.tools.hash_seed import HashSeed
 from zmesh.tools.subprocesses import limit_wait_for_pools, start_guard
 
 ORPHAN_TIMEOUT_S: Final = 5.0  # after the supervisor has gone, for workers to stop before they are killed

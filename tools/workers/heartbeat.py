@@ -51,6 +51,7 @@ class WorkerWatchdog(HangWatchdog):
     """The watchdog of a worker. It leaves the signal to the supervisor, and reports hung threads and excess memory."""
 
     _fallback_limit_s = MAX_BLOCK_S
+    _uses_kernel_timer = False
 
     def __init__(
         self,

@@ -96,7 +96,7 @@ def _without_collector(name: str) -> ModuleType:
 
 # Two modules of the standard library take a lock before a fork, and release it afterwards. Python calls the latest hook
 # first, so the hook of a module that is not imported yet will run before ours. If that module is imported while the
-# fork waits, only its release will run.
+# fork waits, only its release will run. Both locks are private, so a fork skips one that a new Python lacks.
 _IS_LOGGING_LATER: Final = "logging" not in sys.modules
 _IS_EXECUTOR_LATER: Final = "concurrent.futures.thread" not in sys.modules
 _held_during_fork: Final = ExitStack()
@@ -109,7 +109,8 @@ def _wait_for_imports() -> None:
         time.sleep(FORK_POLL_S)
     executors = sys.modules.get("concurrent.futures.thread")
     if _IS_EXECUTOR_LATER and hasattr(executors, "ThreadPoolExecutor"):
-        vars(executors)["_global_shutdown_lock"].acquire(blocking=False)
+        with suppress(KeyError):
+            vars(executors)["_global_shutdown_lock"].acquire(blocking=False)
 
 
 def _lock_imports(*, is_overdue: bool) -> bool:
@@ -140,7 +141,7 @@ def _lock_imports(*, is_overdue: bool) -> bool:
 def _lock_of_logging() -> Any:
     """None until ``logging`` has registered its hooks, which it does before it creates the root logger."""
     logging = sys.modules.get("logging")
-    return vars(logging)["_lock"] if hasattr(logging, "root") else None
+    return vars(logging).get("_lock") if hasattr(logging, "root") else None
 
 
 def _release(lock: Any) -> None:

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from zmesh.base.config import NetworkConfig
+from zmesh.base.interpreter.internals import running_loop
 from zmesh.base.lazy import load
 from zmesh.base.process.loop import loop_factory
 from zmesh.base.process.threads import new_runner, use_daemon_threads
@@ -156,7 +157,7 @@ class NodeHandle:
 
 def check_may_block() -> None:
     """Raises ``UsageError`` in the event loop of a node that serves functions, or belongs to a blocking client."""
-    if asyncio._get_running_loop() is not None and (
+    if running_loop() is not None and (
         is_serving_here() or any(node.thread is threading.current_thread() for node in list(_program.nodes))
     ):
         raise UsageError(OWN_THREAD)

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from zmesh.base.interpreter.internals import running_loop
 from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, check_timeout
 from zmesh.base.process.loop import LoopThread
 from zmesh.base.public import exported_from
@@ -195,7 +196,7 @@ class MeshMemberTable:
         self.version = 0
         self.on_change: list[Callable[[str], None]] = []  # They get the name of the node that has raised the version.
         self.index = AgentIndex()
-        self.thread = LoopThread(asyncio._get_running_loop())
+        self.thread = LoopThread(running_loop())
         self._last_heard_ms = last_heard_ms
         self._wall_ms = wall_ms
         self._shared_id = shared_id

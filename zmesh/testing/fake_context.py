@@ -12,6 +12,7 @@ from typing import Any, NoReturn
 
 import msgspec
 
+from zmesh.base.interpreter.internals import running_loop
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.functions.context import Invocation, Question
@@ -82,7 +83,7 @@ class FakeContext(Context):
         self._job.cancel()
 
     def _is_on_loop(self) -> bool:
-        return asyncio._get_running_loop() is not None
+        return running_loop() is not None
 
 
 class _ScriptedJob(Invocation):

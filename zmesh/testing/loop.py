@@ -14,13 +14,13 @@ import asyncio
 import contextvars
 import itertools
 import sys
-from asyncio.events import _set_running_loop
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
 from heapq import heappop, heappush
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, TypeVarTuple
 
+from zmesh.base.interpreter.internals import enter_task, leave_task, running_loop, set_running_loop
 from zmesh.errors import UsageError
 
 T = TypeVar("T")
@@ -59,12 +59,12 @@ class VirtualLoop(_Loop):
 
     def run_ready(self) -> None:
         """Run every callback that is due, and those that they make due, until all wait for something."""
-        before = asyncio._get_running_loop()
+        before = running_loop()
         hooks = sys.get_asyncgen_hooks()
         caller = None if before is None else asyncio.current_task(before)
         if before is not None and caller is not None:  # since Python 3.14, a thread has one current task, not each loop
-            asyncio._leave_task(before, caller)
-        _set_running_loop(self)
+            leave_task(before, caller)
+        set_running_loop(self)
         sys.set_asyncgen_hooks(finalizer=self._finish_generator)
         self._is_running = True
         try:
@@ -74,9 +74,9 @@ class VirtualLoop(_Loop):
         finally:
             self._is_running = False
             sys.set_asyncgen_hooks(*hooks)
-            _set_running_loop(before)
+            set_running_loop(before)
             if before is not None and caller is not None:
-                asyncio._enter_task(before, caller)
+                enter_task(before, caller)
         self._failed(
             f"{SPIN_LIMIT} callbacks ran at {self.time()} s without time advancing: something is in a busy loop", None
         )
@@ -324,10 +324,10 @@ def close_for_good(coroutine: Any) -> None:
 
 def bury(loop: asyncio.AbstractEventLoop, tasks: Iterable[asyncio.Task[Any]]) -> None:
     """Close the coroutines of these tasks, whose loop is closed."""
-    before = asyncio._get_running_loop()
-    _set_running_loop(loop)
+    before = running_loop()
+    set_running_loop(loop)
     try:
         for task in tasks:
             close_for_good(task.get_coro())
     finally:
-        _set_running_loop(before)
+        set_running_loop(before)

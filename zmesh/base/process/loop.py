@@ -15,6 +15,7 @@ from contextvars import ContextVar
 from queue import SimpleQueue
 from typing import Any, ClassVar, TypeVar
 
+from zmesh.base.interpreter.internals import running_loop
 from zmesh.base.process.forks import handled_signals
 from zmesh.base.process.startup_watchdog import is_limited, lift_limit, limit_start, starting
 from zmesh.base.process.threads import new_runner
@@ -117,7 +118,7 @@ class LoopThread:
             )
         if loop.is_running() and threading.get_ident() == self.ident:
             return
-        if loop.is_running() or asyncio._get_running_loop() is not None:
+        if loop.is_running() or running_loop() is not None:
             raise UsageError(_wrong_thread_message(loop))
 
 

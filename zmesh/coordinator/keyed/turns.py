@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.interpreter.internals import awaited_future, gathered_futures
 from zmesh.base.model import AgentMessage
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import RequestTimeout
@@ -266,8 +267,8 @@ def _awaits(waiting: object, task: object) -> bool:
     """
     if waiting is task:
         return True
-    awaited = getattr(waiting, "_fut_waiter", None)
-    return any(_awaits(each, task) for each in ([awaited] if awaited else getattr(waiting, "_children", ())))
+    awaited = awaited_future(waiting)
+    return any(_awaits(each, task) for each in ([awaited] if awaited else gathered_futures(waiting)))
 
 
 def explain_deadlock(cycle: Cycle, *, is_awaited: bool) -> str:

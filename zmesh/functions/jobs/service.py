@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from zmesh.base.interpreter.internals import check_replay_support
 from zmesh.coordinator.coordination import processes_of
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments, NetworkError, Refused, UnknownJob, UsageError
@@ -75,7 +76,8 @@ class JobService:
         await asyncio.sleep(RECLAIM_INTERVAL_S)
 
     def checked_settings(self, options: FunctionOptions, server: FunctionServer) -> JobSettings:
-        """Raises ``UsageError``, so call this before the function is announced."""
+        """Raises ``UsageError`` or ``ConfigurationError``, so call this before the function is announced."""
+        check_replay_support(server.name)
         return checked_settings(options, server.signature)
 
     def serve(self, server: FunctionServer, settings: JobSettings, agent_id: int) -> None:

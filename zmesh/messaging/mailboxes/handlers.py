@@ -10,7 +10,6 @@ import asyncio
 import contextvars
 import inspect
 import logging
-from asyncio.tasks import _enter_task, _leave_task
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Iterable, Iterator
 from contextlib import aclosing
 from functools import partial
@@ -18,6 +17,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
+from zmesh.base.interpreter.internals import enter_task, leave_task, mark_as_awaited
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, Encoding, MessageType
 from zmesh.base.public import exported_from
@@ -164,7 +164,7 @@ class EagerStarter:
         else:
             task, body, context = spare
         self._spare = None
-        _enter_task(loop, task)
+        enter_task(loop, task)
         try:
             body.yielded = context.run(coroutine.send, None)
         except StopIteration:
@@ -177,7 +177,7 @@ class EagerStarter:
             task.cancel()
             raise
         finally:
-            _leave_task(loop, task)
+            leave_task(loop, task)
         body.coroutine = coroutine
         if body.handoff is not None and not body.handoff.done():
             body.handoff.set_result(None)
@@ -215,7 +215,7 @@ class _TaskBody(msgspec.Struct, eq=False):
         coroutine = self.coroutine
         if coroutine is None:
             self.handoff = asyncio.get_running_loop().create_future()
-            self.handoff._asyncio_future_blocking = True
+            mark_as_awaited(self.handoff)
             return self.handoff
         self.send = coroutine.send
         yielded = self.yielded

@@ -24,6 +24,7 @@ import zmq
 
 from zmesh.base.config import Timings, membership_settings, timeout_scale_of
 from zmesh.base.incidents import Incident, IncidentKind, IncidentLog, lateness_cause
+from zmesh.base.interpreter.internals import running_loop
 from zmesh.base.model import now_ms
 from zmesh.base.process.memory import RETURN_S, return_freed_memory
 from zmesh.base.process.open_files import is_caused_by_file_limit, too_many_files
@@ -398,7 +399,7 @@ class BlockedLoopDetector:
         self._min_wait_s = least_wait_s
         self._warning = warning  # appended to reports
         self._idle_interval_s = idle_interval_s
-        self._loop = asyncio._get_running_loop()  # None where the control plane runs alone
+        self._loop = running_loop()  # None where the control plane runs alone
         self._incidents = incidents
         self._plane_state = plane_state
         self._loop_thread = loop_thread

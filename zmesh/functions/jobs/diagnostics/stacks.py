@@ -16,6 +16,7 @@ from traceback import FrameSummary, StackSummary, TracebackException, walk_stack
 from types import FrameType
 from typing import Any, Final
 
+from zmesh.base.interpreter.internals import argument_of_wait_for, call_of_to_thread
 from zmesh.base.process.tracebacks import is_user_file, text_of
 from zmesh.functions.jobs.diagnostics.visibility import OMISSION
 from zmesh.functions.thread_pool import ThreadCall
@@ -98,10 +99,10 @@ def task_stack(task: asyncio.Task[Any]) -> Frames:
     awaited: Any = task.get_coro()
     while (frame := getattr(awaited, "cr_frame", None)) is not None and (frame, frame.f_lineno) not in frames:
         frames.append((frame, frame.f_lineno))
-        inner = frame.f_locals.get("fut") if frame.f_code is asyncio.wait_for.__code__ else None
+        inner = argument_of_wait_for(frame)
         awaited = inner.get_coro() if isinstance(inner, asyncio.Task) else awaited.cr_await
-        if frame.f_code is asyncio.to_thread.__code__ and "func_call" in frame.f_locals:
-            frames += _executor_stack(frame.f_locals["func_call"])
+        if (work := call_of_to_thread(frame)) is not None:
+            frames += _executor_stack(work)
     return frames
 
 

@@ -22,6 +22,7 @@ from contextlib import suppress
 from types import CodeType, FunctionType
 from typing import Any, Final
 
+from zmesh.base.interpreter.internals import has_raise_statement
 from zmesh.functions.exceptions import is_substitute
 
 # The search for a class visits at most this many of the functions that a step refers to.
@@ -66,7 +67,7 @@ def is_private_to(name: ClassName, function: object) -> bool:
     ]
     # ``owners`` holds the function that defines the class. If that function never raises anything, it is probably a
     # class factory. Code outside the step can call a factory too, so the class is not private.
-    return any(op.opname == "RAISE_VARARGS" for each in owners for op in dis.get_instructions(each))
+    return any(map(has_raise_statement, owners))
 
 
 def _is_error_class(value: object) -> bool:

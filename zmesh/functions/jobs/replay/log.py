@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from contextlib import suppress
 from contextvars import ContextVar
-from functools import cache, wraps
 from typing import Final
 
 import msgspec
 
+from zmesh.base.interpreter.patches import observe_log_records
 from zmesh.functions.jobs.diagnostics.attempts import put_log
 from zmesh.functions.jobs.diagnostics.stacks import format_traceback, truncate
 from zmesh.functions.jobs.diagnostics.visibility import with_headings
@@ -31,28 +30,6 @@ FLUSH_DELAY_S: Final = 1.0
 FLUSH_BYTES_PER_S: Final = 4 * KIB
 
 CURRENT_LOG: Final[ContextVar[AttemptLog | None]] = ContextVar("zmesh_job_log", default=None)
-
-
-@cache
-def _install_hook() -> None:
-    """Patch ``logging`` to capture each record after the application's handlers have processed it.
-
-    The standard hooks are unsuitable. Adding a root handler would disable ``basicConfig`` and ``lastResort``, and
-    ``dictConfig`` would remove the handler. A record factory would see records before filters have dropped or redacted
-    them.
-    """
-    call_handlers = logging.Logger.callHandlers
-
-    @wraps(call_handlers)
-    def call_handlers_and_capture(self: logging.Logger, record: logging.LogRecord) -> None:
-        call_handlers(self, record)
-        log = CURRENT_LOG.get()
-        if log is not None:
-            # Ignore errors such as a bad format string, because the handlers have already reported them.
-            with suppress(Exception):
-                log.add(record)
-
-    logging.Logger.callHandlers = call_handlers_and_capture  # type: ignore[method-assign]  # see the docstring
 
 
 def _concerns_job(record: logging.LogRecord) -> bool:
@@ -92,7 +69,7 @@ class AttemptLog:
 
     def capture(self) -> None:
         """Start capturing what the current task logs. This includes tasks and threads that inherit its context."""
-        _install_hook()
+        observe_log_records(CURRENT_LOG.get)
         CURRENT_LOG.set(self)
 
     def add(self, record: logging.LogRecord) -> None:

@@ -7,6 +7,7 @@ import enum
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from zmesh.base.interpreter.internals import running_loop
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import check
 from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK
@@ -61,7 +62,7 @@ class Lifecycle:
 
     def call_on_loop(self, function: Callable[..., object], *args: object) -> None:
         """Call ``function`` on the job's event loop: at once in that loop's thread, and otherwise soon."""
-        if asyncio._get_running_loop() is self.loop:
+        if running_loop() is self.loop:
             function(*args)
         else:
             self.loop.call_soon_threadsafe(function, *args)

@@ -1,7 +1,7 @@
 """Tracks the asyncio tasks, timers and threads that a job's code starts.
 
-A task factory intercepts new tasks. asyncio has no such hook for timers and threads, so this module wraps the event
-loop methods in ``HOOKED`` while jobs run. Only calls from a job's code are intercepted, not zmesh's own calls.
+A task factory intercepts new tasks. asyncio has no such hook for timers and threads, so ``PatchedLoop`` wraps some
+methods of the event loop while jobs run. Only calls from a job's code are intercepted, not zmesh's own calls.
 """
 
 from __future__ import annotations
@@ -10,13 +10,15 @@ import asyncio
 import hashlib
 import sys
 import zlib
-from collections.abc import Callable, Collection, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar, copy_context
 from functools import partial
 from types import CoroutineType, FrameType
 from typing import Any, Final, cast
 
+from zmesh.base.interpreter.internals import AWAITABLE_WRAPPER, arguments_of_as_completed, awaited_future, is_gathering
+from zmesh.base.interpreter.patches import PatchedLoop, installed_hooks
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.functions.jobs.diagnostics.labels import LABEL_PREFIX, labelled, run_call
 from zmesh.functions.jobs.replay.names import POSITION_BYTES
@@ -24,15 +26,12 @@ from zmesh.functions.jobs.replay.timing.clock import CALLBACK, MICROSECONDS, SLE
 from zmesh.functions.jobs.replay.timing.wakeups import WakeupSource
 from zmesh.functions.thread_pool import raise_as_failure
 
-HOOKED: Final = ("call_at", "call_later", "create_future", "run_in_executor")
 # ``_asyncio_frames`` looks past these modules when it searches the stack for the code that created a timer or task.
 ASYNCIO_API: Final = frozenset(
     f"asyncio.{name}" for name in ("tasks", "taskgroups", "timeouts", "threads", "locks", "queues")
 )
 # Each timer is labelled by the asyncio function that set it. Functions that are not listed get the label "timeout".
 TIMER_FUNCTIONS: Final = {"sleep": SLEEP, "wait": "wait", "wait_for": "wait_for"}
-# These functions implement ``asyncio.as_completed``. Each maps to its parameter that holds the awaitables.
-AS_COMPLETED: Final = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
 # This many low bits of a task's hash are reserved for a counter that numbers sibling tasks. The low bits are used
 # because they determine the order of tasks in a set.
 ORDINAL_BITS: Final = 20
@@ -100,12 +99,15 @@ class ScopeTask:
 
         A task that might be waiting for I/O is not idle.
         """
-        waiter = getattr(self.task, "_fut_waiter", self)
+        task = self.task
+        if task is None:
+            return self.awaited_operations > 0
+        waiter = awaited_future(task)
         if isinstance(waiter, _StableFuture):
             return self.tree.clock.is_exact or not waiter.is_wakeup
         if self.awaited_operations or waiter is None:
             return True
-        return isinstance(waiter, _StableTask) or type(waiter).__name__ == "_GatheringFuture"
+        return isinstance(waiter, _StableTask) or is_gathering(waiter)
 
     def next_ordinal(self, name: str) -> int:
         ordinal = self._ordinals.get(name, 0)
@@ -210,13 +212,13 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
         return getattr(self._coroutine, name)
 
 
-def _asyncio_frames() -> list[FrameType] | None:
+def _asyncio_frames(depth: int = 2) -> list[FrameType] | None:
     """Return the asyncio stack frames through which a job's code has called ``LoopHooks``, innermost first.
 
-    Returns None if the call did not come from a job's code.
+    The search skips ``depth`` frames of the hooks. Returns None if the call did not come from a job's code.
     """
     frames = []
-    frame: FrameType | None = sys._getframe(2)
+    frame: FrameType | None = sys._getframe(depth)
     while frame is not None:
         module = frame.f_globals.get("__name__", "")
         if module in ASYNCIO_API or frame.f_code.co_name == "create_task":
@@ -244,33 +246,24 @@ class LoopHooks:
         self._call_at = loop.call_at
         self._call_later = loop.call_later
         self._create_future = loop.create_future
-        self._run_in_executor = loop.run_in_executor
-        # The loop's methods are overridden through its ``__dict__``. If the loop has none, they stay unchanged.
-        self._attributes: dict[str, Any] = getattr(loop, "__dict__", {})
-        self._shadowed = {name: self._attributes[name] for name in HOOKED if name in self._attributes}
         # ``asyncio.as_completed`` would create its tasks in an unpredictable order. So the task factory creates them
         # all in advance, in argument order, and keeps them here until asyncio asks for each.
         self._created_early: dict[object, asyncio.Task[Any]] = {}
 
     @classmethod
     def of(cls, loop: asyncio.AbstractEventLoop) -> LoopHooks:
-        hooks = getattr(loop, "zmesh_hooks", loop.get_task_factory())
+        hooks = installed_hooks(loop)
         return hooks if isinstance(hooks, cls) else cls(loop)
 
     def __enter__(self) -> None:
         if not self._jobs:
-            self._loop.set_task_factory(self)
-            self._attributes.update({name: getattr(self, name) for name in HOOKED}, zmesh_hooks=self)
+            self._patch = PatchedLoop(self._loop, self)
         self._jobs += 1
 
     def __exit__(self, *_: object) -> None:
         self._jobs -= 1
         if not self._jobs:
-            for name in (*HOOKED, "zmesh_hooks"):
-                del self._attributes[name]
-            self._attributes.update(self._shadowed)
-            if self._loop.get_task_factory() is self:
-                self._loop.set_task_factory(self._factory)
+            self._patch.restore()
 
     # -- tasks and futures ---------------------------------------------------------------------------------------------
 
@@ -279,8 +272,8 @@ class LoopHooks:
         frames = None if parent is None or not isinstance(coroutine, CoroutineType) else _asyncio_frames()
         if parent is None or frames is None:
             return self._plain_task(coroutine, options)
-        if coroutine not in self._created_early and coroutine.__name__ != "_wrap_awaitable":
-            for each in _arguments_of_as_completed(frames):
+        if coroutine not in self._created_early and coroutine.__name__ != AWAITABLE_WRAPPER:
+            for each in arguments_of_as_completed(frames):
                 self._created_early[each] = self._job_task(parent, each, options | {"context": copy_context()})
         return self._created_early.pop(coroutine, None) or self._job_task(parent, coroutine, options)
 
@@ -339,16 +332,16 @@ class LoopHooks:
         clock.add(wakeup)
         return wakeup.handle
 
-    def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: object) -> Any:
+    def run_in_executor(self, submit: Callable[..., Any], executor: Any, func: Any, *args: object) -> Any:
         task = JOB_TASK.get()
-        frames = None if task is None else _asyncio_frames()
+        frames = None if task is None else _asyncio_frames(depth=3)
         if frames is not None and executor is None:
             # Wrap ``func`` in a function that is named after the job, so that ``task_stack`` can recognize the job's
             # thread by its stack. ``task_stack`` expects this to be the innermost wrapper.
             func = partial(labelled(run_call), func)
         if frames is not None and (executor is None or type(executor) is ThreadPoolExecutor):
             func = partial(_call_with_output_source, OUTPUT_SOURCE.get(), func)
-        inner = self._run_in_executor(executor, func, *args)
+        inner = submit(executor, func, *args)
         if task is None or frames is None or task.tree.clock.is_closed or (frames and task.tree.is_sequential):
             return inner
         clock = task.tree.clock
@@ -367,19 +360,6 @@ def _call_with_output_source(source: object, function: Callable[..., Any], *args
         return function(*args)
     finally:
         OUTPUT_SOURCE.reset(token)
-
-
-def _arguments_of_as_completed(frames: list[FrameType]) -> list[object]:
-    """Return the coroutines that were passed to ``as_completed``, in their original order.
-
-    asyncio puts them into a set, which loses the order. The list is empty if ``frames`` has no ``as_completed`` call.
-    """
-    for frame in frames:
-        if frame.f_code.co_qualname in AS_COMPLETED:
-            given = frame.f_locals.get(AS_COMPLETED[frame.f_code.co_qualname])
-            if isinstance(given, Collection):
-                return [each for each in dict.fromkeys(given) if isinstance(each, CoroutineType)]
-    return []
 
 
 def _copy_outcome(source: asyncio.Future[Any], target: asyncio.Future[Any]) -> None:
