@@ -1,6 +1,7 @@
 """Each option survives the hop through the gateway, on each protocol that accepts it."""
 
 import asyncio
+import base64
 import json
 from datetime import datetime
 from enum import Enum
@@ -106,6 +107,7 @@ async def test_options_survive_zeromq(front):
             assert not isinstance(answer, str), answer
             assert_arrived(given | {"encoding": MESSAGE_OPTIONS["encoding"]}, message_options(await received.get()))
     for given in cases(CALL_OPTIONS):
-        assert_arrived(given, (await program.ask("zmesh.request", {"to": "probe", "value": {}, **given}))["value"])
+        answer = await program.ask("zmesh.request", {"to": "probe", "value": {}, **given})
+        assert_arrived(given, json.loads(base64.b64decode(answer["data"])))
     job_id = (await program.ask("zmesh.spawn", {"function": "job_probe", "delay_s": 3600}))["id"]
     assert_arrived({"delay_s": 3600}, job_options(await front.network.jobs.get("job_probe", job_id).status()))

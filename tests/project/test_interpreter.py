@@ -13,7 +13,7 @@ pytestmark = pytest.mark.computes
 ROOT = Path(__file__).parents[2]
 PATCHES = (
     r"^\s*{owner}(?:\.\w+)+ = ",
-    r"\b(?:setattr|delattr|vars)\({owner}[,.]",
+    r"\b(?:setattr|delattr)\({owner}[,.]",
     r"\bvars\({owner}\)(?:\[.*\] = |\.update)",
     r"\bgetattr\({owner}, \"__dict__\"",
     r"\.set_task_factory\(",
@@ -39,8 +39,15 @@ def matches(patterns: tuple[str, ...], source: str) -> list[str]:
         for name in re.findall(r"\w+", listed or module)
     }
     owner = "|".join([*names, r"(?:self\.)?_?loop"])
+    hint = (
+        r"\.\w+ = |attr\(|vars\(|task_factory"
+        if patterns is PATCHES
+        else r"asyncio|dis\b|[tpek]\._|[ .\"]_[fGmw]|attr\("
+    )
     pattern = re.compile("|".join(patterns).replace("{owner}", f"(?:{owner})"))
-    return [line.strip() for line in source.splitlines() if pattern.search(line)]
+    # This quick search spares most lines the slow one.
+    lines = filter(re.compile(hint).search, source.splitlines())
+    return [line.strip() for line in lines if pattern.search(line)]
 
 
 def found_outside(module: str, patterns: tuple[str, ...]) -> dict[str, list[str]]:

@@ -27,19 +27,25 @@ MESSAGE_OPTIONS = {
 }
 CALL_OPTIONS = {"priority": MessagePriority.HIGH, "timeout_s": 3600.0}
 JOB_OPTIONS = {"priority": MessagePriority.HIGH, "delay_s": 3600.0, "start_at": START_AT, "time_limit_s": 1800.0}
-CONFLICTS = {"durable": "key", "start_at": "delay_s"}
+# The options of one set cannot be combined with those of the other. A durable message has no key. Its ``ttl`` is 0 when
+# it arrives, because the journals enforce the expiry.
+ALTERNATIVES = ({"durable", "start_at"}, {"key", "ttl_ms", "delay_s"})
 
 
 def cases(table, names=None):
     """Each option alone, because any of them may select another path, and then as many as can be combined."""
     options = {name: table[name] for name in (table if names is None else names.split())}
-    together = {name: value for name, value in options.items() if CONFLICTS.get(name) not in options}
-    return [*({name: value} for name, value in options.items()), together]
+    found = [{name: value} for name, value in options.items()]
+    for omitted in ALTERNATIVES:
+        together = {name: value for name, value in options.items() if name not in omitted}
+        if together and together not in found:
+            found.append(together)
+    return found
 
 
-def assert_arrived(given, found):
+def assert_arrived(given, found, how=""):
     """``found`` comes from one of the functions below."""
-    assert {name: found[name] for name in given} == given
+    assert {name: found[name] for name in given} == given, f"{how}: {given} has arrived as {found}"
 
 
 def message_options(message):

@@ -32,7 +32,8 @@ LIBRARY = """
 import asyncio, json, sys, zmesh, app
 
 async def main():
-    async with zmesh.AgentNetwork(zmesh.NetworkConfig.from_env()) as network:
+    config = zmesh.NetworkConfig(home=".", listen="tcp://127.0.0.1:0", mdns=False, preset="patient")
+    async with zmesh.AgentNetwork(config) as network:
         await network.serve(app.in_call)
         await network.serve(app.in_job)
         print(json.dumps({"event": "banner"}), flush=True)

@@ -100,7 +100,7 @@ async def failed_attempts(mesh, restart, kind):
     await (store.call((await store.agent(7)).send, 9, durable=True) if kind == "message" else spawn(store, job))
     for units in range(1, MAX_UNITS):
         with suppress(TimeoutError):
-            async with asyncio.timeout(20.0):
+            async with asyncio.timeout(12.0):
                 await mesh.until(lambda: len(failures) >= units, 30.0)  # noqa: B023  # It is used at once.
         if len(failures) < units:
             break
@@ -139,8 +139,8 @@ async def hold(context: zmesh.Context, text: str = "") -> None:
 
 
 async def unfinished_jobs(mesh, restart):
-    """Each job counts as 16 KiB."""
-    node = await mesh.node("store", durable_limit_bytes=UNITS * 16 * 1024)
+    """Each job counts as 16 KiB, and the queue may use a quarter of the setting."""
+    node = await mesh.node("store", durable_limit_bytes=4 * UNITS * 16 * 1024)
     return await units_until(zmesh.BacklogFull, lambda _: spawn(node, hold, UNIT), partial(restart, node))
 
 
@@ -161,7 +161,7 @@ async def keys_in_store(mesh, restart):
     node = await mesh.node("store", store_limit_bytes=int((UNITS + 0.5) * 40 * len(UNIT)))
 
     def put(number):
-        return node.call(node.network.state.strong(f"key{number}").set, 40 * UNIT.encode())
+        return node.call(node.network.state.strong(f"key{number}").put, 40 * UNIT.encode())
 
     return await units_until(zmesh.StoreFull, put, partial(restart, node))
 
@@ -183,7 +183,9 @@ CASES = {
 }
 
 
-@pytest.mark.parametrize("event", ["nothing", "crash", "shutdown"])
+@pytest.mark.parametrize(
+    "event", ["crash", *(pytest.param(each, marks=pytest.mark.slow) for each in ("shutdown", "nothing"))]
+)
 @pytest.mark.parametrize("limit", CASES)
 @partial(directed, longest_s=600.0)
 async def test_limit_is_the_same_after_restarts(mesh, monkeypatch, limit, event):

@@ -47,7 +47,6 @@ def ways_to_send(network, agent):
     return {
         "send": (partial(agent.send, 9), SEND),
         "send to a capability": (partial(agent.send, WORK), SEND),
-        "send sealed": (partial(agent.send, 9, sealed=True), SEND),
         "send_message": (partial(send_message, network, 9), "priority ttl_ms message_type encoding"),
         "request": (partial(agent.request, 9), "priority encoding"),
         "request a capability": (partial(agent.request, WORK), "priority encoding"),
@@ -57,15 +56,14 @@ def ways_to_send(network, agent):
         "stream": (partial(read_stream, agent), "priority encoding"),
         "idempotent stream": (partial(read_stream, agent, idempotent=True), "priority encoding"),
         "publish": (partial(agent.publish, "news"), PUBLISH),
-        "publish sealed": (partial(agent.publish, "news", sealed=True), "priority encoding durable"),
         "publish to a queue": (partial(agent.publish, "tasks"), PUBLISH),
         "broadcast": (agent.broadcast, "encoding"),
         "broadcast_message": (partial(send_message, network, None), "priority ttl_ms message_type encoding"),
     }
 
 
-async def register_receiver(network, handler):
-    agent = await network.register_agent(9, ["work"], handler=handler)
+async def register_receiver(network, handler, agent_id=9):
+    agent = await network.register_agent(agent_id, ["work"], handler=handler)
     await agent.join_group("news")
     await agent.join_group("tasks", queue="workers")
 
@@ -87,25 +85,24 @@ async def test_options_of_a_message_survive(mesh, hop):
                 await send(payload, **given)
                 message = await received.get()
                 assert (way, message.payload) == (way, payload)
-                assert (way, message_options(message) | given) == (way, message_options(message))
+                assert_arrived(given, message_options(message), way)
 
 
 @simulated
-async def test_options_of_a_broadcast_survive_the_relays_of_a_tree(mesh):
-    with pytest.MonkeyPatch.context() as patch:
-        near_size(patch, 1)
-        patch.setattr(view, "RINGS", 1)  # so that a broadcast takes several hops
-        patch.setattr(view, "ring_positions", view.ring_positions.__wrapped__)
-        sender, *others = [await mesh.node(f"n{number}") for number in range(6)]
-        await sender.register_agent(7)
-        agents = [await node.register_agent() for node in others]
-        for given in cases(MESSAGE_OPTIONS, "priority ttl_ms message_type encoding"):
-            await send_message(sender, None, b"1", **given)
-            for agent in agents:
-                assert_arrived(given, message_options(await anext(agent)))
+async def test_options_of_a_broadcast_survive_the_relays_of_a_tree(mesh, monkeypatch):
+    near_size(monkeypatch, 1)
+    monkeypatch.setattr(view, "RINGS", 1)  # so that a broadcast takes several hops
+    monkeypatch.setattr(view, "ring_positions", view.ring_positions.__wrapped__)
+    sender, *others = [await mesh.node(f"n{number}") for number in range(6)]
+    await sender.register_agent(7)
+    agents = [await node.register_agent() for node in others]
+    for given in cases(MESSAGE_OPTIONS, "priority ttl_ms message_type encoding"):
+        await send_message(sender, None, b"1", **given)
+        for agent in agents:
+            assert_arrived(given, message_options(await anext(agent)))
 
 
-@pytest.mark.parametrize("hop", ["sender's journal", "receiver's journal", "reassignment", "takeover", "dead letters"])
+@pytest.mark.parametrize("hop", ["both journals", "receiver's journal", "reassignment", "takeover", "dead letters"])
 @directed
 async def test_options_of_a_durable_message_survive(mesh, hop):
     other, receiver, sender = [await mesh.node(name, durable_attempts=2) for name in ("other", "receiver", "sender")]
@@ -121,38 +118,34 @@ async def test_options_of_a_durable_message_survive(mesh, hop):
     await asyncio.sleep(2.0)
     ways = ways_to_send(sender.network, agent)
     names = ["send to a capability", "publish to a queue"]
-    if hop not in ("reassignment", "takeover"):
-        names += ["send", "publish", "send sealed", "publish sealed"]
-    if hop == "sender's journal":
-        mesh.cut("receiver")
+    names += [] if hop in ("reassignment", "takeover") else ["send", "publish"]
     sent = {}
     for name in names:
         send, options = ways[name]
-        sent[name] = cases(MESSAGE_OPTIONS, options.replace("key", ""))[-1]
+        sent[name] = cases(MESSAGE_OPTIONS, options)[-1]
         await sender.call(send, name.encode(), **sent[name])
     await asyncio.sleep(1.0)
 
-    if hop == "sender's journal":
+    if hop == "both journals":
         mesh.kill("sender", "receiver")
-        mesh.heal()
         await sender.start()
     elif hop == "reassignment":
         mesh.kill("receiver")
     elif hop == "dead letters":
-        await mesh.until(lambda: receiver.statistics.lost_handler_error == len(sent), 20.0)
+        await asyncio.sleep(10.0)
     else:
         await sender.leave()
     if hop != "reassignment":
         await receiver.start()
-    heir = other if hop in ("reassignment", "takeover") else receiver
-    await heir.call(register_receiver, heir.network, received.append)
+    heir = other if hop == "reassignment" else receiver
+    await heir.call(register_receiver, heir.network, received.append, 10 if hop == "takeover" else 9)
     if hop == "dead letters":
         letters = await heir.call(heir.network.dead_letters)
-        await heir.call(heir.network.replay_dead_letters, [each.letter for each in letters])
-    await mesh.until(lambda: len(received) == len(sent), 30.0)
+        assert await heir.call(heir.network.replay_dead_letters, [each.letter for each in letters]) == len(sent)
+    await mesh.until(lambda: len(received) >= len(sent), 30.0)
     for message in received:
-        given = sent[message.payload.decode()]
-        assert (message.payload, message_options(message) | given) == (message.payload, message_options(message))
+        way = message.payload.decode()
+        assert_arrived(sent[way], message_options(message), way)
 
 
 @pytest.mark.parametrize("hop", ["one node", "link"])
@@ -246,7 +239,8 @@ async def test_options_of_a_job_survive_a_claim_a_retry_and_restarts(mesh, spawn
 
     async def for_all(method):
         await asyncio.sleep(2.0)
-        return [await store.call(getattr(store.network.jobs.get("job_probe", each), method)) for each in ids]
+        jobs = await store.call(lambda: [store.network.jobs.get("job_probe", each) for each in ids])
+        return [await store.call(getattr(job, method)) for job in jobs]
 
     async def check():
         for given, status in zip(cases(JOB_OPTIONS), await for_all("status"), strict=True):

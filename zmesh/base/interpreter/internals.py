@@ -14,8 +14,8 @@ import asyncio
 import dis
 import inspect
 import sys
-from collections.abc import Collection, Iterable
-from types import CoroutineType, FrameType, FunctionType
+from collections.abc import Collection, Iterable, Iterator
+from types import CodeType, CoroutineType, FrameType, FunctionType
 from typing import Any, Final
 
 from zmesh.errors import ConfigurationError
@@ -100,3 +100,12 @@ def call_of_to_thread(frame: FrameType) -> object:
 
 def has_raise_statement(function: FunctionType) -> bool:
     return any(instruction.opname == "RAISE_VARARGS" for instruction in dis.get_instructions(function))
+
+
+def import_statements(code: CodeType) -> Iterator[tuple[int, str, tuple[str, ...]]]:
+    """Yield the level, the module and the imported names of each import. An absolute import has level 0."""
+    instructions = [op for op in dis.get_instructions(code) if op.opname != "EXTENDED_ARG"]
+    # The two instructions before IMPORT_NAME load the level of a relative import, and the imported names.
+    for level, names, op in zip(instructions, instructions[1:], instructions[2:], strict=False):
+        if op.opname == "IMPORT_NAME":
+            yield level.argval, op.argval, names.argval or ()

@@ -15,18 +15,20 @@ import warnings
 LOADED = ("concurrent.futures.thread", "multiprocessing", "queue", "random", "sqlite3", "ssl", "subprocess", "time")
 
 
+def _owners():
+    """The loaded modules of the standard library, and their classes, by name."""
+    modules = {name: each for name, each in sys.modules.items() if name.partition(".")[0] in sys.stdlib_module_names}
+    classes = {each for module in modules.values() for each in vars(module).values() if isinstance(each, type)}
+    return [*modules.items(), *((each.__name__, each) for each in classes)]
+
+
 def _functions():
-    """The functions and classes in the loaded modules of the standard library, and the methods of those classes."""
-    found = {}
-    for module_name, module in list(sys.modules.items()):
-        if module_name.partition(".")[0] in sys.stdlib_module_names:
-            for name, value in list(vars(module).items()):
-                if callable(value) and not name.startswith("_"):
-                    found[f"{module_name}.{name}"] = (module, name)
-                if isinstance(value, type):
-                    methods = (each for each, method in vars(value).items() if callable(method))
-                    found |= {f"{value.__name__}.{each}": (value, each) for each in methods}
-    return found
+    return {
+        (f"{owner_name}.{name}", id(owner)): value
+        for owner_name, owner in _OWNERS
+        for name, value in list(vars(owner).items())
+        if callable(value) and (isinstance(owner, type) or not name.startswith("_"))
+    }
 
 
 def _umask():
@@ -39,7 +41,6 @@ def _state():
     limits.pop("RLIMIT_OFILE", None)  # an alias
     limits["RLIMIT_LOCKS"] = 10  # Python has no name for it
     return {
-        **{name: vars(owner).get(attribute) for name, (owner, attribute) in _FUNCTIONS.items()},
         **{name: resource.getrlimit(number) for name, number in limits.items()},
         **{each.name: signal.getsignal(each) for each in signal.Signals},
         **{f"sys.{name}": getattr(sys, name) for name in ("stdin", "stdout", "stderr")},
@@ -63,6 +64,11 @@ def _state():
 def changes():
     """Return the names of what has changed in this process and in its running event loop."""
     names = {name for name, value in _state().items() if value != _BEFORE[name]}
+    # A module may gain a function when it is first used. A new method of a class overrides an inherited one.
+    classes = {id(owner) for _, owner in _OWNERS if isinstance(owner, type)}
+    for key, value in _functions().items():
+        if value is not _FUNCTIONS.get(key) and (key in _FUNCTIONS or key[1] in classes):
+            names.add(key[0])
     loop = asyncio.get_running_loop()
     names |= {name for name in vars(loop) if hasattr(type(loop), name)}
     if loop.get_task_factory() is not None:
@@ -74,6 +80,7 @@ def changes():
 
 for _name in LOADED:
     importlib.import_module(_name)
+_OWNERS = _owners()
 _FUNCTIONS = _functions()
 # The limit must be low, so that it can rise. A worker inherits it from a supervisor that has raised it.
 resource.setrlimit(resource.RLIMIT_NOFILE, (1000, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))

@@ -13,7 +13,6 @@ If no class is found, ``errors.py`` either blocks the job or uses a ``placeholde
 
 from __future__ import annotations
 
-import dis
 import importlib
 import inspect
 import sys
@@ -22,7 +21,7 @@ from contextlib import suppress
 from types import CodeType, FunctionType
 from typing import Any, Final
 
-from zmesh.base.interpreter.internals import has_raise_statement
+from zmesh.base.interpreter.internals import has_raise_statement, import_statements
 from zmesh.functions.exceptions import is_substitute
 
 # The search for a class visits at most this many of the functions that a step refers to.
@@ -129,12 +128,9 @@ def _imports_of(function: FunctionType) -> Iterator[tuple[str, tuple[str, ...]]]
     """Yield ``(absolute module name, imported names)`` for each import in the function."""
     package = function.__globals__.get("__package__") or ""
     for code in _codes_of(function.__code__):
-        instructions = [op for op in dis.get_instructions(code) if op.opname != "EXTENDED_ARG"]
-        # The two instructions before IMPORT_NAME load the level of a relative import, and the imported names.
-        for level, names, op in zip(instructions, instructions[1:], instructions[2:], strict=False):
-            if op.opname == "IMPORT_NAME":
-                base = package.rsplit(".", level.argval - 1)[0] if level.argval else ""
-                yield ".".join(filter(None, (base, op.argval))), names.argval or ()
+        for level, module, names in import_statements(code):
+            base = package.rsplit(".", level - 1)[0] if level else ""
+            yield ".".join(filter(None, (base, module))), names
 
 
 def _codes_of(code: CodeType) -> Iterator[CodeType]:
