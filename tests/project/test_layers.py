@@ -224,9 +224,6 @@ def test_no_module_below_the_gateway_imports_the_package_itself() -> None:
 
 def test_no_modules_import_each_other_in_a_circle() -> None:
     graph = {name: _graph().find_modules_directly_imported_by(name) for name in _graph().modules}
-    # For type checkers only: ``Context.network``. A client imports ``Context``, and must not import the network.
-    assert "zmesh.node.network" not in _graph(at_run_time=True).find_modules_directly_imported_by("zmesh.node.context")
-    graph["zmesh.node.context"].remove("zmesh.node.network")
     TopologicalSorter(graph).prepare()
     graph["zmesh.messaging.protocol.frames"].add("zmesh.messaging.outbox")
     with pytest.raises(CycleError):

@@ -20,11 +20,10 @@ from zmesh.client.blocking_remotes import BlockingNamedRemote, BlockingRemote, B
 from zmesh.client.pool import CLOSED, AttachedSession, ConnectionPool
 from zmesh.client.sender import BlockingSender, NodeSession, result_of, run_blocking, shorten
 from zmesh.errors import NotJoined, UsageError
-from zmesh.functions.callee import CallOptions, OnProgress, Target
+from zmesh.functions.callee import CallOptions, ContextT, MethodTakesAnything, OnProgress, TakesAnything, Target
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.node.clients.local_nodes import LocalNodes
 from zmesh.node.clients.messages import Op, Request, decode
-from zmesh.node.context import Context, MethodTakesAnything, TakesAnything
 
 if TYPE_CHECKING:  # an attached client imports no node
     from zmesh.client.areas.agents import AttachedMessages, BlockingRegistry
@@ -123,7 +122,7 @@ class BlockingClient:
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
-        function: Callable[Concatenate[Any, Context, P], AsyncIterator[R] | Iterator[R]],
+        function: Callable[Concatenate[Any, ContextT, P], AsyncIterator[R] | Iterator[R]],
         /,
         *,
         key: str,
@@ -132,7 +131,7 @@ class BlockingClient:
     @overload
     def remote(
         self,
-        function: Callable[Concatenate[Any, Context, P], Coroutine[Any, Any, R]],
+        function: Callable[Concatenate[Any, ContextT, P], Coroutine[Any, Any, R]],
         /,
         *,
         key: str,
@@ -140,7 +139,7 @@ class BlockingClient:
     ) -> BlockingRemote[P, R]: ...
     @overload
     def remote(
-        self, function: Callable[Concatenate[Any, Context, P], R], /, *, key: str, **options: Unpack[CallOptions]
+        self, function: Callable[Concatenate[Any, ContextT, P], R], /, *, key: str, **options: Unpack[CallOptions]
     ) -> BlockingRemote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
@@ -184,17 +183,17 @@ class BlockingClient:
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
-        function: Callable[Concatenate[Context, P], AsyncIterator[R] | Iterator[R]],
+        function: Callable[Concatenate[ContextT, P], AsyncIterator[R] | Iterator[R]],
         /,
         **options: Unpack[CallOptions],
     ) -> BlockingRemoteStream[P, R]: ...
     @overload
     def remote(
-        self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
+        self, function: Callable[Concatenate[ContextT, P], Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
     ) -> BlockingRemote[P, R]: ...
     @overload
     def remote(
-        self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[CallOptions]
+        self, function: Callable[Concatenate[ContextT, P], R], /, **options: Unpack[CallOptions]
     ) -> BlockingRemote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts

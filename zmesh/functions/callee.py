@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
 from types import MethodType
-from typing import Any, Final, NamedTuple, TypedDict
+from typing import Any, Final, NamedTuple, ParamSpec, Protocol, TypedDict, TypeVar, overload
 from weakref import WeakKeyDictionary
 
 import msgspec
@@ -20,7 +20,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of, is_unbound
 from zmesh.functions.jobs.options import JOB_ONLY_OPTIONS, checked_job_options
-from zmesh.functions.signatures import FunctionInfo, Signature, pack_named
+from zmesh.functions.signatures import ContextParameter, FunctionInfo, Signature, pack_named
 from zmesh.messaging.protocol.progress import Progress
 from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
 from zmesh.serialization.encoding import UNREADABLE, read_untyped, write
@@ -31,6 +31,10 @@ OnProgress = Callable[[Progress], object]
 Target = Callable[..., Any] | FunctionInfo | str
 MAP_AHEAD: Final = 64  # calls of ``map`` that are open, or whose results are not read yet
 _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()
+P = ParamSpec("P")
+R_co = TypeVar("R_co", covariant=True)
+# In the overloads of ``remote``, this stands for ``Context``, which is defined above the network that has that method.
+ContextT = TypeVar("ContextT", bound=ContextParameter)
 
 
 @exported_from("zmesh")
@@ -200,3 +204,25 @@ def checked_call_options(given: CallOptions) -> dict[str, Any]:
     if any(name in options for name in JOB_ONLY_OPTIONS):
         checked_job_options(options)
     return options
+
+
+class _NoContext:
+    """For type checkers: only ``object`` and ``Any`` accept it."""
+
+
+class TakesAnything(Protocol[P, R_co]):
+    """For type checkers: a function whose first parameter is ``object`` or ``Any``, with all its parameters."""
+
+    @overload
+    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    @overload
+    def __call__(self, first: _NoContext, /, *args: Any, **kwargs: Any) -> R_co: ...
+
+
+class MethodTakesAnything(Protocol[P, R_co]):
+    """For type checkers: ``TakesAnything`` for a method that was taken from its class, without ``self``."""
+
+    @overload
+    def __call__(self, instance: Any, /, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+    @overload
+    def __call__(self, instance: Any, first: _NoContext, /, *args: Any, **kwargs: Any) -> R_co: ...

@@ -50,8 +50,6 @@ _END: Final = object()
 # then sent from that function's agent, so that they are authorized with the agent's rights.
 SERVING: Final[ContextVar[FunctionServer | None]] = ContextVar("zmesh_serving", default=None)
 
-MakeContext = Callable[[Invocation], object]
-
 
 class JobWorker(Protocol):
     """The worker that runs a function's jobs on this node."""
@@ -80,7 +78,6 @@ class FunctionServer:
         function: Callable[..., Any],
         options: FunctionOptions,
         runtime: NodeRuntime,
-        context: MakeContext,
         network: object,
         middleware: MiddlewareChain | None,
     ) -> None:
@@ -93,7 +90,7 @@ class FunctionServer:
         register_source(function, self.name)
         self.raises = options.raises
         self._max_bytes = runtime.max_message_bytes
-        self.new_context = context
+        self.new_context = partial(signature.context_class, network)
         self.history = runtime.history.series(self.name, "calls")
         self._clock = runtime.clock
         self.is_durable = options.durable

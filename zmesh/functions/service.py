@@ -23,7 +23,7 @@ from zmesh.functions.decorator import (
     is_unbound,
 )
 from zmesh.functions.middleware import Middleware, MiddlewareChain
-from zmesh.functions.server import SERVING, FunctionServer, MakeContext
+from zmesh.functions.server import SERVING, FunctionServer
 from zmesh.messaging.agent import Agent
 from zmesh.registry.health import HealthCheck
 
@@ -81,10 +81,9 @@ class FunctionService:
     ``close``.
     """
 
-    def __init__(self, node: Callable[[], NodeParts], context: MakeContext, network: object) -> None:
+    def __init__(self, node: Callable[[], NodeParts], network: object) -> None:
         """``node`` raises ``NotJoined``, and ``UsageError`` outside the node's event loop."""
         self.node = node
-        self._context = context
         self._network = network
         self.agent: Agent | None = None  # the caller, from the first call on
         self.clock: Callable[[], float] = time.monotonic  # that of the caller's node, from the first call on
@@ -149,7 +148,7 @@ class FunctionService:
         )
         check_function_options(options)
         chain = MiddlewareChain.of(middleware)
-        server = FunctionServer(function, options, node.plane.runtime, self._context, self._network, chain)
+        server = FunctionServer(function, options, node.plane.runtime, self._network, chain)
         if server.name in ("", "<lambda>", "__call__"):
             raise UsageError(f"{function!r:.100} has no name that callers could use: write serve(function, name=...)")
         settings = self.jobs.checked_settings(options, server) if server.is_durable else None
@@ -189,7 +188,7 @@ class FunctionService:
         load("zmesh.functions.actors.host")  # imports it faster
         from zmesh.functions.actors.host import ActorHost
 
-        host = ActorHost(cls, options, self.node(), self._context, self._network, MiddlewareChain.of(middleware))
+        host = ActorHost(cls, options, self.node(), self._network, MiddlewareChain.of(middleware))
         agent = await host.start()
         self._servers.update(host.agents)
         self._origins.update(dict.fromkeys(host.agents, _origin_of(cls)))

@@ -101,7 +101,9 @@ class Signature:
             each.name: _hint(each.annotation, layers[-1], self.name, f"parameter {each.name}") for each in parameters
         }
         self.takes_context = bool(parameters) and _is_context(hints[parameters[0].name])
+        self.context_class: type = ContextParameter
         if self.takes_context:
+            self.context_class = _context_class(hints[parameters[0].name])
             parameters = parameters[1:]
         if (function_options_of(function) or FunctionOptions()).actor:
             if "key" in hints:
@@ -440,6 +442,11 @@ def _enclosed(function: Any) -> dict[str, Any]:
 
 def _is_context(hint: Any) -> bool:
     return isinstance(hint, type) and issubclass(hint, ContextParameter)
+
+
+def _context_class(hint: type) -> type:
+    """Return ``Context``, which a higher layer defines. A function gets that class even if it declares a subclass."""
+    return next((each for each in hint.__mro__ if ContextParameter in each.__bases__), hint)
 
 
 def _without_field(parameter: inspect.Parameter, hint: Any) -> tuple[inspect.Parameter, Any]:

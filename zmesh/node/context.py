@@ -32,7 +32,6 @@ MAX_SLEEP_S: Final = 100 * 365 * 24 * 3600
 MAX_ID_CHARS: Final = 200  # of a step or a question
 P = ParamSpec("P")
 R = TypeVar("R")
-R_co = TypeVar("R_co", covariant=True)
 
 
 class _Done:
@@ -341,25 +340,3 @@ def _checked_id(given: object, what: str) -> str | None:
     raise UsageError(
         f"the id of {what} must be a string of 1 to {MAX_ID_CHARS} printable characters, not {given!r:.100}"
     )
-
-
-class _NoContext:
-    """For type checkers: only ``object`` and ``Any`` accept it."""
-
-
-class TakesAnything(Protocol[P, R_co]):
-    """For type checkers: a function whose first parameter is ``object`` or ``Any``, with all its parameters."""
-
-    @overload
-    def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
-    @overload
-    def __call__(self, first: _NoContext, /, *args: Any, **kwargs: Any) -> R_co: ...
-
-
-class MethodTakesAnything(Protocol[P, R_co]):
-    """For type checkers: ``TakesAnything`` for a method that was taken from its class, without ``self``."""
-
-    @overload
-    def __call__(self, instance: Any, /, *args: P.args, **kwargs: P.kwargs) -> R_co: ...
-    @overload
-    def __call__(self, instance: Any, first: _NoContext, /, *args: Any, **kwargs: Any) -> R_co: ...

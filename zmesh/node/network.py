@@ -8,7 +8,6 @@ import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
-from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, overload
 
@@ -49,7 +48,6 @@ from zmesh.node.admin.refusals import FrontendRefusal
 from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo, Node
 from zmesh.node.clients.local_nodes import LocalNodes
-from zmesh.node.context import Context
 from zmesh.node.environment import Environment
 from zmesh.node.messenger import LocalMessages, Messenger
 from zmesh.node.remote_factory import RemoteFactory
@@ -125,7 +123,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         self.config = _checked(config) if config is not None else NetworkConfig()
         """The settings of this node."""
         self._node: Node | None = None
-        self._functions = FunctionService(lambda: self._node_on_loop, partial(Context, self), self)
+        self._functions = FunctionService(lambda: self._node_on_loop, self)
         self._joining = asyncio.Lock()
         self._incidents: EventStream[Incident] = EventStream()
         self._past_incidents: deque[Incident] = deque(maxlen=MAX_INCIDENTS)
@@ -1024,8 +1022,8 @@ async def serve_subscriber(
     handover: Handover | None = None,
 ) -> Agent:
     """``AgentNetwork.serve`` for a function with ``@zmesh.subscriber``. A worker also passes its ``handover``."""
-    server = SubscriberServer(function, name, middleware, network._node_on_loop, partial(Context, network), handover)
-    return await server.start(concurrency, agent_id, health, network)
+    server = SubscriberServer(function, name, middleware, network._node_on_loop, network, handover)
+    return await server.start(concurrency, agent_id, health)
 
 
 def node_of(network: AgentNetwork) -> Node:

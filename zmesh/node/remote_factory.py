@@ -6,10 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
 
-from zmesh.functions.callee import Callee, CallOptions, Target
+from zmesh.functions.callee import Callee, CallOptions, ContextT, MethodTakesAnything, TakesAnything, Target
 from zmesh.functions.remote import BaseRemote, NamedRemote, Remote, RemoteStream
 from zmesh.functions.signatures import FunctionInfo
-from zmesh.node.context import Context, MethodTakesAnything, TakesAnything
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -46,7 +45,7 @@ class RemoteFactory(ABC):
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
-        function: Callable[Concatenate[Any, Context, P], AsyncIterator[R] | Iterator[R]],
+        function: Callable[Concatenate[Any, ContextT, P], AsyncIterator[R] | Iterator[R]],
         /,
         *,
         key: str,
@@ -55,7 +54,7 @@ class RemoteFactory(ABC):
     @overload
     def remote(
         self,
-        function: Callable[Concatenate[Any, Context, P], Coroutine[Any, Any, R]],
+        function: Callable[Concatenate[Any, ContextT, P], Coroutine[Any, Any, R]],
         /,
         *,
         key: str,
@@ -63,7 +62,7 @@ class RemoteFactory(ABC):
     ) -> Remote[P, R]: ...
     @overload
     def remote(
-        self, function: Callable[Concatenate[Any, Context, P], R], /, *, key: str, **options: Unpack[CallOptions]
+        self, function: Callable[Concatenate[Any, ContextT, P], R], /, *, key: str, **options: Unpack[CallOptions]
     ) -> Remote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
@@ -107,17 +106,17 @@ class RemoteFactory(ABC):
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts
         self,
-        function: Callable[Concatenate[Context, P], AsyncIterator[R] | Iterator[R]],
+        function: Callable[Concatenate[ContextT, P], AsyncIterator[R] | Iterator[R]],
         /,
         **options: Unpack[CallOptions],
     ) -> RemoteStream[P, R]: ...
     @overload
     def remote(
-        self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
+        self, function: Callable[Concatenate[ContextT, P], Coroutine[Any, Any, R]], /, **options: Unpack[CallOptions]
     ) -> Remote[P, R]: ...
     @overload
     def remote(
-        self, function: Callable[Concatenate[Context, P], R], /, **options: Unpack[CallOptions]
+        self, function: Callable[Concatenate[ContextT, P], R], /, **options: Unpack[CallOptions]
     ) -> Remote[P, R]: ...
     @overload
     def remote(  # type: ignore[overload-overlap]  # the first match counts

@@ -17,7 +17,7 @@ from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.context import PlainCall
 from zmesh.functions.decorator import FunctionOptions, check_function_options, is_decorated, is_unbound
 from zmesh.functions.middleware import CallInfo, Middleware, MiddlewareChain
-from zmesh.functions.server import DEFAULT_THREADS, MakeContext
+from zmesh.functions.server import DEFAULT_THREADS
 from zmesh.functions.signatures import Signature
 from zmesh.functions.thread_pool import ThreadPool, raise_as_failure
 from zmesh.messaging.agent import Agent
@@ -51,7 +51,7 @@ class SubscriberServer:
         name: str | None,
         middleware: Iterable[Middleware],
         node: NodeParts,
-        context: MakeContext,
+        network: object,
         handover: Handover | None,
     ) -> None:
         signature = Signature(function, name)
@@ -68,15 +68,14 @@ class SubscriberServer:
         self._reader = reader_of((*typing.get_args(kind), Any)[0] if self._takes_event else kind)
         self._function = function
         self._is_plain = not is_coroutine_function(function)
-        self._context = context if signature.takes_context else None
+        self._network = network
+        self._context = partial(signature.context_class, network) if signature.takes_context else None
         self._middleware = MiddlewareChain.of(middleware)
         self._node = node
         self._handover = handover
         self._has_gap = False
 
-    async def start(
-        self, concurrency: int | None, agent_id: int | None, health: HealthCheck | None, network: object
-    ) -> Agent:
+    async def start(self, concurrency: int | None, agent_id: int | None, health: HealthCheck | None) -> Agent:
         """Register the agent, and subscribe it."""
         subscription, declared = typing.cast("SubscriberOptions", subscriber_options_of(self._function))
         concurrency = declared if concurrency is None else concurrency
@@ -84,7 +83,9 @@ class SubscriberServer:
         if subscription.newest and concurrency != 1:
             raise UsageError(f"{self.name}: newest=True delivers one event at a time, so concurrency has no effect")
         runtime = self._node.plane.runtime
-        self._threads = ThreadPool(runtime.loop, self.name, concurrency + DEFAULT_THREADS, network, runtime.incidents)
+        self._threads = ThreadPool(
+            runtime.loop, self.name, concurrency + DEFAULT_THREADS, self._network, runtime.incidents
+        )
         runtime.on_close.append(self._threads.close)
         self._agent = self._node.agent_manager.register(
             queue_member_id(self._node, subscription) if agent_id is None else agent_id,

@@ -44,7 +44,7 @@ from zmesh.functions.catalog import ACTOR_KEY, DESCRIBE
 from zmesh.functions.context import ActorCall, PlainCall
 from zmesh.functions.decorator import ActorOptions
 from zmesh.functions.middleware import MiddlewareChain
-from zmesh.functions.server import BROADCAST, FunctionServer, MakeContext
+from zmesh.functions.server import BROADCAST, FunctionServer
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.denials import mark_denied
 from zmesh.messaging.mailboxes.handlers import CANCELLED
@@ -102,7 +102,6 @@ class ActorHost:
         cls: type,
         options: ActorOptions,
         node: NodeParts,
-        context: MakeContext,
         network: object,
         middleware: MiddlewareChain | None,
     ) -> None:
@@ -114,7 +113,7 @@ class ActorHost:
         self._codec = StateCodec(cls)
         self._methods: dict[str, _Method] = {}
         for function, marks in options.methods:
-            server = MethodServer(MethodType(function, cls), marks, self._runtime, context, network, middleware)
+            server = MethodServer(MethodType(function, cls), marks, self._runtime, network, middleware)
             self._methods[server.name] = _Method(server, marks.read_only)
         self.agents: dict[FunctionServer, Agent] = {}
         self._denial = ""  # why the policy does not let this node serve the actor

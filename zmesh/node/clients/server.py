@@ -47,7 +47,6 @@ from zmesh.node.clients.messages import (
     window_of,
 )
 from zmesh.node.clients.operations import Operations
-from zmesh.node.context import Context
 from zmesh.node.network import AgentNetwork
 from zmesh.registry.initial_sync import SUBSCRIBERS_STARTUP_S
 from zmesh.transport.acceptor import Acceptor
@@ -105,7 +104,7 @@ class ClientServer:
         self.runtime = network._node_on_loop.plane.runtime
         self.is_closing = False
         self.cancelled_tasks: set[asyncio.Task[None]] = set()  # until they have ended
-        self._functions = FunctionService(lambda: network._node_on_loop, partial(Context, network), network)
+        self._functions = FunctionService(lambda: network._node_on_loop, network)
         self.operations = Operations(network, self._functions)
         self._connections: dict[ClientConnection, None] = {}
         self._all_closed = asyncio.Event()
