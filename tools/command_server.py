@@ -20,6 +20,7 @@ import msgspec
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, user_path
 from zmesh.base.process.private_sockets import bind_privately, is_of_this_user
 from zmesh.base.process.tasks import cancel_and_wait
+from zmesh.base.process.threads import in_thread
 from zmesh.errors import NetworkError
 from zmesh.gateway.services.authorization import AuthorizedRequest
 from zmesh.tools.admin.audit import audited_async
@@ -27,7 +28,7 @@ from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.command_socket import command_socket_path
 from zmesh.tools.framework.console import ExitCode, NoSuchMessage, Report, error_lines, exit_code_of
 from zmesh.tools.framework.context import CommandContext
-from zmesh.tools.framework.options import ClientSettings, Command, NodeIsRunning, load_settings
+from zmesh.tools.framework.options import ClientSettings, Command, NodeIsRunning, Parser, load_settings
 from zmesh.tools.main import READ_BYTES, VERSION, new_unpacker
 from zmesh.transport.acceptor import Acceptor
 
@@ -81,7 +82,7 @@ class _CommandServer:
         self._why_not_ready = why_not_ready
         self._network = network
         self._agent = agent
-        self._parser = shell_parser()
+        self._parser: Parser | None = None
         self._connections: dict[asyncio.Task[Any], None] = {}
 
     async def close(self) -> None:
@@ -129,6 +130,9 @@ class _CommandServer:
         self, shell: _ShellConnection, words: Sequence[str], variables: Mapping[str, str], directory: str
     ) -> tuple[int, str]:
         """Execute a command. Returns the exit code and the error. Raises ``NetworkError``."""
+        if self._parser is None:
+            # Creating the parser of all commands would take a sixth of a node's startup time.
+            self._parser = await in_thread(shell_parser)
         parsed = self._parser.parse_args(words)
         command: Command = parsed.chosen
         if "config" in parsed:

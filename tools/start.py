@@ -9,6 +9,7 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
+from zmesh.base.lazy import load
 from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError
 from zmesh.tools.framework.interrupts import loading
@@ -41,6 +42,7 @@ def zmesh_node() -> int:
 
         hash_seed = HashSeed()
         hash_seed.adopt_remembered()
+        load("zmesh.tools.node")  # This pauses the garbage collector, which saves time.
         from zmesh.tools.node import main
     return main(hash_seed=hash_seed)
 

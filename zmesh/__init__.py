@@ -71,6 +71,8 @@ else:
         "zmesh.functions.jobs.status": (
             "JobAttempt JobCounts JobLogRecord JobOutput JobSchedule JobState JobStatus JobStep"
         ),
+        "zmesh.functions.jobs.wrappers.functions": "as_step",
+        "zmesh.functions.jobs.wrappers.http": "step_transport",
         "zmesh.functions.middleware": "CallInfo middleware",
         "zmesh.functions.signatures": "FunctionInfo",
         "zmesh.messaging.protocol.progress": "Progress",

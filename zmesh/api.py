@@ -71,8 +71,6 @@ from zmesh.errors import (
 )
 from zmesh.functions.callee import CallOptions
 from zmesh.functions.decorator import actor, function, lifespan
-from zmesh.functions.jobs.wrappers.functions import as_step
-from zmesh.functions.jobs.wrappers.http import step_transport
 from zmesh.functions.middleware import CallInfo, middleware
 from zmesh.functions.remote import NamedCall, NamedRemote, Remote, RemoteStream
 from zmesh.functions.signatures import FunctionInfo
@@ -133,6 +131,8 @@ if TYPE_CHECKING:
         JobStatus,
         JobStep,
     )
+    from zmesh.functions.jobs.wrappers.functions import as_step
+    from zmesh.functions.jobs.wrappers.http import step_transport
     from zmesh.state.api.crdts import Counter, Flag, MultiRegister, Register, SharedMap, SharedSet
     from zmesh.state.api.locks import Lock, Locks
     from zmesh.state.api.shared_state import SharedKey, SharedState
@@ -167,6 +167,8 @@ _LATE_MODULES = (
     "zmesh.coordinator.coordination",
     "zmesh.functions.jobs.status",
     "zmesh.functions.jobs.handle",
+    "zmesh.functions.jobs.wrappers.functions",
+    "zmesh.functions.jobs.wrappers.http",
 )
 
 AgentNetworkManager = AgentNetwork

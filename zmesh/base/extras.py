@@ -2,7 +2,6 @@
 
 import importlib.util
 import shlex
-import shutil
 import sys
 from typing import Final
 
@@ -24,6 +23,8 @@ def install_advice(extra: str) -> str:
     The command names the packages, because zmesh itself is not on PyPI. It names the interpreter, because the ``pip``
     on the user's PATH may belong to another environment, and environments that uv creates have no pip at all.
     """
+    import shutil  # It is slow to import, and every client loads this module.
+
     python = shlex.quote(sys.executable or "python3")
     if importlib.util.find_spec("pip") is not None:
         installer = f"{python} -m pip install"

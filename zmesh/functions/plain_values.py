@@ -16,10 +16,11 @@ import hashlib
 import re
 import uuid
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence, ValuesView
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, ValuesView
 from collections.abc import Set as AbstractSet
 from contextlib import suppress
 from enum import Enum, auto
+from functools import cache, partial
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -75,8 +76,10 @@ _PROSE_PATTERNS: Final = (
 )
 # The lookahead rejects most positions before each pattern is tried.
 _START: Final = r"(?<!\d)(?=[\dA-Z]|[a-f][\da-fA-F]{3}|datetime)"
-_CLOCK: Final = re.compile(rf"{_START}(?:{'|'.join(_CLOCK_PATTERNS)})(?!\d)", re.ASCII)
-_VOLATILE_IN_PROSE: Final = re.compile(rf"{_START}(?:{'|'.join(_PROSE_PATTERNS)})(?!\d)", re.ASCII)
+_CLOCK: Final = rf"{_START}(?:{'|'.join(_CLOCK_PATTERNS)})(?!\d)"
+_VOLATILE_IN_PROSE: Final = rf"{_START}(?:{'|'.join(_PROSE_PATTERNS)})(?!\d)"
+# These two are compiled on first use, because that takes 10 ms, and only jobs need them.
+_compiled: Final[Callable[[str], re.Pattern[str]]] = cache(partial(re.compile, flags=re.ASCII))
 # Chinese and Japanese have no spaces, so three of their characters count as a word.
 _WORD: Final = re.compile(r"(?<!\S)[^\W\d_]+(?:['\u2019][a-z]+)?[.,:;!?]?(?!\S)|[\u3040-\u9fff]{3}")
 
@@ -203,7 +206,7 @@ def _plain(value: Any, place: _Place) -> Any:
         # So many decimals can come from a monotonic clock or a random generator.
         return ""
     if type(value) is float or (type(value) is int and value.bit_length() < 64):
-        pattern = _VOLATILE_IN_PROSE if is_prose else _CLOCK
+        pattern = _compiled(_VOLATILE_IN_PROSE if is_prose else _CLOCK)
         return "" if place is not _Place.ID and pattern.fullmatch(str(value)) else value
     if isinstance(value, AbstractSet):
         return sorted(canonical(_plain(member, place)) for member in value)
@@ -229,9 +232,9 @@ def _plain_text(text: str, place: _Place) -> str:
     if place is _Place.ID:
         return text[:MAX_TEXT_CHARS]
     start = text[: 2 * MAX_TEXT_CHARS]
-    as_prose = _VOLATILE_IN_PROSE.sub("", start)
+    as_prose = _compiled(_VOLATILE_IN_PROSE).sub("", start)
     is_data = place is _Place.DATA and len(list(islice(_WORD.finditer(as_prose), MIN_PROSE_WORDS))) < MIN_PROSE_WORDS
-    return (_CLOCK.sub("", start) if is_data and as_prose != start else as_prose)[:MAX_TEXT_CHARS]
+    return (_compiled(_CLOCK).sub("", start) if is_data and as_prose != start else as_prose)[:MAX_TEXT_CHARS]
 
 
 def _is_message(fields: Mapping[Any, Any]) -> bool:
