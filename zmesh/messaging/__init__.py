@@ -14,7 +14,7 @@ Modules:
 - ``pending_requests``: requests that await a reply, and deadline propagation.
 - ``job_work``: the flag of requests that a job is waiting for, which a full store admits.
 - ``runtime``: ``NodeRuntime``, the clocks, limits and counters that all messaging code shares.
-- ``validation``: checks of users' arguments.
+- ``validation``: checks of users' arguments, and ``SendOptions``, a message's validated options.
 - ``denials``: what the access policy forbids this node to serve is paused, reported, and resumed.
 - ``losses``: accounting for messages that were not delivered or not handled.
 - ``explain``: ``AgentNetwork.why``, which finds out what happened to a message.

@@ -1,7 +1,8 @@
 """Programs send and receive through an ``Agent``. ``AgentManager`` owns all agents of a node.
 
 ``Agent.send`` appends a message directly to an outbox if the route is cached (``routes/cache.py``) and there is credit.
-Otherwise, it calls ``AgentManager.send``, which finds the route and waits for credit.
+Otherwise, its options become one ``SendOptions``. What no cache can take goes to ``AgentManager.send``, the one slow
+path, which finds the route and waits for credit. ``Agent.publish`` and ``AgentManager.publish`` work alike.
 
 An outbox (``outbox.py``) is flushed once per iteration of the event loop. If the sender has been idle, the outbox is
 flushed immediately (``pacing.py``).
@@ -12,12 +13,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from asyncio import CancelledError
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from functools import partial
 from math import inf
 from random import Random
 from threading import get_ident
-from typing import Any, Concatenate, Final, ParamSpec, Self, Unpack
+from typing import Any, Final, Self, Unpack
+
+from msgspec.structs import replace
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, RECORD_OVERHEAD_BYTES
 from zmesh.base.model import (
@@ -47,6 +50,7 @@ from zmesh.errors import (
 )
 from zmesh.messaging.denials import Denials
 from zmesh.messaging.durable.groups.directory import GroupDirectory
+from zmesh.messaging.durable.locator import encode_target
 from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.groups.publisher import Groups, PublishedRecord
@@ -55,12 +59,12 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joined_items
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
-from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route
+from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route, message_route
 from zmesh.messaging.pacing import SendPacer
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
-from zmesh.messaging.protocol.frames import SEALED, Kind
+from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.routes.cache import MessageRoutes, SealedRoute, with_options
+from zmesh.messaging.routes.cache import MessageRoutes
 from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
 from zmesh.messaging.routes.router import COUNTED, RouteInfo, Router, has_room
 from zmesh.messaging.rpc.requester import Requester, RequestOptions, RequestSettings, settings_of
@@ -68,12 +72,12 @@ from zmesh.messaging.rpc.slot_requests import SlotRequester
 from zmesh.messaging.rpc.slots import SlotServer
 from zmesh.messaging.rpc.streams import Stream
 from zmesh.messaging.validation import (
+    SendOptions,
     check_agent_id,
     check_ahead,
     check_destination,
     check_encoding,
     check_mailbox,
-    check_options,
     check_progress,
     check_seconds,
     checked_capabilities,
@@ -99,7 +103,9 @@ _NORMAL: Final = MessagePriority.NORMAL
 _DEFAULT_SETTINGS: Final = RequestSettings()
 _REQUEST: Final = Kind.REQUEST
 _COMMAND: Final = MessageType.COMMAND
+_BROADCAST: Final = MessageType.BROADCAST
 _BYTES: Final = Encoding.BYTES
+_DEFAULT_OPTIONS: Final = SendOptions()
 # A timeout of these types needs only a quick range check. Any other value is passed to ``check_seconds``.
 _TIMEOUT_TYPES: Final = (float, int)
 # When an agent changes, its node sends the full list of its agents to the mesh. To bound that cost, the minimum
@@ -111,6 +117,7 @@ MAX_AGENTS: Final = 10_000  # The limit applies to each node.
 NEWCOMER_S: Final = 5.0
 # Messages from zmesh itself have this sender id.
 SYSTEM_AGENT: Final = 0
+Sending = Coroutine[Any, Any, Receipt]  # a send that has not started yet
 
 
 @exported_from("zmesh")
@@ -152,6 +159,7 @@ class Agent:
         self._inline_bytes = self._routes.max_bytes
         self._by_agent = self._routes.by_agent
         self._by_capability = self._routes.by_capability
+        self._options = _DEFAULT_OPTIONS  # The last options are kept, so that they need not be validated again.
         self._requester = messenger.requester_of(self)
         self._timeout_s = messenger.request_timeout_s
         self._max_bytes = messenger.max_message_bytes
@@ -161,7 +169,7 @@ class Agent:
         self._tracing = messenger.tracing
         senders.add(self)
 
-    async def send(
+    async def send(  # noqa: C901  # Splitting this hot path would add calls.
         self,
         to: int | Capability,
         payload: bytes = b"",
@@ -202,59 +210,60 @@ class Agent:
         """
         # ``is_due`` is true if the message must be sent immediately, instead of being batched with later messages.
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
-        if sealed:
-            is_slow = durable or (self._tracing.is_on and self._tracing.applies())
-            receipt = (
-                None if is_slow else self._routes.send_sealed(to, payload, priority, ttl_ms, message_type, encoding)
-            )
-            receipt = receipt or await self._manager.send_sealed(
-                self, to, payload, priority, ttl_ms, message_type, encoding, durable
-            )
-            return await self._pacer.flush(receipt) if is_due else receipt
-        if durable:
-            journal = self._durable.outbox
-            storing = None
-            if journal is not None and not (self._mailbox.closed or (self._tracing.is_on and self._tracing.applies())):
-                storing = journal.append(self.agent_id, to, payload, priority, ttl_ms, message_type, encoding)
-            receipt = await (
-                storing or self._manager.send_durable(self, to, payload, priority, ttl_ms, message_type, encoding)
-            )
-            return await self._pacer.flush(receipt) if is_due else receipt
-        if self._tracing.is_on and self._tracing.applies():
-            receipt = await self._manager.send_traced(self, to, payload, priority, ttl_ms, message_type, encoding)
-            return await self._pacer.flush(receipt) if is_due else receipt
-        try:
-            route = self._by_agent.get(to)
-        # ``to`` is unhashable, such as a list. ``check_destination`` raises a clearer error for that.
-        except TypeError:
-            check_destination(to)
-            raise
-        # Use the cached route if it has the same options and its outbox has room.
-        if (
-            route is not None
-            and priority is route.priority
-            # Compare with ``is``. With ``==``, an invalid 5.0 would match a cached 5, and never be validated.
-            and ttl_ms is route.ttl_ms
-            and message_type is route.message_type
-            and encoding is route.encoding
-            and (budget := (outbox := route.outbox).budget) > 0
-            and type(payload) is bytes
+        is_traced = self._tracing.is_on and self._tracing.applies()
+        found = None
+        if not (sealed or durable or is_traced):
+            try:
+                route = self._by_agent.get(to)
+            # ``to`` is unhashable, such as a list. ``check_destination`` raises a clearer error for that.
+            except TypeError:
+                check_destination(to)
+                raise
+            # Use the cached route if it has the same options and its outbox has room.
+            if (
+                route is not None
+                and priority is route.priority
+                # Compare with ``is``. With ``==``, an invalid 5.0 would match a cached 5, and never be validated.
+                and ttl_ms is route.ttl_ms
+                and message_type is route.message_type
+                and encoding is route.encoding
+                and (budget := (outbox := route.outbox).budget) > 0
+                and type(payload) is bytes
+            ):
+                if (size := len(payload)) <= self._inline_bytes:
+                    # This hot path inlines ``Outbox.append``, because a call would double the cost. Assign
+                    # ``outbox.budget`` first, because ``open_record_group`` may reduce it further.
+                    outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
+                    (route.payloads or outbox.open_record_group(route)).append(payload)
+                    number = outbox.next_record
+                    outbox.next_record = number + 1
+                    return await self._pacer.flush(Receipt(outbox, number)) if is_due else Receipt(outbox, number)
+                if size <= self._max_bytes and (number := outbox.add_to_bundle(route, payload)):
+                    return await self._pacer.flush(Receipt(outbox, number)) if is_due else Receipt(outbox, number)
+            found = self._by_capability.get(to)
+        options = self._options
+        if not (
+            priority is options.priority
+            and ttl_ms is options.ttl_ms
+            and message_type is options.message_type
+            and encoding is options.encoding
+            and sealed is options.is_sealed
+            and durable is options.is_durable
         ):
-            if (size := len(payload)) <= self._inline_bytes:
-                # This hot path inlines ``Outbox.append``, because a call would double the cost. Assign
-                # ``outbox.budget`` first, because ``open_record_group`` may reduce it further.
-                outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
-                (route.payloads or outbox.open_record_group(route)).append(payload)
-                number = outbox.next_record
-                outbox.next_record = number + 1
-                return await self._pacer.flush(Receipt(outbox, number)) if is_due else Receipt(outbox, number)
-            number = outbox.add_to_bundle(route, payload) if size <= self._max_bytes else 0
-            receipt = Receipt(outbox, number) if number else None
-        elif (found := self._by_capability.get(to)) is not None:
-            receipt = found.send(payload, priority, ttl_ms, message_type, encoding, None)
+            options = self._options = SendOptions(message_type, priority, ttl_ms, encoding, sealed, durable)
+        if found is not None:
+            receipt = found.send(payload, options, None)
+        elif is_traced:
+            receipt = None
+        elif durable:
+            journal = None if self._mailbox.closed else self._durable.outbox
+            storing = None if journal is None else journal.append(self.agent_id, to, payload, options)
+            receipt = None if storing is None else await storing
+        elif sealed:
+            receipt = self._routes.send_sealed(to, payload, options)
         else:
-            receipt = self._routes.try_send(self.agent_id, to, payload, priority, ttl_ms, message_type, encoding)
-        receipt = receipt or await self._manager.send(self, to, payload, priority, ttl_ms, message_type, encoding)
+            receipt = self._routes.try_send(self.agent_id, to, payload, options)
+        receipt = receipt or await self._manager.send(self, to, payload, options)
         return await self._pacer.flush(receipt) if is_due else receipt
 
     async def request(
@@ -422,33 +431,15 @@ class Agent:
         # Reject a ``group`` that is not a string. ``groups.publish`` would treat None as a broadcast to all agents.
         if type(group) is not str:
             checked_group_name(group)
-        agent_id = self.agent_id
-        groups = self._groups
-        tracing = self._tracing
-        if priority is _NORMAL and not (key or sealed or durable or (tracing.is_on and tracing.applies())):
-            receipt = groups.publish_at_once(agent_id, group, payload, encoding)
-            receipt = receipt or await groups.publish(agent_id, group, payload, encoding=encoding)
-            return await self._pacer.flush(receipt) if is_due else receipt
-        if priority is not _NORMAL or type(encoding) is not Encoding:
-            check_options(agent_id, _COMMAND, priority, 0, encoding)
-        if (sealed or durable) and key:
-            raise UsageError(
-                "key= cannot be combined with durable=True or sealed=True: durable messages have no key, and the key "
-                "of a sealed (end-to-end encrypted) message would be visible to every node that retains it"
-            )
-        if not (sealed or durable or tracing.has_spans):
-            receipt = await groups.publish(agent_id, group, payload, key, None, priority, encoding)
-            return await self._pacer.flush(receipt) if is_due else receipt
-        publish: Callable[..., Awaitable[Receipt]] = partial(
-            groups.publish, key=key, priority=priority, encoding=encoding
-        )
-        if durable:
-            publish = partial(self._manager.recipients.publish, is_sealed=sealed, priority=priority, encoding=encoding)
-        elif sealed:
-            publish = partial(groups.publish_sealed, priority=priority, encoding=encoding)
-        if self._tracing.has_spans:
-            publish = partial(tracing.send, "publish", group, agent_id, payload, publish)
-        receipt = await publish(agent_id, group, payload)
+        is_plain = priority is _NORMAL and not (sealed or durable)
+        receipt = None
+        if is_plain and not (key or (self._tracing.is_on and self._tracing.applies())):
+            receipt = self._groups.publish_at_once(self.agent_id, group, payload, encoding)
+        if receipt is None:
+            options = _DEFAULT_OPTIONS
+            if not is_plain or encoding is not _BYTES:
+                options = SendOptions(_BROADCAST, priority, 0, encoding, sealed, durable)
+            receipt = await self._manager.publish(self.agent_id, group, payload, options, key or "")
         return await self._pacer.flush(receipt) if is_due else receipt
 
     async def publish_event(self, group: str, payload: bytes, key: str, classes: str, durable: bool) -> Receipt:
@@ -456,10 +447,8 @@ class Agent:
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
             self._manager.check_open(self)
-        publish: Any = self._manager.recipients.publish if durable else partial(self._groups.publish, key=key)
-        if self._tracing.has_spans:
-            publish = partial(self._tracing.send, "publish", group, self.agent_id, payload, publish)
-        receipt: Receipt = await publish(self.agent_id, group, payload, encoding=Encoding.PACKED, classes=classes)
+        options = SendOptions(_BROADCAST, _NORMAL, 0, Encoding.PACKED, False, durable, classes)
+        receipt = await self._manager.publish(self.agent_id, group, payload, options, key)
         return await self._pacer.flush(receipt) if is_due else receipt
 
     async def broadcast(self, payload: bytes, *, encoding: Encoding = _BYTES) -> Receipt:
@@ -467,15 +456,11 @@ class Agent:
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
             self._manager.check_open(self)
-        agent_id = self.agent_id
-        groups = self._groups
-        tracing = self._tracing
-        if not (tracing.is_on and tracing.applies()):
-            receipt = groups.publish_at_once(agent_id, None, payload, encoding)
-            receipt = receipt or await groups.publish(agent_id, None, payload, encoding=encoding)
-        else:
-            send = partial(groups.publish, agent_id, None, payload, encoding=encoding)
-            receipt = await (tracing.send("publish", None, agent_id, payload, send) if tracing.has_spans else send())
+        is_traced = self._tracing.is_on and self._tracing.applies()
+        receipt = None if is_traced else self._groups.publish_at_once(self.agent_id, None, payload, encoding)
+        if receipt is None:
+            options = _DEFAULT_OPTIONS if encoding is _BYTES else SendOptions(encoding=encoding)
+            receipt = await self._manager.publish(self.agent_id, None, payload, options, "")
         return await self._pacer.flush(receipt) if is_due else receipt
 
     async def join_group(
@@ -652,30 +637,6 @@ class Metadata(dict[str, str]):
 
     def clear(self) -> None:
         self._change(metadata={})
-
-
-Given = ParamSpec("Given")
-Sending = Callable[Concatenate["AgentManager", Agent, int | Capability, bytes, Given], Awaitable[Receipt]]
-
-
-def _in_span(send: Sending[Given]) -> Sending[Given]:
-    """Decorate a send method of ``AgentManager``, so that each message gets a tracing span if spans are enabled."""
-
-    def sent(
-        self: AgentManager,
-        agent: Agent,
-        to: int | Capability,
-        payload: bytes,
-        /,
-        *args: Given.args,
-        **others: Given.kwargs,
-    ) -> Awaitable[Receipt]:
-        if not self.tracing.has_spans:
-            return send(self, agent, to, payload, *args, **others)
-        tracing = self.tracing.send
-        return tracing("send", to, agent.agent_id, payload, send, self, agent, to, payload, *args, **others)
-
-    return sent
 
 
 class AgentManager:
@@ -856,10 +817,11 @@ class AgentManager:
         self.check_open(agent)
         return self._runtime.clock() - began
 
-    async def _ttl_once_known(self, agent: Agent, to: int | Capability, ttl_ms: int) -> int:
-        """Wait for this node to discover the destination ``to``, and return what is left of ``ttl_ms``."""
+    async def _options_once_known(self, agent: Agent, to: int | Capability, options: SendOptions) -> SendOptions:
+        """Wait for this node to discover the destination ``to``, and return the options with the TTL that is left."""
+        ttl_ms = options.ttl_ms
         waited_s = await self._until_known(agent, to, ttl_ms / 1000 if ttl_ms else inf)
-        return max(1, ttl_ms - int(waited_s * 1000)) if ttl_ms else 0
+        return replace(options, ttl_ms=max(1, ttl_ms - int(waited_s * 1000))) if ttl_ms and waited_s else options
 
     def requester_of(self, agent: Agent) -> Requester:
         """Create the ``Requester`` that sends the requests of a new agent."""
@@ -964,59 +926,63 @@ class AgentManager:
         for agent in self.routing:
             agent.forget_route(agent_id)
 
-    # -- point to point ------------------------------------------------------------------------------------------------
+    # -- the slow paths ------------------------------------------------------------------------------------------------
 
-    async def send_traced(
-        self,
-        agent: Agent,
-        to: int | Capability,
-        payload: bytes,
-        priority: MessagePriority,
-        ttl_ms: int,
-        message_type: MessageType,
-        encoding: Encoding,
+    def publish(self, from_agent: int, group: str | None, payload: bytes, options: SendOptions, key: str) -> Sending:
+        """Publish a message that ``Groups.publish_at_once`` cannot take. If ``group`` is None, broadcast it."""
+        if group is None or not (options.is_sealed or options.is_durable):
+            sending = self.groups.publish(from_agent, group, payload, options, key)
+        elif key:
+            raise UsageError(
+                "key= cannot be combined with durable=True or sealed=True: durable messages have no key, and the key "
+                "of a sealed (end-to-end encrypted) message would be visible to every node that retains it"
+            )
+        elif options.is_durable:
+            sending = self.recipients.publish(from_agent, group, payload, options)
+        else:
+            sending = self.groups.publish_sealed(from_agent, group, payload, options)
+        if self.tracing.has_spans:
+            return self.tracing.send_in(self.tracing.begin("publish", group, from_agent, payload), sending)
+        return sending
+
+    def send(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Awaitable[Receipt]:
+        """Send a message that has no cached route, is large or traced, or must wait."""
+        send = (
+            self._send_sealed if options.is_sealed else self._send_durable if options.is_durable else self._send_plain
+        )
+        tracing = self.tracing
+        if tracing.has_spans or (tracing.is_on and tracing.applies()):
+            return self._send_traced(send, agent, to, payload, options)
+        return send(agent, to, payload, options)
+
+    async def _send_traced(
+        self, send: Callable[..., Sending], agent: Agent, to: int | Capability, payload: bytes, options: SendOptions
     ) -> Receipt:
         """Send a message that needs its own tracing span, or is part of an existing trace."""
         tracing = self.tracing
-        from_agent = agent.agent_id
-        span = tracing.begin("send", to, from_agent, payload)
-        # Without a span to record, the message needs only the trace headers, so try the fast path.
-        if span is None or not span.is_recording():
-            trace = tracing.headers(span)
-            if receipt := agent._routes.try_send(
-                from_agent, to, payload, priority, ttl_ms, message_type, encoding, trace
-            ):
-                return receipt
-        return await tracing.send_in(
-            span, partial(self.send, agent, to, payload, priority, ttl_ms, message_type, encoding)
-        )
+        span = tracing.begin("send", to, agent.agent_id, payload)
+        # Without a span to record, a plain message needs only the trace headers, so try the cached route.
+        if (
+            not (options.is_sealed or options.is_durable)
+            and (span is None or not span.is_recording())
+            and (receipt := agent._routes.try_send(agent.agent_id, to, payload, options, tracing.headers(span)))
+        ):
+            return receipt
+        return await tracing.send_in(span, send(agent, to, payload, options))
 
-    async def send(
-        self,
-        agent: Agent,
-        to: int | Capability,
-        payload: bytes,
-        priority: MessagePriority,
-        ttl_ms: int,
-        message_type: MessageType,
-        encoding: Encoding,
-    ) -> Receipt:
-        """Send a message on the slow path, because it has no cached route, is large, or must wait for credit."""
-        data = checked_payload(payload, self._runtime.max_message_bytes)
+    async def _send_plain(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
+        data = checked_payload(payload, self.max_message_bytes)
         if not self._peers.is_synced:
-            check_options(agent.agent_id, message_type, priority, ttl_ms, encoding)
-            ttl_ms = await self._ttl_once_known(agent, to, ttl_ms)
+            options = await self._options_once_known(agent, to, options)
         if isinstance(to, Capability):
-            return await self._send_by_capability(agent, to, data, priority, ttl_ms, message_type, encoding)
+            return await self._send_by_capability(agent, to, data, options)
         while True:
             self.check_open(agent)
             route = agent.plain_route(to) if type(to) is int else None
-            if route is None:
-                route = self._route(agent.agent_id, to, message_type, priority, ttl_ms, encoding)
-            else:
-                route = with_options(
-                    route, agent.agent_id, priority, ttl_ms, message_type, encoding, self.tracing.headers()
-                )
+            trace = self.tracing.headers()
+            if route is None or route.options != options or route.trace is not trace:
+                outbox = self._outbox_to(to) if route is None else route.outbox
+                route = message_route(outbox, agent.agent_id, to, options, trace)
             agent._routes.remember(route)
             self.routing[agent] = None
             try:
@@ -1028,22 +994,13 @@ class AgentManager:
                     raise
                 agent.forget_routes()
 
-    async def _send_by_capability(
-        self,
-        agent: Agent,
-        to: Capability,
-        payload: bytes,
-        priority: MessagePriority,
-        ttl_ms: int,
-        message_type: MessageType,
-        encoding: Encoding,
-    ) -> Receipt:
+    async def _send_by_capability(self, agent: Agent, to: Capability, payload: bytes, options: SendOptions) -> Receipt:
         """Send to one agent with the capability. Under backpressure, wait until an agent can accept the message."""
         router = self.router
         from_agent = agent.agent_id
-        check_options(from_agent, message_type, priority, ttl_ms, encoding)
+        ttl_ms = options.ttl_ms
         self.check_open(agent)
-        waits_alone = len(payload) > INLINE_BYTES or ttl_ms or priority > MessagePriority.NORMAL
+        waits_alone = len(payload) > INLINE_BYTES or ttl_ms or options.priority > _NORMAL
         checked_capability(to.name)
         agent._routes.remember_capability(router, from_agent, to)
         self.routing[agent] = None
@@ -1051,8 +1008,7 @@ class AgentManager:
         while True:
             self.check_open(agent)
             destination, outbox = router.choose_open(to, from_agent)
-            fields = int(message_type), int(priority), ttl_ms, self.tracing.headers(), encoding
-            route = Route(outbox, Kind.MESSAGE, destination.agent_id, from_agent, *fields)
+            route = message_route(outbox, from_agent, destination.agent_id, options, self.tracing.headers())
             try:
                 if has_room(outbox, destination.agent_id) and len(payload) <= outbox.whole_bytes:
                     number = await self._append(route, payload)
@@ -1066,7 +1022,8 @@ class AgentManager:
             except PeerLost:
                 if outbox.closed is not None and self._is_current(outbox):
                     raise
-                ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000)) if ttl_ms else 0
+                if ttl_ms:
+                    options = replace(options, ttl_ms=max(1, int((expires_at - self._runtime.clock()) * 1000)))
                 continue
             if to.choice in COUNTED:
                 router.sent(destination, outbox, number, 1)
@@ -1123,26 +1080,14 @@ class AgentManager:
         if expires_at is not None:
             route.ttl_ms = max(1, int((expires_at - self._runtime.clock()) * 1000))
 
-    @_in_span
-    async def send_sealed(
-        self,
-        agent: Agent,
-        to: int | Capability,
-        payload: bytes,
-        priority: MessagePriority,
-        ttl_ms: int,
-        message_type: MessageType,
-        encoding: Encoding,
-        is_durable: bool,
-    ) -> Receipt:
+    async def _send_sealed(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
         """Send a message with end-to-end encryption, so that only the receiver's node can decrypt it."""
         self.check_open(agent)
         from_agent = agent.agent_id
-        check_options(from_agent, message_type, priority, ttl_ms, encoding)
-        ttl_ms = await self._ttl_once_known(agent, to, ttl_ms)
+        options = await self._options_once_known(agent, to, options)
         to_agent = self.router.choose(to, from_agent).agent_id if isinstance(to, Capability) else to
         node_id = self._runtime.node_id if to_agent in self._agents else self._home_of(to_agent)
-        if node_id is None and is_durable:
+        if node_id is None and options.is_durable:
             node_id = self._registry.table.last_home_of(to_agent)
         if node_id is None:
             raise UnknownAgent(
@@ -1160,25 +1105,20 @@ class AgentManager:
         purpose = purpose_of_message(from_agent, to_agent)
         # Encrypt a durable message without a session key. Before the message is delivered, the receiver might be
         # downgraded to a zmesh version that does not support session keys.
-        if is_durable:
-            data = sealer.seal(data, [node_id], purpose)
-            checked_payload(data, ATTACHMENT_BYTES, "the limit for durable messages")
-            return await self.durable.send(
-                from_agent, to_agent, data, message_type, priority, ttl_ms, encoding, is_sealed=True
-            )
+        if options.is_durable:
+            return await self._send_durable(agent, to_agent, sealer.seal(data, [node_id], purpose), options)
         key = None
         # Encryption with a session key adds more overhead, which could push a large message over the size limit.
         if len(data) <= min(self.max_message_bytes // 2, MAX_SESSION_PAYLOAD_BYTES):
             key = self._session_key(sealer, agent, to_agent, node_id)
         data = sealer.seal(data, [node_id], purpose) if key is None else key.seal(data)
-        route = self._route(from_agent, to_agent, message_type, priority, ttl_ms, encoding)
-        route.message_type += SEALED
+        route = message_route(self._outbox_to(to_agent), from_agent, to_agent, options, self.tracing.headers())
         # Check the size again, because encryption has enlarged the message. An oversized message would make the peer
         # end the session.
         if route.outbox is not self.local and len(data) > INLINE_BYTES:
             checked_payload(data, self.max_message_bytes, "the limit after sealing (max_message_bytes)")
         if key is not None:
-            agent._routes.sealed[to_agent] = SealedRoute(route, key, message_type)
+            agent._routes.sealed[to_agent] = route, key
             self.routing[agent] = None
         return Receipt(route.outbox, await self._append(route, data))
 
@@ -1189,9 +1129,9 @@ class AgentManager:
         """
         if not self._registry.table.nodes[node_id].record.supports_session_keys:
             return None
-        last = agent._routes.sealed.get(to_agent)
-        if last is not None and last.key.reader == node_id and last.key.is_valid():
-            return last.key
+        _, last = agent._routes.sealed.get(to_agent, (None, None))
+        if last is not None and last.reader == node_id and last.is_valid():
+            return last
         if self._key_expiry is None:
             self._key_expiry = self._runtime.loop.call_later(KEY_LIFETIME_S, self._discard_session_keys)
         return SessionKey(sealer, node_id, purpose_of_message(agent.agent_id, to_agent))
@@ -1201,78 +1141,57 @@ class AgentManager:
         for agent in self.routing:
             agent._routes.sealed.clear()
 
-    @_in_span
-    def send_durable(
-        self,
-        agent: Agent,
-        to: int | Capability,
-        payload: bytes,
-        priority: MessagePriority,
-        ttl_ms: int,
-        message_type: MessageType,
-        encoding: Encoding,
-    ) -> Awaitable[Receipt]:
-        """Send a message that survives restarts. This node stores the message until the receiver has stored it."""
+    async def _send_durable(self, agent: Agent, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt:
+        """Send a message that survives restarts. This node stores the message until the receiver has stored it.
+
+        A message to a capability goes to another agent with that capability if the chosen one is lost.
+        """
         self.check_open(agent)
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
+        target = ""
         if isinstance(to, Capability):
-            return self._send_durable_to_one_of(agent, to, data, priority, ttl_ms, message_type, encoding)
-        return self.durable.send(agent.agent_id, to, data, message_type, priority, ttl_ms, encoding)
-
-    async def _send_durable_to_one_of(
-        self,
-        agent: Agent,
-        to: Capability,
-        data: bytes,
-        priority: MessagePriority,
-        ttl_ms: int,
-        message_type: MessageType,
-        encoding: Encoding,
-    ) -> Receipt:
-        await self._until_known(agent, to)
-        chosen = self.router.choose(to, agent.agent_id).agent_id
-        return await self.durable.send(agent.agent_id, chosen, data, message_type, priority, ttl_ms, encoding, to)
+            await self._until_known(agent, to)
+            target = encode_target(to)
+            to = self.router.choose(to, agent.agent_id).agent_id
+        else:
+            check_agent_id(to)
+        outbox = self.durable.outbox or await self.durable.open_outbox()
+        return await outbox.submit(agent.agent_id, to, data, options, target)
 
     async def broadcast(self, payload: bytes, encoding: Encoding) -> Receipt:
         """Send a message from the system agent to every agent of the mesh."""
         is_due = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
-        receipt = await self.groups.publish(SYSTEM_AGENT, None, payload, encoding=encoding)
+        options = _DEFAULT_OPTIONS if encoding is _BYTES else SendOptions(encoding=encoding)
+        receipt = await self.groups.publish(SYSTEM_AGENT, None, payload, options)
         return await self.pacer.flush(receipt) if is_due else receipt
 
-    def send_message(self, message: AgentMessage) -> Awaitable[Receipt]:
+    def send_message(self, message: AgentMessage) -> Sending:
         """Send a ready-made ``AgentMessage``, keeping its id and timestamp."""
         if self.tracing.has_spans:
-            to = message.to_agent
-            from_agent = message.from_agent
-            return self.tracing.send("send", to, from_agent, message.payload, self._send_message, message)
+            span = self.tracing.begin("send", message.to_agent, message.from_agent, message.payload)
+            return self.tracing.send_in(span, self._send_message(message))
         return self._send_message(message)
 
     async def _send_message(self, message: AgentMessage) -> Receipt:
         is_due = get_ident() != self.pacer.batching_thread and self.pacer.take_token()
         from_agent = message.from_agent
         to = message.to_agent
-        data = message.payload
-        if to is None:
-            sent = await self.groups.broadcast_message(message, checked_payload(data, self.max_message_bytes))
-            return await self.pacer.flush(sent) if is_due else sent
-        message_type = message.message_type
-        priority = message.priority
-        ttl_ms = message.ttl
-        encoding = message.encoding
         label = checked_label(message)
+        options = SendOptions(message.message_type, message.priority, message.ttl, message.encoding)
         trace = self.tracing.headers() if self.tracing.is_on else None
-        if receipt := self._labelled.try_send(
-            from_agent, to, data, priority, ttl_ms, message_type, encoding, trace, label
-        ):
-            return await self.pacer.flush(receipt) if is_due else receipt
-        data = checked_payload(data, self.max_message_bytes)
-        if not self._peers.is_synced:
-            check_options(from_agent, message_type, priority, ttl_ms, encoding)
-            check_destination(to)
-            await self._peers.wait_for_agent(to, ttl_ms / 1000 if ttl_ms else inf)
-        route = self._route(from_agent, to, message_type, priority, ttl_ms, encoding)
-        self._labelled.remember(route)
-        receipt = Receipt(route.outbox, await self._append(route, data, label), message.message_id)
+        if to is None:
+            data = checked_payload(message.payload, self.max_message_bytes)
+            receipt = await self.groups.broadcast_message(from_agent, data, options, label)
+        elif sent := self._labelled.try_send(from_agent, to, message.payload, options, trace, label):
+            receipt = sent
+        else:
+            data = checked_payload(message.payload, self.max_message_bytes)
+            if not self._peers.is_synced:
+                check_destination(to)
+                await self._peers.wait_for_agent(to, options.ttl_ms / 1000 if options.ttl_ms else inf)
+            route = message_route(self._outbox_to(to), from_agent, to, options, trace)
+            self._labelled.remember(route)
+            receipt = Receipt(route.outbox, await self._append(route, data, label), message.message_id)
         return await self.pacer.flush(receipt) if is_due else receipt
 
     async def reply(self, agent: Agent, message: AgentMessage, payload: Answer, encoding: Encoding) -> None:
@@ -1299,19 +1218,6 @@ class AgentManager:
         rest = mailbox.reader.reply(message, data)
         if rest is not None:
             await rest
-
-    def _route(
-        self,
-        from_agent: int,
-        to: int,
-        message_type: MessageType,
-        priority: MessagePriority,
-        ttl_ms: int,
-        encoding: Encoding,
-    ) -> Route:
-        check_options(from_agent, message_type, priority, ttl_ms, encoding)
-        trace = self.tracing.headers()
-        return Route(self._outbox_to(to), Kind.MESSAGE, to, from_agent, message_type, priority, ttl_ms, trace, encoding)
 
     def _outbox_to(self, agent_id: int) -> Outbox:
         check_agent_id(agent_id)

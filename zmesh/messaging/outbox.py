@@ -23,6 +23,7 @@ from operator import add
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from zmesh.base.limits import (
     ANSWERS_IN_FRAME,
@@ -58,6 +59,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.streams import StreamSource
 from zmesh.messaging.protocol.topics import RetainedMessage
 from zmesh.messaging.tracing import CLASSES_HEADER, UnsampledTrace, classes_header
+from zmesh.messaging.validation import SendOptions
 
 if TYPE_CHECKING:
     from zmesh.messaging.protocol.frames import BroadcastOptions
@@ -235,60 +237,42 @@ class WaitingSender:
         return self.future.done()
 
 
-class Route:
+class Route(Struct, eq=False):
     """The fields that all records of a record group share.
 
     A route is resolved once, and cached until the mesh changes.
     """
 
-    __slots__ = (
-        "encoding",
-        "from_agent",
-        "is_job_work",
-        "kind",
-        "message_type",
-        "outbox",
-        "payloads",
-        "priority",
-        "to_agent",
-        "trace",
-        "ttl_ms",
-    )
-
-    def __init__(
-        self,
-        outbox: Outbox,
-        kind: Kind,
-        to_agent: int,
-        from_agent: int,
-        message_type: int,
-        priority: int,
-        ttl_ms: int,
-        trace: TraceHeaders | None = None,
-        encoding: Encoding = BYTES,
-        is_job_work: bool = False,
-    ) -> None:
-        self.outbox = outbox
-        self.kind = kind
-        self.to_agent = to_agent
-        self.from_agent = from_agent
-        self.message_type = message_type
-        self.priority = priority
-        self.ttl_ms = ttl_ms
-        self.trace = trace
-        self.encoding = encoding
-        self.is_job_work = is_job_work
-        self.payloads: list[bytes] | None = None  # of this route's open record group, if it has one
+    outbox: Outbox
+    kind: Kind
+    to_agent: int
+    from_agent: int
+    message_type: int
+    priority: int
+    ttl_ms: int
+    trace: TraceHeaders | None = None
+    encoding: Encoding = BYTES
+    is_job_work: bool = False
+    options: SendOptions | None = None  # The route of an agent's messages was made from these options.
+    payloads: list[bytes] | None = None  # of this route's open record group, if it has one
 
     def copy(self) -> Route:
         """A route with the same fields, and without an open record group."""
-        fields = self.message_type, self.priority, self.ttl_ms, self.trace, self.encoding, self.is_job_work
-        return Route(self.outbox, self.kind, self.to_agent, self.from_agent, *fields)
+        return replace(self, payloads=None)
 
     @property
     def mailbox(self) -> int | None:
         """The agent whose mailbox the records go to; None for answers."""
         return self.to_agent if self.kind <= REQUEST or self.kind in (Kind.STREAM, Kind.QUEUED) else None
+
+
+def message_route(outbox: Outbox, from_agent: int, to: int, options: SendOptions, trace: TraceHeaders | None) -> Route:
+    """The route of an agent's messages with these options."""
+    message_type = options.message_type + SEALED if options.is_sealed else options.message_type
+    priority = options.priority
+    ttl_ms = options.ttl_ms
+    encoding = options.encoding
+    return Route(outbox, MESSAGE, to, from_agent, message_type, priority, ttl_ms, trace, encoding, False, options)
 
 
 def answer_route(outbox: Outbox, kind: Kind, to_agent: int, from_agent: int, priority: int = NORMAL) -> Route:

@@ -14,11 +14,11 @@ import re
 import sys
 from asyncio import CancelledError
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
-from functools import cache, lru_cache, partial
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, Protocol, TypeVar
+from functools import cache, lru_cache
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 from msgspec import Struct
 
@@ -40,7 +40,6 @@ FIRST_RANDOM_ID: Final = 10**11  # such ids are left out of the names of spans, 
 EVERYBODY: Final = "everybody"  # the destination of a broadcast
 TraceHeaders = dict[str, str]  # such as "traceparent": what OpenTelemetry's propagators make and read
 Destination = int | Capability | str | None  # an agent, a capability, a group, or all agents
-Given = ParamSpec("Given")
 NO_TRACE: Final[TraceHeaders] = {}
 OWN_TRACES: Final[TraceHeaders] = {"traceparent": ""}  # each message has its own, and none is sampled
 # This header lists the classes of a typed event (``topics/class_names.py``), and belongs to no trace.
@@ -202,26 +201,12 @@ class Tracing:
         kind = _CLIENT if operation in ("request", "stream") else _PRODUCER  # these wait for an answer
         return self._start(operation, "send", to, kind, payload, where, from_agent)
 
-    async def send(
-        self,
-        operation: str,
-        to: Destination,
-        from_agent: int,
-        payload: object,
-        send: Callable[Given, Awaitable[ReceiptT]],
-        /,
-        *args: Given.args,
-        **options: Given.kwargs,
-    ) -> ReceiptT:
-        """Send a message in a span of its own: call ``send`` with the rest of the arguments."""
-        return await self.send_in(self.begin(operation, to, from_agent, payload), partial(send, *args, **options))
-
-    async def send_in(self, span: Span | None, send: Callable[[], Awaitable[ReceiptT]]) -> ReceiptT:
-        """Send a message in the span that ``begin`` has returned for it, and end the span."""
+    async def send_in(self, span: Span | None, sending: Coroutine[Any, Any, ReceiptT]) -> ReceiptT:
+        """Run a send in the span that ``begin`` has returned for its message, and end the span."""
         if span is None:
-            return await send()
+            return await sending
         with TraceScope(_with_span(span, _current_context()), span):
-            receipt = await send()
+            receipt = await sending
             if span.is_recording():
                 self._sent(span, receipt.message_id)
             return receipt

@@ -13,6 +13,8 @@ from inspect import iscoroutinefunction
 from math import inf
 from typing import Final
 
+from msgspec import Struct
+
 from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TTL_MS, MESSAGE_ID_BYTES
 from zmesh.base.model import (
     AgentMessage,
@@ -28,6 +30,31 @@ from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import ConfigurationError, MessageTooLarge, UnknownAgent, UsageError
 
 MAX_AHEAD: Final = 1_000_000  # items of a stream that may wait to be taken
+
+
+class SendOptions(Struct, frozen=True, gc=False):
+    """The options of a message that is sent or published.
+
+    The constructor raises ``UsageError`` for an invalid option, so code that is given this object checks nothing.
+    """
+
+    message_type: MessageType = MessageType.COMMAND
+    priority: MessagePriority = MessagePriority.NORMAL
+    ttl_ms: int = 0
+    encoding: Encoding = Encoding.BYTES
+    is_sealed: bool = False
+    is_durable: bool = False
+    classes: str = ""  # The classes of a typed event travel in a header (``topics/class_names.py``).
+
+    def __post_init__(self) -> None:
+        if type(self.message_type) is not MessageType:
+            raise UsageError(f"message_type={self.message_type!r} must be a zmesh.MessageType")
+        if type(self.priority) is not MessagePriority:
+            raise UsageError(f"priority={self.priority!r} must be a zmesh.MessagePriority")
+        if type(self.ttl_ms) is not int or not 0 <= self.ttl_ms <= MAX_TTL_MS:
+            raise UsageError(f"the TTL must be an integer from 0 (no limit) to {MAX_TTL_MS} ms, not {self.ttl_ms!r}")
+        if type(self.encoding) is not Encoding:
+            check_encoding(self.encoding)
 
 
 def checked_capabilities(capabilities: object) -> tuple[str, ...]:
@@ -90,21 +117,6 @@ def check_destination(to: object) -> None:
         check_agent_id(to)
 
 
-def check_options(
-    from_agent: object, message_type: object, priority: object, ttl_ms: object, encoding: object = Encoding.BYTES
-) -> None:
-    """Raises ``UsageError``."""
-    if not is_agent_id(from_agent):
-        raise UsageError(f"from_agent={from_agent!r} must be an integer from 0 to 2**64 - 1")
-    if type(message_type) is not MessageType:
-        raise UsageError(f"message_type={message_type!r} must be a zmesh.MessageType")
-    if type(priority) is not MessagePriority:
-        raise UsageError(f"priority={priority!r} must be a zmesh.MessagePriority")
-    if type(ttl_ms) is not int or not 0 <= ttl_ms <= MAX_TTL_MS:
-        raise UsageError(f"the TTL must be an integer from 0 (no limit) to {MAX_TTL_MS} ms, not {ttl_ms!r}")
-    check_encoding(encoding)
-
-
 def check_encoding(encoding: object) -> None:
     """Raises ``UsageError``."""
     if type(encoding) is not Encoding:
@@ -133,9 +145,13 @@ def check_progress(on_progress: object) -> None:
 
 
 def checked_label(message: AgentMessage) -> tuple[str, int]:
-    """The id and the timestamp that the sender gave a message. Raises ``UsageError``."""
+    """Check the fields that only a ready-made message has, and return its id and timestamp. Raises ``UsageError``."""
+    from_agent = message.from_agent
     message_id = message.message_id
     timestamp = message.timestamp
+    # The first test is a shortcut for the usual ids, which saves each message a call.
+    if not ((type(from_agent) is int and 0 <= from_agent <= MAX_NUMBER) or is_agent_id(from_agent)):
+        raise UsageError(f"from_agent={from_agent!r} must be an integer from 0 to 2**64 - 1")
     if not is_text(message_id, MESSAGE_ID_BYTES):
         raise UsageError(f"message_id must be a string of 1 to {MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
     if type(timestamp) is not int or not -MAX_NUMBER - 1 <= timestamp <= MAX_NUMBER:

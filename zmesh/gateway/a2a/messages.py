@@ -103,7 +103,7 @@ class ClientMessage(A2AParams, frozen=True):
     task_id: Name = ""
 
 
-class SendOptions(A2AParams, frozen=True):
+class SendConfiguration(A2AParams, frozen=True):
     """The ``configuration`` of a message."""
 
     return_immediately: bool = False
@@ -112,10 +112,10 @@ class SendOptions(A2AParams, frozen=True):
 
 class SendMessageParams(A2AParams, frozen=True):
     message: ClientMessage
-    configuration: SendOptions = SendOptions()
+    configuration: SendConfiguration = SendConfiguration()
 
 
-_NESTED: Final[dict[str, type[A2AParams]]] = {"message": ClientMessage, "configuration": SendOptions}
+_NESTED: Final[dict[str, type[A2AParams]]] = {"message": ClientMessage, "configuration": SendConfiguration}
 
 
 class RpcRequest:

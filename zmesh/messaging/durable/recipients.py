@@ -17,7 +17,7 @@ from itertools import starmap
 from typing import Any, Final, NamedTuple, Protocol
 
 from zmesh.base.limits import ATTACHMENT_BYTES
-from zmesh.base.model import Encoding, MessagePriority, MessageState
+from zmesh.base.model import Encoding, MessageState
 from zmesh.base.wildcards import matches
 from zmesh.errors import JournalError, NetworkError, Refused, UnknownAgent, UsageError
 from zmesh.messaging.durable.groups.directory import GroupDirectory
@@ -34,7 +34,7 @@ from zmesh.messaging.protocol.frames import MAX_REPORTED_MEMBERS, AskMembers, Gr
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.routes.router import Router
-from zmesh.messaging.validation import checked_payload
+from zmesh.messaging.validation import SendOptions, checked_payload
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.policy.enforcer import NOBODY
@@ -233,23 +233,13 @@ class Recipients:
 
     # -- publishing ----------------------------------------------------------------------------------------------------
 
-    async def publish(
-        self,
-        from_agent: int,
-        group: str,
-        payload: bytes,
-        *,
-        is_sealed: bool = False,
-        priority: int = MessagePriority.NORMAL,
-        encoding: Encoding = Encoding.BYTES,
-        classes: str = "",
-    ) -> Receipt:
+    async def publish(self, from_agent: int, group: str, payload: bytes, options: SendOptions) -> Receipt:
         """Store a copy for each member of a group, and one for each of its queues.
 
         Raises ``JournalError``, ``UnknownAgent``, ``UsageError``.
         """
         data = checked_payload(payload, ATTACHMENT_BYTES, "the limit for durable messages")
-        if not is_sealed:
+        if not options.is_sealed:
             self._runtime.access.check_publish_unsealed(group)
         nodes = await self._groups.readers(from_agent, group)
         plan = self._plans.get((from_agent, group))
@@ -257,7 +247,7 @@ class Recipients:
             plan = await self._make_plan(from_agent, group, nodes)
         copies = {each[0] if len(each) == 1 else min(each, key=self._work_of): data for each in plan.choices}
         older = plan.older
-        if is_sealed:
+        if options.is_sealed:
             listed = list(filter(self._registry.incarnation_of, older))
             check_sealable(group, has_queues=any(one.target for one in copies), older=listed)
             copies = dict(self._sealed(from_agent, group, copies, data))
@@ -269,23 +259,14 @@ class Recipients:
                 "allows, and no durable queue group that this node knows of. Subscribe an agent first"
             )
         self._durable.check_room(sum(map(len, copies.values())))  # all of them are stored, or none
-        publish = partial(self._durable.publish, from_agent, group, is_sealed=is_sealed, priority=int(priority))
-        publish = partial(publish, encoding=encoding, classes=classes)
+        publish = partial(self._durable.publish, from_agent, group, options)
         commits: list[Awaitable[Any]] = list(starmap(publish, copies.items()))
         count = len(commits)
-        if encoding is not Encoding.BYTES and not is_sealed:  # Only typed topics have durable groups.
+        if options.encoding is not Encoding.BYTES and not options.is_sealed:  # Only typed topics have durable groups.
             held = self._held.copy_for_later(from_agent, group, (*copies, *unsent), len(data))
             commits += [publish(held, data)] if held else []
         if unsent:
-            dead_letter_unsent = partial(
-                self._durable.dead_letter_unsent,
-                from_agent,
-                group,
-                is_sealed=is_sealed,
-                priority=int(priority),
-                encoding=encoding,
-            )
-            commits += starmap(dead_letter_unsent, unsent.items())
+            commits += starmap(partial(self._durable.dead_letter_unsent, from_agent, group, options), unsent.items())
         # ``gather`` would cost two more iterations of the event loop.
         results = [await commits[0]] if len(commits) == 1 else await asyncio.gather(*commits)
         receipts: list[Receipt] = results[:count]

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import Encoding, MessagePriority, MessageState, MessageType, message_sources
+from zmesh.base.model import MessageState, message_sources
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.timers import earliest
 from zmesh.base.sqlite.journal import Done
@@ -30,11 +30,12 @@ from zmesh.messaging.durable.spans import RETRY_S, OutboxSpans, expiry_of, read_
 from zmesh.messaging.durable.tables import MAX_NUMBER, MessageJournal, OutboxTable, StoredSpan
 from zmesh.messaging.durable.work_queue import MAX_QUEUE_SPAN, MOVED_AT_ONCE, Reassignment, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.outbox import BYTES, MESSAGE_TYPES, PRIORITIES, Outbox
+from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES, OutboxKey, SentSpan
 from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck, DurableOutcome
 from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.validation import SendOptions
 
 MAX_CONFLICT: Final = MAX_NUMBER - (1 << 40)  # A conflict at a higher number would leave a sequence too few numbers.
 
@@ -48,11 +49,13 @@ def new_producer_id() -> int:
 class SubmittedSpan:
     """Messages that will share a row, and the futures of their receipts, until the row is committed."""
 
-    __slots__ = ("futures", "part", "prefix", "replaces", "room", "stored", "ttl_ms")
+    __slots__ = ("futures", "options", "part", "prefix", "replaces", "room", "stored")
 
-    def __init__(self, stored: StoredSpan, ttl_ms: int, replaces: SentSpan | None = None) -> None:
+    def __init__(
+        self, stored: StoredSpan, options: SendOptions | None = None, replaces: SentSpan | None = None
+    ) -> None:
         self.stored = stored
-        self.ttl_ms = ttl_ms
+        self.options = options  # Further messages with these options may be added.
         self.replaces = replaces  # For reassigned work items, this is their span at the previous agent.
         # This is the part of the replaced span that is being reassigned.
         self.part = None if replaces is None else replaces._replace(first=stored.first, last=stored.last)
@@ -104,8 +107,7 @@ class DurableOutbox:
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self._producer_id)
         self._submitted: list[SubmittedSpan] = []  # the spans that were submitted in this tick
         self._open: dict[OutboxKey, SubmittedSpan] = {}  # each sequence's last span in ``_submitted``
-        # Maps each agent to the span that ``append`` may extend, with the span's priority and type as enum members.
-        self._extendable: dict[int, tuple[SubmittedSpan, MessagePriority, MessageType]] = {}
+        self._extendable: dict[int, SubmittedSpan] = {}  # by agent: the span that ``append`` may extend
         self._published_ms = 0  # the timestamp of the publications in ``_submitted``
         self._ack_arrived = asyncio.Event()
         self._restored = self.table.load_now()
@@ -144,17 +146,7 @@ class DurableOutbox:
     # -- storing -------------------------------------------------------------------------------------------------------
 
     def submit(
-        self,
-        from_agent: int,
-        to_agent: int,
-        priority: int,
-        message_type: int,
-        ttl_ms: int,
-        payload: bytes,
-        target: str,
-        group: str = "",
-        encoding: Encoding = BYTES,
-        classes: str = "",
+        self, from_agent: int, to_agent: int, payload: bytes, options: SendOptions, target: str, group: str = ""
     ) -> asyncio.Future[Receipt]:
         """Store a message. The future is done once it is on the disk. Raises ``JournalError``.
 
@@ -162,7 +154,9 @@ class DurableOutbox:
         message was published.
         """
         size = len(payload)
-        trace = self._runtime.tracing.event_headers(classes)
+        tracing = self._runtime.tracing
+        trace = tracing.event_headers(options.classes) if options.classes or tracing.is_on else None
+        priority = int(options.priority)
         spans = self._spans
         if spans.held_bytes + size > self._limit_bytes:
             self.check_room(size)
@@ -171,18 +165,16 @@ class DurableOutbox:
         if (
             span is None
             or span.room < size
-            or span.ttl_ms != ttl_ms
-            or span.stored.message_type != message_type
+            or span.options != options
             or span.stored.target != target
-            or span.stored.encoding is not encoding
             or trace is not None  # a traced message has a span of its own
             or span.stored.trace is not None
             or span.stored.group != group
             or (group and target and len(span.futures) >= MAX_QUEUE_SPAN)
-            or (message_type >= SEALED and span.stored.senders[0] != from_agent)  # the sender's id is needed to decrypt
+            or (options.is_sealed and span.stored.senders[0] != from_agent)  # the sender's id is needed to decrypt
         ):
             wall_ms = self._runtime.wall_ms()
-            expires_ms = wall_ms + ttl_ms if ttl_ms else 0
+            expires_ms = wall_ms + options.ttl_ms if options.ttl_ms else 0
             if group:
                 # All copies of a publication get one timestamp, by which a subscriber's successor recognizes repeats.
                 wall_ms = self._published_ms = self._published_ms or wall_ms
@@ -192,7 +184,7 @@ class DurableOutbox:
                 first=0,
                 last=0,
                 senders=[],
-                message_type=message_type,
+                message_type=options.message_type + (SEALED if options.is_sealed else 0),
                 message_id="",
                 timestamp_ms=wall_ms,
                 expires_ms=expires_ms,
@@ -201,14 +193,14 @@ class DurableOutbox:
                 target=target,
                 group=group,
                 trace=trace,
-                encoding=encoding,
+                encoding=options.encoding,
             )
-            span = self._open[to_agent, priority] = SubmittedSpan(stored, ttl_ms)
+            span = self._open[to_agent, priority] = SubmittedSpan(stored, options)
             self._submit(span)
-            if target or group or trace is not None or message_type >= SEALED:
+            if target or group or trace is not None or options.is_sealed:
                 self._extendable.pop(to_agent, None)
             else:
-                self._extendable[to_agent] = span, PRIORITIES[priority], MESSAGE_TYPES[message_type]
+                self._extendable[to_agent] = span
         if target:
             self._backlog.reserve(to_agent, 1)
         span.room -= size + RECORD_BYTES
@@ -219,28 +211,18 @@ class DurableOutbox:
         return future
 
     def append(
-        self,
-        from_agent: int,
-        to: object,
-        payload: object,
-        priority: object,
-        ttl_ms: object,
-        message_type: object,
-        encoding: object,
+        self, from_agent: int, to: object, payload: object, options: SendOptions
     ) -> asyncio.Future[Receipt] | None:
         """Add an untraced message to the last span for its agent. Returns None if the message needs ``submit``.
 
-        This fast path takes unchecked arguments, and saves seven calls per message. Options are valid if they are the
-        same objects as those of the span's first message. Equality would not do, because 9.0 and True equal integers.
+        This fast path takes an unchecked destination and payload, and saves seven calls per message.
         """
         if type(to) is not int or type(payload) is not bytes or to not in self._extendable:
             return None
-        span, its_priority, its_type = self._extendable[to]
-        if priority is not its_priority or message_type is not its_type or ttl_ms is not span.ttl_ms:
-            return None
+        span = self._extendable[to]
         size = len(payload)
         held_bytes = self._spans.held_bytes + size
-        if size > span.room or held_bytes > self._limit_bytes or encoding is not span.stored.encoding:
+        if size > span.room or held_bytes > self._limit_bytes or span.options != options:
             return None
         self._spans.held_bytes = held_bytes
         span.room -= size + RECORD_BYTES
@@ -274,7 +256,7 @@ class DurableOutbox:
         return self._submit_whole(stored)
 
     def _submit_whole(self, stored: StoredSpan) -> asyncio.Future[Receipt]:
-        future = self._submit_complete(SubmittedSpan(stored, 0))
+        future = self._submit_complete(SubmittedSpan(stored))
         if stored.target:
             self._backlog.reserve(stored.to_agent, len(stored.senders))
         return future
@@ -407,7 +389,7 @@ class DurableOutbox:
                     for part in self._work.unfinished_parts(span, plan.after):
                         moved = stored.part(part.first, part.last, payloads[span])
                         moved.to_agent = new_agent
-                        commits.append(self._submit_complete(SubmittedSpan(moved, 0, replaces=span)))
+                        commits.append(self._submit_complete(SubmittedSpan(moved, replaces=span)))
                 await asyncio.gather(*commits, return_exceptions=True)
         finally:
             self._work.end_reassignment(plan)

@@ -15,18 +15,16 @@ from functools import partial
 from math import inf
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 from msgspec import msgpack
+from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import (
     AgentMessage,
     Capability,
-    Encoding,
-    MessagePriority,
     MessageState,
-    MessageType,
     message_sources,
 )
 from zmesh.base.process.loop import wait_for_callback
@@ -70,7 +68,7 @@ from zmesh.messaging.protocol.frames import (
     decode_durable_batch,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.validation import check_agent_id, check_destination, check_options, checked_letters
+from zmesh.messaging.validation import SendOptions, check_agent_id, check_destination, checked_letters
 from zmesh.security.auditing.log import AuditEvent, record_file_change
 from zmesh.security.policy.rules import subscription_act
 
@@ -133,8 +131,6 @@ class DurableMessages:
         self._open_error = ""  # why the journal cannot be opened for the batches that have arrived
         self._opening = asyncio.Lock()
         self._is_closed = False
-        # This caches the validated arguments of the last ``send``, followed by its type and priority as integers.
-        self._checked: tuple[Any, ...] = (object(),)
         self._agents: dict[int, None] = {}  # this node's agents
         self._pending = PendingBatches()
         self._full_at = 0.0  # when a batch last found the inbox full
@@ -264,72 +260,10 @@ class DurableMessages:
         if self._journal is not None:
             await in_thread(self._journal.close)
 
-    # -- sending -------------------------------------------------------------------------------------------------------
-
-    def send(
-        self,
-        from_agent: int,
-        to_agent: int,
-        payload: bytes,
-        message_type: MessageType,
-        priority: MessagePriority,
-        ttl_ms: int,
-        encoding: Encoding,
-        capability: Capability | None = None,
-        *,
-        is_sealed: bool = False,
-    ) -> Awaitable[Receipt]:
-        """Store a message. Await the result for its commit. Raises ``JournalError``, ``UsageError``.
-
-        With a ``capability``, another agent that has it gets the message if ``to_agent`` is lost.
-
-        Neither this function nor those that it calls are coroutines: each would cost 1 us for every message.
-        """
-        # A fast path: arguments that are the same objects as in the last call are not checked again. Equality would not
-        # do, because 9.0 and True equal integers.
-        last = self._checked
-        if not (
-            last[0] is from_agent
-            and last[1] is to_agent
-            and last[2] is message_type
-            and last[3] is priority
-            and last[4] is ttl_ms
-            and type(encoding) is Encoding
-        ):
-            check_options(from_agent, message_type, priority, ttl_ms, encoding)
-            check_agent_id(to_agent)
-            last = self._checked = (
-                from_agent,
-                to_agent,
-                message_type,
-                priority,
-                ttl_ms,
-                int(message_type),
-                int(priority),
-            )
-        target = "" if capability is None else encode_target(capability)
-        kind = last[5] + SEALED if is_sealed else last[5]
-        if self.outbox is None:
-            return self._open_and_submit(
-                from_agent, to_agent, last[6], kind, ttl_ms, payload, target, encoding=encoding
-            )
-        return self.outbox.submit(from_agent, to_agent, last[6], kind, ttl_ms, payload, target, encoding=encoding)
-
-    async def _open_and_submit(
-        self,
-        from_agent: int,
-        to_agent: int,
-        priority: int,
-        message_type: int,
-        ttl_ms: int,
-        payload: bytes,
-        target: str,
-        encoding: Encoding,
-    ) -> Receipt:
+    async def open_outbox(self) -> DurableOutbox:
+        """Open the journal if necessary, and return its outbox. Raises ``JournalError``, ``NotJoined``."""
         outbox, _ = await self._open()
-        return await outbox.submit(
-            from_agent, to_agent, priority, message_type, ttl_ms, payload, target, encoding=encoding
-        )
+        return outbox
 
     # -- messages to groups --------------------------------------------------------------------------------------------
 
@@ -344,42 +278,24 @@ class DurableMessages:
         return self.outbox is not None and (self.outbox.held_bytes + size) * share <= self._limit_bytes
 
     def publish(
-        self,
-        from_agent: int,
-        group: str,
-        copy: MemberCopy,
-        payload: bytes,
-        *,
-        is_sealed: bool,
-        priority: int,
-        encoding: Encoding = Encoding.BYTES,
-        classes: str = "",
+        self, from_agent: int, group: str, options: SendOptions, copy: MemberCopy, payload: bytes
     ) -> Awaitable[Receipt]:
         """Store one copy of a message to a group. Call this in the same tick of the event loop as ``check_room``."""
         if self.outbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
-        kind = MessageType.BROADCAST + (SEALED if is_sealed else 0)
-        return self.outbox.submit(
-            from_agent, copy.to_agent, priority, kind, copy.ttl_ms, payload, copy.target, group, encoding, classes
-        )
+        if copy.ttl_ms:
+            options = replace(options, ttl_ms=copy.ttl_ms)
+        return self.outbox.submit(from_agent, copy.to_agent, payload, options, copy.target, group)
 
     def dead_letter_unsent(
-        self,
-        from_agent: int,
-        group: str,
-        copy: MemberCopy,
-        payload: bytes,
-        *,
-        is_sealed: bool,
-        priority: int,
-        encoding: Encoding = Encoding.BYTES,
+        self, from_agent: int, group: str, options: SendOptions, copy: MemberCopy, payload: bytes
     ) -> Awaitable[None]:
         """Store a member's copy as a dead letter, because the policy no longer lets the member receive the group."""
         if self.inbox is None:
             raise NotJoined("this node has left the mesh: join again, then publish")
         runtime = self._runtime
         node_id = self.locator.home_of(copy.to_agent) or self._runtime.node_id
-        kind = MessageType.BROADCAST + (SEALED if is_sealed else 0)
+        priority = int(options.priority)
         message_id = f"{new_producer_id():012x}:{copy.to_agent:x}:{priority}:1"
         message = StoredSpan(
             copy.to_agent,
@@ -387,7 +303,7 @@ class DurableMessages:
             first=1,
             last=1,
             senders=[from_agent],
-            message_type=kind,
+            message_type=options.message_type + (SEALED if options.is_sealed else 0),
             message_id=message_id,
             timestamp_ms=runtime.wall_ms(),
             expires_ms=0,
@@ -396,7 +312,7 @@ class DurableMessages:
             from_node=runtime.node_id,
             group=group,
             target=copy.target,
-            encoding=encoding,
+            encoding=options.encoding,
             node=node_id,
         )
         reason = runtime.access.explain(node_id, subscription_act(copy.target), group)

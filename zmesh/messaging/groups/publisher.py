@@ -22,7 +22,7 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import ATTACHMENT_BYTES, GROUP_NAME_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
-from zmesh.base.model import AgentMessage, Encoding, MessagePriority, MessageState, MessageType, MissedMessages
+from zmesh.base.model import Encoding, MessagePriority, MessageState, MessageType, MissedMessages
 from zmesh.base.records import MAX_QUEUES, NodeRecord
 from zmesh.base.wildcards import is_pattern, mqtt_hint, name_error
 from zmesh.errors import MessageTooLarge, NetworkError, UsageError
@@ -55,7 +55,7 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.links.status_reports import UNKNOWN, MessageIdParts, report_with
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
-from zmesh.messaging.outbox import BYTES, ReceivedMessage
+from zmesh.messaging.outbox import BYTES, Label, ReceivedMessage
 from zmesh.messaging.protocol.frames import (
     BroadcastOptions,
     MessageReport,
@@ -67,15 +67,14 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topic_codec import RetainedRequest, Withdrawal
 from zmesh.messaging.protocol.topics import PAGE_BYTES, RECORD_BYTES, TAIL_WAIT, PastTopic
 from zmesh.messaging.validation import (
+    SendOptions,
     check_callback,
-    check_encoding,
-    check_options,
     checked_group,
     checked_group_name,
     checked_key,
-    checked_label,
     checked_payload,
     checked_queue,
+    is_text,
 )
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.security.crypto.sealing import purpose_of_publication
@@ -294,23 +293,20 @@ class Groups:
         from_agent: int,
         group: str | None,
         payload: bytes,
+        options: SendOptions,
         key: str = "",
-        options: BroadcastOptions | None = None,
-        priority: MessagePriority = MessagePriority.NORMAL,
-        encoding: Encoding = BYTES,
-        classes: str = "",
+        fields: BroadcastOptions | None = None,
     ) -> Receipt:
         """Send a message to all agents in a group, except the sender.
 
-        If ``group`` is None, broadcast to the whole mesh. ``options`` applies only to broadcasts.
+        If ``group`` is None, broadcast to the whole mesh. ``fields`` are those of a ready-made message to broadcast.
         """
         runtime = self._runtime
         if type(payload) is not bytes or len(payload) > self._plain_bytes:
             payload = self._checked(group, payload)
-        if encoding is not BYTES:
-            check_encoding(encoding)
         # Validate the key first, so that an invalid key does not create a topic.
-        key = checked_key(key) if key else ""
+        if key and not is_text(key, GROUP_NAME_BYTES):
+            checked_key(key)
         if runtime.access.policy is not None:
             self._check_publish(from_agent, group)
             runtime.access.check_publish_unsealed(group)
@@ -318,18 +314,18 @@ class Groups:
             await self._wait_for_subscribers(is_broadcast=group is None)
         topic = self._published.get(group) or await self._open_topic(group)
         if topic.budget <= 0:
-            await topic.wait_for_room(len(payload), priority)
+            await topic.wait_for_room(len(payload), options.priority)
             # Look the topic up again, because it may have been evicted during the wait.
             topic = self._published.get(group) or await self._open_topic(group)
-        trace = runtime.tracing.event_headers(classes) if classes or runtime.tracing.is_on else None
-        if options is None:
-            number = topic.append(from_agent, payload, key, priority, trace, encoding)
+        trace = runtime.tracing.event_headers(options.classes) if options.classes or runtime.tracing.is_on else None
+        if fields is None:
+            number = topic.append(from_agent, payload, key, options.priority, trace, options.encoding)
         else:
-            number = topic.send_alone(from_agent, payload, key, options, trace, priority, encoding)
+            number = topic.send_alone(from_agent, payload, key, fields, trace, encoding=options.encoding)
         receipt = Receipt(topic, number)
         if group is not None and self._queues.exist_for(group):
-            topic.end_plain()
-            if queued := await self._queues.publish(from_agent, group, payload, key, priority, encoding, classes):
+            topic.sender = -1  # The next message must not take the fast path, which skips the queue groups.
+            if queued := await self._queues.publish(from_agent, group, payload, key, options):
                 receipt = Receipt(QueuedDelivery(topic, queued), number)
         if (self._conflating_publisher.buffers and self._conflating_publisher.is_watched(group)) or len(
             payload
@@ -422,30 +418,22 @@ class Groups:
         is_observer = self._observers.members.is_received_by(agent_id, topic_of(group))
         return is_conflating or is_observer or self._members.is_received_by(agent_id, topic_of(group))
 
-    async def publish_sealed(
-        self,
-        from_agent: int,
-        group: str,
-        payload: bytes,
-        priority: MessagePriority = MessagePriority.NORMAL,
-        encoding: Encoding = BYTES,
-    ) -> Receipt:
+    async def publish_sealed(self, from_agent: int, group: str, payload: bytes, options: SendOptions) -> Receipt:
         """Publish a message that is encrypted end to end for the nodes that currently subscribe to the group."""
         if self._runtime.sealer is None:
             raise UsageError("cannot seal the message: this node has no keys for end-to-end encryption")
         max_bytes = max(self._runtime.max_message_bytes, ATTACHMENT_BYTES)
         payload = checked_payload(payload, max_bytes)
         topic = await self._topic_to_read(from_agent, group)
-        await topic.wait_for_room(len(payload), priority)
+        await topic.wait_for_room(len(payload), options.priority)
         readers = [name for name in topic.readers() if not self._runtime.sealer.revocation_of(name)]
         older = [name for name in readers if name in self._peers and not self._peers[name][0].has_policies]
         check_sealable(group, has_queues=self._queues.exist_for(group), older=older)
         purpose = purpose_of_publication(from_agent, group)
         data = self._runtime.sealer.seal(payload, readers, purpose)
         checked_payload(data, max(max_bytes, LAST_CHUNK_BYTES), "the limit after sealing (max_message_bytes)")
-        receipt = Receipt(
-            topic, topic.send_sealed(from_agent, data, self._runtime.tracing.headers(), priority, encoding)
-        )
+        trace = self._runtime.tracing.headers()
+        receipt = Receipt(topic, topic.send_sealed(from_agent, data, trace, options.priority, options.encoding))
         if self._conflating_publisher.is_watched(group) or len(data) > ATTACHMENT_BYTES:
             await self._pause()
         return receipt
@@ -470,15 +458,13 @@ class Groups:
         if not queues:
             del self._in_queues[agent_id]
 
-    async def broadcast_message(self, message: AgentMessage, payload: bytes) -> Receipt:
-        """Broadcast an existing ``AgentMessage``, keeping its id, timestamp and type. Raises ``UsageError``."""
-        message_id, timestamp = checked_label(message)
-        check_options(message.from_agent, message.message_type, message.priority, message.ttl)
-        is_default = message.message_type is MessageType.COMMAND
-        message_type = MessageType.BROADCAST if is_default else message.message_type
-        options = BroadcastOptions(message_id, timestamp, message_type, message.priority, message.ttl)
-        receipt = await self.publish(message.from_agent, None, payload, options=options, encoding=message.encoding)
-        return replace(receipt, _given_id=message_id)
+    async def broadcast_message(self, from_agent: int, payload: bytes, options: SendOptions, label: Label) -> Receipt:
+        """Broadcast a ready-made message, keeping its id, timestamp and type."""
+        is_default = options.message_type is MessageType.COMMAND
+        message_type = MessageType.BROADCAST if is_default else options.message_type
+        fields = BroadcastOptions(*label, message_type, options.priority, options.ttl_ms)
+        receipt = await self.publish(from_agent, None, payload, SendOptions(encoding=options.encoding), fields=fields)
+        return replace(receipt, _given_id=fields.message_id)
 
     async def _wait_for_subscribers(self, *, is_broadcast: bool) -> None:
         """Announce this node as a publisher if necessary, and wait until the other nodes have subscribed.

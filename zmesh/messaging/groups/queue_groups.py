@@ -16,7 +16,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES
-from zmesh.base.model import Encoding, MessageType
+from zmesh.base.model import MessageType
 from zmesh.errors import MessageFailed, NetworkError, PeerLost, UnknownAgent
 from zmesh.messaging.links.receipts import DeliveryProgress, DeliveryStatus, failure_of
 from zmesh.messaging.losses import HANDLED
@@ -27,6 +27,7 @@ from zmesh.messaging.protocol.frames import Kind, TraceHeaders
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.routes.router import Destination, Router, has_room
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.messaging.validation import SendOptions
 from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.messages")
@@ -90,7 +91,7 @@ class Queues:
         return any(self._registry.is_there(agent_id, node_id, incarnation) for agent_id in members)
 
     async def publish(
-        self, from_agent: int, group: str, payload: bytes, key: str, priority: int, encoding: Encoding, classes: str
+        self, from_agent: int, group: str, payload: bytes, key: str, options: SendOptions
     ) -> Sequence[QueuedMessage]:
         """Send a message to one agent of each queue group that subscribes to the topic ``group``.
 
@@ -100,9 +101,9 @@ class Queues:
         encoded = key.encode()
         envelope = b"%b\0%c%b%b" % (group.encode(), len(encoded), encoded, payload)
         queued = []
-        trace = tracing.event_headers(classes) if classes or tracing.is_on else None
+        trace = tracing.event_headers(options.classes) if options.classes or tracing.is_on else None
         for queue in self._registry.queues_of(group):
-            message = QueuedMessage(self._requests, queue, group, from_agent, envelope, priority, trace, encoding)
+            message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace)
             if self._unhandled < MAX_UNHANDLED:
                 self._unhandled += 1
             else:
@@ -225,25 +226,17 @@ class Queues:
         make the other messages fail too.
         """
         from_agent = message.from_agent
-        priority = message.priority
+        priority = message.options.priority
+        encoding = message.options.encoding
         trace = message.trace
         last = self._routes.get(destination)
         if last is not None and last[0] == message.group:
             route = last[1]
             is_alike = route.from_agent == from_agent and route.priority == priority and route.trace == trace
-            if is_alike and route.outbox is outbox and route.encoding is message.encoding:
+            if is_alike and route.outbox is outbox and route.encoding is encoding:
                 return route
-        route = Route(
-            outbox,
-            Kind.QUEUED,
-            destination.agent_id,
-            from_agent,
-            MessageType.BROADCAST,
-            priority,
-            0,
-            trace,
-            message.encoding,
-        )
+        to_agent = destination.agent_id
+        route = Route(outbox, Kind.QUEUED, to_agent, from_agent, MessageType.BROADCAST, priority, 0, trace, encoding)
         self._routes[destination] = message.group, route
         return route
 
@@ -414,9 +407,8 @@ class QueuedMessage(Struct, eq=False):
     group: str
     from_agent: int
     envelope: bytes
-    priority: int
+    options: SendOptions
     trace: TraceHeaders | None
-    encoding: Encoding
     tried: tuple[Destination, ...] = ()
     attempts: int = 1
     destination: Destination | None = None  # None while no member is assigned

@@ -289,10 +289,6 @@ class PublishedTopic(SendQueue):
         self._next = number + 1
         return Receipt(self, number)
 
-    def end_plain(self) -> None:
-        """Turn off the fast path for the next message that is published."""
-        self.sender = -1
-
     def append(
         self,
         from_agent: int,

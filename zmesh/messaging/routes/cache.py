@@ -1,24 +1,23 @@
 """The route cache, which is the fast path for sending a message to an agent or a capability.
 
-A message's *options* are its type, priority, ttl, encoding and trace. A sender keeps the route of its last message to
-each agent. The next message with the same options reuses the route, and joins the same record group. A message with
-other options gets a new route to the same outbox. Neither case looks up the agent, and only new options are validated.
+A sender keeps the route of its last message to each agent. The next message with the same ``SendOptions`` and trace
+reuses the route, and joins the same record group. Any other message gets a new route to the same outbox. Neither case
+looks up the agent.
 """
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple
+from typing import Final
 
-from zmesh.base.limits import INLINE_BYTES, MAX_TTL_MS, RECORD_OVERHEAD_BYTES
-from zmesh.base.model import Capability, Encoding, MessagePriority, MessageType
+from zmesh.base.limits import INLINE_BYTES, RECORD_OVERHEAD_BYTES
+from zmesh.base.model import Capability
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.outbox import Label, Route
-from zmesh.messaging.protocol.frames import Kind, TraceHeaders
+from zmesh.messaging.outbox import Label, Route, message_route
+from zmesh.messaging.protocol.frames import TraceHeaders
 from zmesh.messaging.routes.router import COUNTED, KEYED, Destination, Router
-from zmesh.messaging.validation import check_destination, check_options
+from zmesh.messaging.validation import SendOptions, check_destination
 from zmesh.security.crypto.session_keys import SessionKey
 
-MESSAGE: Final = Kind.MESSAGE  # This alias avoids an attribute lookup on the hot path.
 MAX_CAPABILITY_ROUTES: Final = 1024  # One agent caches routes for this many pairs of capability and key.
 MAX_STREAK: Final = 64  # A streak is a run of consecutive messages to the same agent.
 # A streak has at most one message plus 1/EVENNESS of the messages that each agent has received since the last pause.
@@ -26,14 +25,6 @@ EVENNESS: Final = 4
 # A gap of this length between sends counts as a pause. Waits for credit are normally shorter.
 PAUSE_S: Final = 0.1
 UNLIMITED_STREAK: Final = 1 << 30  # the length of a streak if the routing key alone determines the agent
-
-
-class SealedRoute(NamedTuple):
-    """The route of the last sealed message to an agent, and its session key."""
-
-    route: Route
-    key: SessionKey
-    message_type: MessageType  # the type that the sender gave, without the route's "sealed" flag
 
 
 class MessageRoutes:
@@ -47,17 +38,15 @@ class MessageRoutes:
         self.by_agent: dict[object, Route] = {}
         self._traced_or_full: dict[object, Route] = {}
         self.by_capability: dict[object, CapabilityRoute] = {}
-        self.sealed: dict[int, SealedRoute] = {}
+        # This holds the route and the session key of the last sealed message to each agent.
+        self.sealed: dict[int, tuple[Route, SessionKey]] = {}
 
     def try_send(
         self,
         from_agent: int,
         to: int | Capability,
         payload: bytes,
-        priority: MessagePriority,
-        ttl_ms: int,
-        message_type: MessageType,
-        encoding: Encoding,
+        options: SendOptions,
         trace: TraceHeaders | None = None,
         label: Label | None = None,
     ) -> Receipt | None:
@@ -68,12 +57,13 @@ class MessageRoutes:
         if type(to) is not int:
             check_destination(to)
             found = self.by_capability.get(to)
-            return None if found is None else found.send(payload, priority, ttl_ms, message_type, encoding, trace)
+            return None if found is None else found.send(payload, options, trace)
         route = (self.by_agent.get(to) if trace is None else None) or self._traced_or_full.get(to)
         if route is None or type(payload) is not bytes or len(payload) > self.max_bytes:
             return None
         outbox = route.outbox
-        route = with_options(route, from_agent, priority, ttl_ms, message_type, encoding, trace)
+        if route.options != options or route.trace is not trace or route.from_agent != from_agent:
+            route = message_route(outbox, from_agent, to, options, trace)
         if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
         (self.by_agent if trace is None and to not in outbox.full_mailboxes else self._traced_or_full)[to] = route
@@ -81,24 +71,13 @@ class MessageRoutes:
             return Receipt(outbox, outbox.append(route, payload))
         return Receipt(outbox, outbox.append_labelled(route, payload, label), label[0])
 
-    def send_sealed(
-        self,
-        to: int | Capability,
-        payload: bytes,
-        priority: MessagePriority,
-        ttl_ms: int,
-        message_type: MessageType,
-        encoding: Encoding,
-    ) -> Receipt | None:
+    def send_sealed(self, to: int | Capability, payload: bytes, options: SendOptions) -> Receipt | None:
         """Seal and append a message with the same options as the last. Returns None if it needs the slow path."""
         found = self.sealed.get(to) if type(to) is int else None
         if found is None or type(payload) is not bytes:
             return None
-        route, key, plain_type = found
-        is_alike = priority is route.priority and ttl_ms is route.ttl_ms and message_type is plain_type
-        if not is_alike or encoding is not route.encoding or route.trace is not None:
-            return None
-        if len(payload) + key.overhead_bytes > self.max_bytes:
+        route, key = found
+        if route.options != options or route.trace is not None or len(payload) + key.overhead_bytes > self.max_bytes:
             return None
         if not (key.is_valid() and take_room(route)):
             return None
@@ -138,30 +117,6 @@ def take_room(route: Route) -> bool:
     return outbox.budget > 0 and (full_mailbox is None or full_mailbox.may_send(route.priority))
 
 
-def with_options(
-    route: Route,
-    from_agent: int,
-    priority: MessagePriority,
-    ttl_ms: int,
-    message_type: MessageType,
-    encoding: Encoding,
-    trace: TraceHeaders | None,
-) -> Route:
-    """Return ``route`` if it has these options, or else a new route to the same agent. Raises ``UsageError``."""
-    is_alike = (
-        priority is route.priority
-        and message_type is route.message_type
-        and encoding is route.encoding
-        and type(ttl_ms) is type(from_agent) is int
-        and from_agent == route.from_agent
-    )
-    if is_alike and ttl_ms == route.ttl_ms and trace is route.trace:
-        return route
-    if not (is_alike and 0 <= ttl_ms <= MAX_TTL_MS):
-        check_options(from_agent, message_type, priority, ttl_ms, encoding)
-    return Route(route.outbox, MESSAGE, route.to_agent, from_agent, message_type, priority, ttl_ms, trace, encoding)
-
-
 class CapabilityRoute:
     """Sends one agent's messages to one capability, nearly as fast as to an agent id.
 
@@ -199,15 +154,7 @@ class CapabilityRoute:
         self._sent = 0  # messages sent since the last pause, excluding the current streak
         self._chosen_at = 0.0
 
-    def send(
-        self,
-        payload: bytes,
-        priority: MessagePriority,
-        ttl_ms: int,
-        message_type: MessageType,
-        encoding: Encoding,
-        trace: TraceHeaders | None,
-    ) -> Receipt | None:
+    def send(self, payload: bytes, options: SendOptions, trace: TraceHeaders | None) -> Receipt | None:
         """Append a message for the chosen agent. Returns None if the message is large, or has to wait."""
         if type(payload) is not bytes:
             return None
@@ -219,13 +166,10 @@ class CapabilityRoute:
             route is None
             or not self._left
             or route.payloads is None
-            or priority is not route.priority
-            or ttl_ms is not route.ttl_ms
-            or message_type is not route.message_type
-            or encoding is not route.encoding
-            or trace is not route.trace
+            or route.options != options
+            or route.trace is not trace
         ):
-            route = self._choose(priority, ttl_ms, message_type, encoding, trace)
+            route = self._choose(options, trace)
         outbox = route.outbox
         if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
@@ -239,25 +183,12 @@ class CapabilityRoute:
         outbox.next_record = number + 1
         return Receipt(outbox, number)
 
-    def _choose(
-        self,
-        priority: MessagePriority,
-        ttl_ms: int,
-        message_type: MessageType,
-        encoding: Encoding,
-        trace: TraceHeaders | None,
-    ) -> Route:
+    def _choose(self, options: SendOptions, trace: TraceHeaders | None) -> Route:
         self._end_streak()
-        from_agent = self._from_agent
-        destination, outbox = self._router.choose_open(self._capability, from_agent)
+        destination, outbox = self._router.choose_open(self._capability, self._from_agent)
         route = self._routes.get(destination)
-        if route is None or route.outbox is not outbox:
-            check_options(from_agent, message_type, priority, ttl_ms, encoding)
-            route = Route(
-                outbox, MESSAGE, destination.agent_id, from_agent, message_type, priority, ttl_ms, trace, encoding
-            )
-        else:
-            route = with_options(route, from_agent, priority, ttl_ms, message_type, encoding, trace)
+        if route is None or route.outbox is not outbox or route.options != options or route.trace is not trace:
+            route = message_route(outbox, self._from_agent, destination.agent_id, options, trace)
         self._destination = destination
         self._route = route
         self._routes[destination] = route

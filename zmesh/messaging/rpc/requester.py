@@ -26,7 +26,7 @@ from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.routes.router import Destination, Router
 from zmesh.messaging.rpc.failover import HedgedRequest
 from zmesh.messaging.rpc.slot_requests import ANY_AGENT, SlotRequester
-from zmesh.messaging.validation import check_hedge, check_options, check_seconds
+from zmesh.messaging.validation import SendOptions, check_hedge, check_seconds
 from zmesh.registry.initial_sync import InitialSync
 
 MAX_SETTINGS: Final = 256  # A process caches this many validated combinations of options.
@@ -94,12 +94,11 @@ def _checked_settings(kind: Kind, priority: MessagePriority, /, **options: Any) 
             raise TypeError(f"request() got an unexpected keyword argument {name!r}")
     idle_s = options.get("idle_timeout_s")
     hedge_after_s = options.get("hedge_after_s")
-    encoding = options.get("encoding", Encoding.BYTES)
-    check_options(0, MessageType.QUERY, priority, 0, encoding)
+    checked = SendOptions(priority=priority, encoding=options.get("encoding", Encoding.BYTES))
     check_seconds(idle_timeout_s=idle_s)
     idempotent = options.get("idempotent", False)
     check_hedge(idempotent, hedge_after_s)
-    return RequestSettings(kind, priority, idle_s or inf, idempotent, hedge_after_s, encoding)
+    return RequestSettings(kind, checked.priority, idle_s or inf, idempotent, hedge_after_s, checked.encoding)
 
 
 # A node that has just started does not know all agents yet. An ``UntilKnown`` function takes a destination and a

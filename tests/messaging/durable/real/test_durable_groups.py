@@ -17,6 +17,7 @@ from tests.support.real_meshes import PATIENCE_S, USUAL_WAITS, Mesh, agents, in_
 from zmesh.messaging.durable.service import MemberCopy
 from zmesh.messaging.durable.tables import InboxTable
 from zmesh.messaging.protocol.frames import DurableBatchAck, SequencePosition
+from zmesh.messaging.validation import SendOptions
 
 GROUP = "jobs"
 
@@ -177,9 +178,8 @@ async def test_a_policy_lets_members_hear_what_nobody_may_send_them(home: Path) 
             await (await publisher.send(9, b"1", durable=True)).handled(PATIENCE_S)
         with pytest.raises(zmesh.Refused, match="publish"):
             await publisher.publish("news", b"2", durable=True)
-        to_another = node_of(a).durable.publish(
-            7, GROUP, MemberCopy(10), b"3", is_sealed=False, priority=1
-        )  # as to a member
+        options = SendOptions(zmesh.MessageType.BROADCAST, is_durable=True)
+        to_another = node_of(a).durable.publish(7, GROUP, options, MemberCopy(10), b"3")  # as to a member
         with pytest.raises(zmesh.MessageFailed):
             await (await to_another).handled(PATIENCE_S)
     assert heard == [(9, b"0")]
