@@ -979,7 +979,7 @@ class AgentManager:
         while True:
             self.check_open(agent)
             route = agent.plain_route(to) if type(to) is int else None
-            trace = self.tracing.headers()
+            trace = self.tracing.headers() if self.tracing.is_on else None
             if route is None or route.options != options or route.trace is not trace:
                 outbox = self._outbox_to(to) if route is None else route.outbox
                 route = message_route(outbox, agent.agent_id, to, options, trace)
