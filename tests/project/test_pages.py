@@ -162,7 +162,8 @@ def test_every_option_and_variable_exists() -> None:
 
 # A file, two attributes of spans, and a logger.
 NOT_PYTHON_NAMES = {"zmesh.ack", "zmesh.env", "zmesh.from_agent", "zmesh.from_node", "zmesh.handlers", "zmesh.publish"}
-NOT_PYTHON_NAMES |= {"zmesh.broadcast", "zmesh.put", "zmesh.register", "zmesh.send"}  # These are ZeroMQ services.
+# These are ZeroMQ services.
+NOT_PYTHON_NAMES |= {"zmesh.broadcast", "zmesh.put", "zmesh.register", "zmesh.send", "zmesh.subscribe"}
 
 
 def exists(path: str) -> bool:
