@@ -1,6 +1,7 @@
 """A store that fills up warns first, then refuses new work, and lets everything else continue."""
 
 import asyncio
+from contextvars import copy_context
 from dataclasses import dataclass
 from itertools import product
 
@@ -208,6 +209,32 @@ async def test_full_store_refuses_a_task_that_outlives_the_call_of_a_job(mesh):
     has_returned.set()
     with pytest.raises(zmesh.StoreFull):
         await tasks[0]
+
+
+@simulated
+async def test_full_store_admits_the_writes_of_a_plain_function_only_while_a_job_waits_for_it(mesh):
+    contexts = []
+
+    async def write_in(context, key):
+        await asyncio.create_task(node.state.strong(key).put(b""), context=context)
+
+    def write(key: str) -> None:
+        contexts.append(copy_context())
+        # A plain function may return an awaitable, as the wrapper of a decorator does.
+        return write_in(copy_context(), key)
+
+    @zmesh.function(durable=True)
+    async def call(context: zmesh.Context) -> None:
+        await context.input("Continue?", bool)
+        await context.network.remote(write)("early")
+
+    node = await serving(mesh, hoard, call, write, store_limit_bytes=MIB)
+    job = await node.remote(call).spawn()
+    await fill(node)
+    await job.answer(True)
+    await job.result(10.0)
+    with pytest.raises(zmesh.StoreFull):
+        await write_in(contexts[0], "late")
 
 
 def test_released_handlers_and_clients_take_a_full_store_for_a_minority_partition():

@@ -121,31 +121,27 @@ class LeasedWork(Awaitable[T]):
         self.has_begun = False
 
     def __await__(self) -> Generator[Any, Any, T]:
-        try:
-            return (yield from self._steps())
-        finally:
-            self._work.close()
-
-    def _steps(self) -> Generator[Any, Any, T]:
         error: BaseException | None = None
         is_ended = False
-        while True:
-            if is_ended and not is_cancelled() and not self._term.is_lost:
-                is_ended = False  # the cancellation was the work's own, as that of ``asyncio.timeout``
-            if error is None and not is_ended and not self._term.is_held:
-                error = yield from self._until_held().__await__()
-            is_ended = is_ended or isinstance(error, asyncio.CancelledError)
-            self.has_begun = self.has_begun or error is None
-            try:
+        try:
+            while True:
+                if is_ended and not is_cancelled() and not self._term.is_lost:
+                    is_ended = False  # the cancellation was the work's own, as that of ``asyncio.timeout``
+                if error is None and not is_ended and not self._term.is_held:
+                    error = yield from self._until_held().__await__()
+                is_ended = is_ended or isinstance(error, asyncio.CancelledError)
+                self.has_begun = self.has_begun or error is None
                 waits_for = self._work.send(None) if error is None else self._work.throw(error)
-            except StopIteration as done:
-                result: T = done.value
-                return result
-            error = None
-            try:
-                yield waits_for
-            except BaseException as raised:  # noqa: BLE001  # all exceptions are passed on to the work
-                error = raised
+                error = None
+                try:
+                    yield waits_for
+                except BaseException as raised:  # noqa: BLE001  # all exceptions are passed on to the work
+                    error = raised
+        except StopIteration as done:
+            result: T = done.value
+            return result
+        finally:
+            self._work.close()
 
     async def _until_held(self) -> BaseException | None:
         """Wait until the term is held again. Returns the error that ends the work, if the term is lost instead."""

@@ -136,8 +136,9 @@ class Invocation:
             caller=self.caller,
         )
 
-    async def perform(self, step: Step, call: Callable[[], Any]) -> Any:
+    async def perform(self, step: Step) -> Any:
         """Make one try of a step."""
+        call = step.call
         try:
             if self._middleware is not None:
                 in_thread = partial(self.call_in_thread, self._step_threads) if step.is_plain else None
@@ -220,7 +221,7 @@ class PlainCall(Invocation):
         failures = 0
         while True:
             try:
-                return await self.perform(step, step.call)
+                return await self.perform(step)
             except Exception as error:
                 release_locals(error)
                 failures += 1

@@ -12,6 +12,8 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
+from itertools import chain, count
+from types import FunctionType, MethodType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -61,14 +63,14 @@ class Parameters(NamedTuple):
 
     def named(self, call: partial[Any]) -> list[tuple[str, Any]]:
         """The arguments by name, without a context."""
-        numbers = [f"*{number}" for number in range(len(call.args) - len(self.positional))]  # for ``*args``
-        arguments = [*zip([*self.positional, *numbers], call.args, strict=False), *call.keywords.items()]
+        numbers = map("*{}".format, count())  # for ``*args``
+        arguments = [*zip(chain(self.positional, numbers), call.args, strict=False), *call.keywords.items()]
         return [(name, each) for name, each in arguments if not isinstance(each, ContextParameter)]
 
     def bind(self, call: partial[Any]) -> list[tuple[str, bytes]]:
         """The canonical arguments by name, without those that repeat a default. Raises ``Mismatch``."""
         forms = [(name, canonical(each)) for name, each in self.named(call)]
-        return sorted((name, form) for name, form in forms if form != self.defaults.get(name))
+        return sorted([(name, form) for name, form in forms if form != self.defaults.get(name)])
 
 
 class _Function(NamedTuple):
@@ -86,8 +88,8 @@ _KNOWN: Final = {is_bound: WeakKeyDictionary[object, _Function]() for is_bound i
 
 def _inspect(work: Any, name: str) -> _Function:
     function = getattr(work, "__func__", work)
-    cache = _KNOWN[function is not work] if inspect.isfunction(function) else {}
-    known = cache.get(function) if cache else None
+    cache = _KNOWN[function is not work] if isinstance(function, FunctionType) else None
+    known = None if cache is None else cache.get(function)
     if known is None:
         try:
             reader = result_reader(work, f"the step {name}")
@@ -96,7 +98,7 @@ def _inspect(work: Any, name: str) -> _Function:
         known = _Function(
             qualified_name(work), reader, not is_coroutine_function(work), Parameters.of(_parameters_of(work))
         )
-        if inspect.isfunction(function):
+        if cache is not None:
             cache[function] = known
     return known
 
@@ -127,6 +129,8 @@ class Step:
                 work.close()
             raise UsageError(f"step() takes a function and its arguments, as in step(search, topic), not {work!r:.100}")
         self.call = partial(work, *args, **kwargs)
+        # Scalars are no context, and cannot change.
+        self._has_only_scalars = SCALARS.issuperset(map(type, (*args, *kwargs.values())))
         self.id = step_id
         # The arguments do not identify a step whose id the user has chosen, so it reads only a part of large ones.
         self._has_chosen_id = step_id is not None and not is_wrapped
@@ -155,7 +159,7 @@ class Step:
                     "arguments: write step(search, topic) instead of step(lambda: search(topic))"
                 )
             label, self._reader, self.is_plain, self._parameters = _inspect(work, self.name)
-            self.label = qualified_name(work) if inspect.ismethod(work) else label  # that depends on the instance
+            self.label = qualified_name(work) if isinstance(work, MethodType) else label  # that depends on the instance
         if is_wrapped:
             self._reader = self._reader.keeping_classes
         if step_id is not None:
@@ -164,7 +168,7 @@ class Step:
 
     # -- identity ------------------------------------------------------------------------------------------------------
 
-    @cached_property
+    @property
     def identity(self) -> bytes:
         """Equal for equal calls, in any process. A step's stored name is a hash of this, so it must never change."""
         if self.id is not None:
@@ -205,10 +209,10 @@ class Step:
     @property
     def spelling(self) -> bytes | None:
         """The call as it is written. Unlike ``identity``, it does not depend on defaults or on names of parameters."""
-        with suppress(Mismatch):
-            if self.id is None:
-                return canonical((self.label, *_without_context(self.call)), keeps_defaults=True)
-        return None
+        try:
+            return canonical((self.label, *self._without_context()), keeps_defaults=True) if self.id is None else None
+        except Mismatch:
+            return None
 
     @property
     def fingerprint(self) -> bytes:
@@ -235,16 +239,23 @@ class Step:
     @property
     def legacy_identity(self) -> bytes | None:
         """The identity in formats 3 and 4, which know neither modules nor defaults; None if it has none."""
-        with suppress(Mismatch):
-            if self.id is None:
-                return write_in_order((self.name, *_without_context(self.call)))
-        return None
+        try:
+            return write_in_order((self.name, *self._without_context())) if self.id is None else None
+        except Mismatch:
+            return None
+
+    def _without_context(self) -> tuple[list[Any], dict[str, Any]]:
+        call = self.call
+        if self._has_only_scalars:
+            return list(call.args), call.keywords
+        args = [None if isinstance(each, ContextParameter) else each for each in call.args]
+        return args, {name: each for name, each in call.keywords.items() if not isinstance(each, ContextParameter)}
 
     # -- arguments -----------------------------------------------------------------------------------------------------
 
     def mutable_arguments(self) -> dict[int | str, Any]:
         """Those that the step may change, by keys that survive the changes of code that its identity survives."""
-        if self._is_remote:
+        if self._is_remote or self._has_only_scalars:
             return {}
         names = self._parameters.positional
         arguments: dict[int | str, Any] = dict(enumerate(self.call.args))
@@ -282,6 +293,8 @@ class Step:
         ``is_in_use`` says whether a change to an object may come from another step instead.
         """
         call = self.call
+        if self._has_only_scalars:
+            return
         if self._is_remote:
             with suppress(TypeError, RecursionError):
                 self.call = partial(call.func, *deepcopy(call.args), **deepcopy(call.keywords))
@@ -338,8 +351,3 @@ def _parameters_of(function: Callable[..., Any]) -> Collection[inspect.Parameter
         return declared_signature(function).parameters.values()
     except (TypeError, ValueError, NameError):  # a built-in one
         return ()
-
-
-def _without_context(call: partial[Any]) -> tuple[list[Any], dict[str, Any]]:
-    args = [None if isinstance(each, ContextParameter) else each for each in call.args]
-    return args, {name: each for name, each in call.keywords.items() if not isinstance(each, ContextParameter)}

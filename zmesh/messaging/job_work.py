@@ -6,35 +6,35 @@ job would wait for space that only it can free. So a job's requests carry a flag
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from contextvars import ContextVar
 from typing import Final
 
 
-class _JobWork:
-    """Tasks inherit this object, so a task that outlives its job or request sees that it has ended."""
+class JobWork:
+    """Marks the code in a ``with`` block as the work of a job.
+
+    Tasks inherit this object, so a task that outlives its job or request sees that it has ended.
+    """
 
     is_active = True
 
+    def __enter__(self) -> None:
+        self._token = JOB_WORK.set(self)
 
-JOB_WORK: Final[ContextVar[_JobWork | None]] = ContextVar("zmesh_job_work", default=None)
+    def __exit__(self, *_: object) -> None:
+        self.is_active = False
+        # A task that is garbage collected runs this in another context.
+        with suppress(ValueError):
+            JOB_WORK.reset(self._token)
+        # The token would keep the task's context alive.
+        del self._token
+
+
+JOB_WORK: Final[ContextVar[JobWork | None]] = ContextVar("zmesh_job_work", default=None)
 
 
 def is_job_work() -> bool:
     """Whether the current task or thread belongs to a running job, or to a request that a job is waiting for."""
     work = JOB_WORK.get()
     return work is not None and work.is_active
-
-
-@contextmanager
-def as_job_work() -> Iterator[None]:
-    work = _JobWork()
-    token = JOB_WORK.set(work)
-    try:
-        yield
-    finally:
-        work.is_active = False
-        # A task that is garbage collected runs this in another context.
-        with suppress(ValueError):
-            JOB_WORK.reset(token)

@@ -8,7 +8,7 @@ finds those without a reference, whoever has crashed or has deleted the key.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from math import ceil
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from zmesh.base.model import message_sources
 from zmesh.errors import NetworkError
 from zmesh.state.api.timeouts import TIMEOUT_S
-from zmesh.state.protocol.chunks import ChunkReference, manifests_of, needs_chunks, reference_in
+from zmesh.state.protocol.chunks import ChunkReference, manifests_of, reference_in
 from zmesh.state.protocol.kv_store import VALUE_BYTES, Compare, CompareTarget, Delete, Get, Put, Relation, Txn, TxnDone
 from zmesh.state.strong.store import StrongStore, unexpected
 
@@ -58,11 +58,12 @@ class ChunkWriter:
         self._wrap = wrap
         self._uploads: dict[Put, _Upload] = {}
 
-    async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
+    def transact(self, txn: Txn, timeout_s: float) -> Awaitable[TxnDone]:
         """Like ``StrongStore.transact``. The timeout applies to each chunk."""
-        large = [write for write in txn.then if isinstance(write, Put) and needs_chunks(write.value)]
-        if not large:
-            return await self._store.transact(txn, timeout_s)
+        large = [write for write in txn.then if isinstance(write, Put) and len(write.value) > VALUE_BYTES]
+        return self._upload(txn, large, timeout_s) if large else self._store.transact(txn, timeout_s)
+
+    async def _upload(self, txn: Txn, large: list[Put], timeout_s: float) -> TxnDone:
         while True:
             uploads = [self._uploads.get(write) or _new_upload(write) for write in large]
             manifests = tuple(upload.manifest for upload in uploads if upload.write not in self._uploads)

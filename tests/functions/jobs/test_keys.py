@@ -8,6 +8,10 @@ import contextlib
 import dataclasses
 import itertools
 import json
+import select
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
@@ -158,3 +162,22 @@ async def test_a_job_that_began_in_any_format_gets_the_released_keys(rig, storag
     lines = [line_of(name, entry) for name, entry in entries.items() if entry.step.kind not in ("wakeups", "scope")]
     found = {"format": (await rig.record()).format, "keys": keys, "entries": sorted(lines)}
     assert found == json.loads(VECTORS.read_text())[str(storage_format)]
+
+
+@on_rig
+async def test_threads_that_ask_for_the_first_keys_at_once_get_different_ones(rig):
+    async def job(context: zmesh.Context) -> list[str]:
+        barrier = threading.Barrier(4)
+
+        def ask(_number: int) -> str:
+            barrier.wait()
+            # Let the other threads run at every call, so that all of them meet in the same function.
+            sys.setprofile(lambda *_: select.select([], [], [], 1e-5))
+            return context.key()
+
+        with ThreadPoolExecutor(barrier.parties) as threads:
+            return list(threads.map(ask, range(barrier.parties)))
+
+    await rig.start(job)
+    await rig.until(JobState.DONE)
+    assert len(set(await rig.do("result"))) == 4

@@ -196,7 +196,18 @@ async def outcome(work: asyncio.Future[T]) -> T:
     ``asyncio.shield`` is not used: since Python 3.14 it logs errors that occur after the cancellation, although other
     tasks handle them.
     """
-    await asyncio.wait((work,))
+    waiter = work.get_loop().create_future()
+
+    def wake(_work: object) -> None:
+        if not waiter.done():
+            waiter.set_result(None)
+
+    # ``asyncio.wait`` does the same with three times as many calls, and every change of an actor passes here.
+    work.add_done_callback(wake)
+    try:
+        await waiter
+    finally:
+        work.remove_done_callback(wake)
     return work.result()
 
 

@@ -229,8 +229,9 @@ class KeyedRunner:
         try:
             while self._term is not None and not turn.is_interrupted:
                 term = self._term
-                if term.is_held:
-                    self._held_until = term.held_until
+                held_until = term.held_until
+                if self._clock() < held_until:
+                    self._held_until = held_until
                     return await self._take_turn(running, turn, self._handled(running, message, handle), term)
                 if term.is_lost or self._store.absence:
                     break

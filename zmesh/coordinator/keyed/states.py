@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import NoReturn
 
 import msgspec
@@ -18,7 +19,9 @@ from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.large_values import ABANDONED_AFTER_S, ChunkWriter, collect_chunks
 from zmesh.state.protocol.chunks import checked_size, needs_chunks
 from zmesh.state.protocol.kv_store import Delete, Put, Txn, TxnDone
-from zmesh.state.strong.store import StrongStore
+from zmesh.state.strong.store import StrongStore, Transactor
+
+Commit = Callable[[Transactor], Awaitable[TxnDone]]
 
 
 class KeyedStates:
@@ -40,19 +43,23 @@ class KeyedStates:
     async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone:
         """See ``StrongStore.commit``. The transaction writes one key. Raises ``MessageTooLarge``."""
         (write,) = (each for each in txn.then if isinstance(each, Put | Delete))
-        async with self.writer_for(write) as writer:
-            return await self._store.commit(txn, timeout_s, fence, ttl_s, writer)
+        return await self.run_write(write, partial(self._store.commit, txn, timeout_s, fence, ttl_s))
 
-    @asynccontextmanager
-    async def writer_for(self, write: Put | Delete) -> AsyncIterator[ChunkWriter]:
-        """Provide the writer for one write, and then delete the chunks that it has replaced."""
+    def run_write(self, write: Put | Delete, commit: Commit) -> Awaitable[TxnDone]:
+        """Call ``commit`` with the writer that ``write`` needs. Raises ``MessageTooLarge``."""
         is_large = isinstance(write, Put) and self._is_large(write)
+        if is_large or write.key in self._large_keys:
+            return self._run_with_chunks(write, commit, is_large=is_large)
+        return commit(self._store)
+
+    async def _run_with_chunks(self, write: Put | Delete, commit: Commit, *, is_large: bool) -> TxnDone:
+        """Write, and then delete the chunks that the write has replaced."""
         if is_large and not self._table.has_barrier:
             barrier = Put(self._table.prefix + VERSION_BARRIER_KEY, msgspec.msgpack.encode(VERSION_BARRIER))
             await self._store.transact(Txn((), (barrier,)), TIMEOUT_S)
         try:
             async with aclosing(ChunkWriter(self._store, _wrap_reference)) as writer:
-                yield writer
+                done = await commit(writer)
         finally:
             if is_large and write.key not in self._large_keys:
                 self._large_keys.add(write.key)
@@ -60,6 +67,7 @@ class KeyedStates:
         if write.key in self._large_keys:
             with suppress(NetworkError):
                 await collect_chunks(self._store, f"{write.key} ")
+        return done
 
     def _is_large(self, write: Put) -> bool:
         if not needs_chunks(write.value):

@@ -315,7 +315,7 @@ class ActorHost:
         self, server: MethodServer, message: ReceivedMessage, call: ActorCall, state: ActorState
     ) -> bytes | None:
         """Run a method with its middleware, serialize its result, and only then store its changes."""
-        stored = await self._load(call, state)
+        stored = await self._load(call, state) if state.cached is None else state.cached
         draft = Draft(self._codec, stored)
         call.instance = draft.instance
         reply = await server.run(message, call)

@@ -12,7 +12,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cached_property  # noqa: TID251  # to recognize those of users
+from functools import (
+    cached_property,  # noqa: TID251  # to recognize those of users
+    partial,
+)
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
@@ -226,9 +229,10 @@ class ActorState:
         key = self._value.key
         is_current = Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, self._revision)
         operation = Put(key, PACKED_MARK + data) if data else Delete(key)
+        fence = self._value.fence
+        commit = partial(change, compares=(is_current,), operations=(operation,), timeout_s=TIMEOUT_S, fence=fence)
         try:
-            async with states.writer_for(operation) as writer:
-                done = await change(writer, (is_current,), (operation,), TIMEOUT_S, self._value.fence)
+            done = await states.run_write(operation, commit)
         except BaseException:
             self.cached = None
             raise

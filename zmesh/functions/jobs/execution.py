@@ -65,7 +65,7 @@ from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.workers.subprocesses import Subprocess, awaited_subprocesses, kill_with_descendants
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import ThreadPool, as_failure
-from zmesh.messaging.job_work import as_job_work
+from zmesh.messaging.job_work import JobWork
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.state.large_values import collect_chunks
@@ -233,7 +233,7 @@ class Execution(JobInvocation):
     async def _call_function(self, data: Sequence[KeyValue]) -> StoredResult:
         server = self._context.server
         tracing = self._runtime.tracing
-        with as_job_work(), tracing.work(f"job {self.function}", self.record.trace, job_id=self.job_id):
+        with JobWork(), tracing.work(f"job {self.function}", self.record.trace, job_id=self.job_id):
             headers = None if self.record.trace else tracing.headers()
             if headers:
                 self.claim.update(trace=headers)  # Later attempts continue this trace.
@@ -245,7 +245,7 @@ class Execution(JobInvocation):
             RUNNING_JOB.set(self)
             self._log.capture()
             try:
-                with root.entered(), LoopHooks.of(self._lifecycle.loop), self._attempt.credentials:
+                with root, LoopHooks.of(self._lifecycle.loop), self._attempt.credentials:
                     returned = await server.run_job(self, arguments)
             except Exception:
                 await self._let_steps_finish(root)

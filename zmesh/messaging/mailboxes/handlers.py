@@ -23,6 +23,7 @@ from zmesh.base.model import AgentMessage, Encoding, MessageType
 from zmesh.base.public import exported_from
 from zmesh.base.statistics import Counters
 from zmesh.errors import ExpectedError, HandledElsewhere, InvalidArguments, MessageTooLarge, PeerLost
+from zmesh.messaging.job_work import JobWork
 from zmesh.messaging.losses import Losses
 from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.outbox import BYTES, Origin, Outbox, ReceivedMessage, Route, StreamState, answer_route
@@ -262,6 +263,7 @@ class RunningHandler(msgspec.Struct, eq=False):
     # If the requester's session is over, no answer may be sent, because it would be matched with another request.
     is_orphan: bool = False
     is_refused: bool = False  # The policy no longer allows the request.
+    job_work: JobWork | None = None  # This is set if a job waits for a ``DeferredReply``.
 
 
 class DeferredReply(Protocol):

@@ -23,7 +23,7 @@ from zmesh.base.model import Overflow
 from zmesh.base.process.timers import Timers
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
-from zmesh.messaging.job_work import as_job_work
+from zmesh.messaging.job_work import JOB_WORK, JobWork
 from zmesh.messaging.losses import Losses
 from zmesh.messaging.mailboxes.backlog import Backlog, BufferedBytes, MailboxLimits
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, WaitingBatches
@@ -226,11 +226,7 @@ class Mailbox:
         begin = self._run if batch.reply_to is None else self._answer_job if batch.is_job_work else self._answer
         if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
             begin = partial(self._trace, begin)
-        elif (
-            self._deferring_handler is not None
-            and batch.reply_to
-            and not (batch.is_stream or batch.is_durable or batch.is_job_work)
-        ):
+        elif self._deferring_handler is not None and batch.reply_to and not (batch.is_stream or batch.is_durable):
             return self._start_deferred(self._deferring_handler, batch, batch.reply_to)
         if batch.deadline is not None and batch.reply_to is None:
             batch.messages = self._reporter.in_time(batch.messages, batch.deadline, self.clock)
@@ -380,6 +376,8 @@ class Mailbox:
             self._handlers.ended(work, work.key)
         if self._watched.callbacks:
             self._watched.ended(work.message)
+        if work.job_work is not None:
+            work.job_work.is_active = False
         self._suspended -= 1
         self._stalled_since = None
         if work.is_buffered:
@@ -461,7 +459,7 @@ class Mailbox:
                 return
 
     async def _answer_job(self, batch: Batch, work: RunningHandler) -> None:
-        with as_job_work():
+        with JobWork():
             await self._answer(batch, work)
 
     async def _answer(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # one more call would slow every request
@@ -630,6 +628,9 @@ class Mailbox:
             if not self._reporter.admit(batch, message, self.clock()):
                 continue
             work = RunningHandler(reply_to, message)
+            if batch.is_job_work:
+                work.job_work = JobWork()
+                context.run(JOB_WORK.set, work.job_work)
             try:
                 reply = handler(work, context.copy(), on_done)
             except (KeyboardInterrupt, SystemExit) as error:

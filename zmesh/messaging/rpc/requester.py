@@ -131,7 +131,7 @@ class Requester:
         """
         self.agent_id = agent_id
         # Routes are cached by agent, settings and ttl, until the mesh changes.
-        self.routes: dict[tuple[int, RequestSettings, int], Route] = {}
+        self.routes: dict[tuple[int, RequestSettings, int, bool], Route] = {}
         self.runtime = plane.runtime
         self.requests = plane.requests
         self.router = router
@@ -191,11 +191,12 @@ class Requester:
     ) -> OpenRequest | None:
         """Try to send a request immediately over a cached route. Returns None if the caller must use ``open``."""
         ttl_ms, min_s, max_s = self._last_ttl
-        route = self.routes.get((to, settings, ttl_ms))
+        job_work = JOB_WORK.get()
+        route = self.routes.get((to, settings, ttl_ms, job_work is not None and job_work.is_active))
         if route is None or not min_s < timeout_s <= max_s or (self._tracing.is_on and self._tracing.applies()):
             return None
         outbox = route.outbox
-        if outbox.budget <= 0 or outbox.full_mailboxes or len(data) > INLINE_BYTES or JOB_WORK.get():
+        if outbox.budget <= 0 or outbox.full_mailboxes or len(data) > INLINE_BYTES:
             return None
         request = self.requests.expect(route, timeout_s, followed)
         outbox.add_request(request, data)
@@ -231,12 +232,11 @@ class Requester:
 
     def _route(self, to: int, settings: RequestSettings, timeout_s: float) -> Route:
         self._last_ttl = ttl_of(timeout_s)
-        key = (to, settings, self._last_ttl[0])
-        trace = self._tracing.headers()
         is_of_job = is_job_work()
-        is_cacheable = trace is None and not is_of_job
+        key = (to, settings, self._last_ttl[0], is_of_job)
+        trace = self._tracing.headers()
         route = self.routes.get(key)
-        if route is None or route.outbox.closed is not None or not is_cacheable:
+        if route is None or route.outbox.closed is not None or trace is not None:
             self._check_open()
             outbox = self._outbox_to(to)
             priority = int(settings.priority)
@@ -254,7 +254,7 @@ class Requester:
             )
             if len(self.routes) >= MAX_ROUTES:
                 self.routes.clear()
-            if is_cacheable:
+            if trace is None:
                 self.routes[key] = route
         return route
 

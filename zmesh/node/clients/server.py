@@ -20,7 +20,7 @@ from zmesh.base.process.private_sockets import bind_privately, is_of_this_user
 from zmesh.errors import InternalError, NetworkError, ProtocolViolation, RequestTimeout, UnknownFunction
 from zmesh.functions.catalog import timed_out
 from zmesh.functions.service import FunctionService
-from zmesh.messaging.job_work import as_job_work
+from zmesh.messaging.job_work import JobWork
 from zmesh.messaging.pending_requests import DEADLINE, OnProgress
 from zmesh.messaging.protocol.progress import Progress
 from zmesh.node.clients.local_nodes import LocalNodes
@@ -409,7 +409,7 @@ class ClientConnection(asyncio.Protocol):
             self._close_if_done()
 
     async def _perform_for_job(self, request: Request) -> bytes:
-        with as_job_work():
+        with JobWork():
             return await self._perform(request)
 
     async def _perform(self, request: Request) -> bytes:

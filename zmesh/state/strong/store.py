@@ -73,7 +73,7 @@ ELSEWHERE: Final = (
 class Transactor(Protocol):
     """A store, or a ``ChunkWriter`` above it."""
 
-    async def transact(self, txn: Txn, timeout_s: float) -> TxnDone: ...
+    def transact(self, txn: Txn, timeout_s: float) -> Awaitable[TxnDone]: ...
 
 
 class StrongStore(ABC):

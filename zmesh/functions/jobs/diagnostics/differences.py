@@ -9,12 +9,11 @@ from __future__ import annotations
 import zlib
 from collections import deque
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from typing import Any, Final
 
 from zmesh.serialization.encoding import Mismatch
 from zmesh.serialization.recording.canonical import canonical
-from zmesh.serialization.wire import fields_of
+from zmesh.serialization.wire import ATOMS, fields_of
 
 MAX_PATHS: Final = 64
 """The most checksums that are stored for one call. Beyond that, fields share the checksum of their parent."""
@@ -26,20 +25,23 @@ def checksums_of(arguments: Iterable[tuple[str, Any]]) -> dict[str, int]:
     pending = deque(arguments)
     while pending and len(checksums) < MAX_PATHS:
         path, value = pending.popleft()
-        columns: dict[str, list[Any]] = {}
-        rest = _without_instances(value, columns)
-        if len(checksums) + len(pending) + len(columns) < MAX_PATHS:
-            pending += [(f"{path}.{name}", column) for name, column in columns.items()]
-            value = rest
-        with suppress(Mismatch):
+        if type(value) not in ATOMS:
+            columns: dict[str, list[Any]] = {}
+            rest = _without_instances(value, columns)
+            if len(checksums) + len(pending) + len(columns) < MAX_PATHS:
+                pending += [(f"{path}.{name}", column) for name, column in columns.items()]
+                value = rest
+        try:
             checksums[path] = zlib.crc32(canonical((path, value)))
+        except Mismatch:
+            continue
     return checksums
 
 
 def _without_instances(value: Any, columns: dict[str, list[Any]]) -> Any:
     """Replace each instance by the name of its class, and add its fields to ``columns``."""
     if isinstance(value, list | tuple):
-        return [_without_instances(item, columns) for item in value]
+        return [item if type(item) in ATOMS else _without_instances(item, columns) for item in value]
     if isinstance(value, Mapping):
         return {key: _without_instances(item, columns) for key, item in value.items()}
     fields = fields_of(value)

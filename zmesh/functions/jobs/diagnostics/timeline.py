@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -61,14 +60,15 @@ class Timeline:
 
 def preview_of(result: object, size: int) -> str:
     """The ``JobStep.result`` for a result of this stored size. Unlike its stored form, a ``repr`` hides secrets."""
+    is_complete = size <= MAX_PREVIEWED_BYTES
     text = f"<{type(result).__name__}>"
-    is_complete = False
-    with suppress(Exception):
-        if size <= MAX_PREVIEWED_BYTES:
+    try:
+        if is_complete:
             text = repr(result)
-            is_complete = True
         elif type(result) is str:
             text = repr(result[:PREVIEW_BYTES])
+    except Exception:  # noqa: BLE001  # A user's ``__repr__`` can raise anything.
+        is_complete = False
     data = text.encode(errors="replace")
     if is_complete and len(data) <= PREVIEW_BYTES:
         return data.decode()

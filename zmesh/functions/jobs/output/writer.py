@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
@@ -20,10 +19,12 @@ from zmesh.functions.jobs.output.batches import (
     batch_name,
     read_batch,
 )
+from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS
 from zmesh.functions.jobs.replay.journal import DATA_BYTES_TOLERANCE, JobJournal
 from zmesh.functions.jobs.replay.running.claim import Claim
 from zmesh.functions.jobs.replay.running.lifecycle import Lifecycle
 from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK, OUTPUT_SOURCE
+from zmesh.messaging.protocol.frames import encodable
 
 FLUSH_INTERVAL_S: Final = 0.1
 # A batch ends with the item that reaches this size.
@@ -41,7 +42,7 @@ class _Emitted(NamedTuple):
     digest: int
 
 
-class _ScopeRun:
+class ScopeRun:
     """One run of the job's body or of a step, with the values of earlier runs that it has yet to repeat."""
 
     def __init__(
@@ -108,7 +109,7 @@ class OutputWriter:
         self._position = 0
         self._pending: deque[bytes] = deque()
         self._is_flush_scheduled = False
-        self._runs: dict[_ScopeRun, None] = {}
+        self._runs: dict[ScopeRun, None] = {}
         # These values may still be superseded. They are listed by scope and position.
         self._provisional: dict[str, dict[int, _Emitted]] = {}
 
@@ -136,36 +137,29 @@ class OutputWriter:
     def _is_replayed(self, scope: str) -> bool:
         return not scope or bool(self._journal.entries_of(scope))
 
-    @contextmanager
-    def capturing(self, scope: str, step: str, is_replaying: Callable[[], bool]) -> Iterator[None]:
-        """Attribute to a scope what is emitted within this context, including its tasks and threads."""
+    def begin_run(self, scope: str, step: str, is_replaying: Callable[[], bool]) -> ScopeRun:
+        """Return the run to which values are attributed while it is the ``OUTPUT_SOURCE``. Call ``end_run`` later."""
         outer = OUTPUT_SOURCE.get()
-        run = _ScopeRun(
-            self, scope, step, is_replaying, outer.depth + 1 if scope and isinstance(outer, _ScopeRun) else 0
-        )
+        depth = outer.depth + 1 if scope and isinstance(outer, ScopeRun) else 0
+        run = ScopeRun(self, scope, encodable(step[:MAX_LABEL_CHARS]), is_replaying, depth)
         with self._lock:
             for position, emitted in self._provisional.get(scope, {}).items():
                 run.expect(position, emitted)
             self._runs[run] = None
-        token = OUTPUT_SOURCE.set(run)
-        try:
-            yield
-        except BaseException:
-            run.has_failed = True
-            if not self._is_replayed(scope):
-                self.supersede_step(scope)
-            raise
-        else:
-            with self._lock:
-                self._supersede(scope, list(run.expected))
+        return run
+
+    def end_run(self, run: ScopeRun, *, has_failed: bool) -> None:
+        with self._lock:
+            if has_failed:
+                run.has_failed = True
+                if not self._is_replayed(run.scope):
+                    self.supersede_step(run.scope)
+            elif run.expected:
+                self._supersede(run.scope, list(run.expected))
                 run.expected.clear()
-        finally:
-            # The reset fails if the task is being destroyed in another context.
-            with suppress(ValueError):
-                OUTPUT_SOURCE.reset(token)
-            with self._lock:
-                del self._runs[run]
-            self.queue_batches()
+            del self._runs[run]
+            if self._pending:
+                self.queue_batches()
 
     def emit(self, json: bytes) -> None:
         """Raises ``MessageTooLarge``."""
@@ -187,10 +181,10 @@ class OutputWriter:
             self._journal.check_room(len(json), is_new_step=False)
             self._append(OutputItem(run.scope, run.step, path, json))
 
-    def _current_run(self) -> _ScopeRun | None:
+    def _current_run(self) -> ScopeRun | None:
         """A thread that has not inherited the job's context belongs to the innermost step, if there is only one."""
         run = OUTPUT_SOURCE.get()
-        if isinstance(run, _ScopeRun) and run.writer is self:
+        if isinstance(run, ScopeRun) and run.writer is self:
             return run
         run = next(reversed(self._runs), None)
         if run is not None and len(self._runs) > run.depth + 1:

@@ -187,9 +187,10 @@ class Driver:
         return self._lifecycle.state is AttemptState.CANCEL_PENDING or self._has_legacy_namesake(operation)
 
     def _has_legacy_namesake(self, operation: JobOperation) -> bool:
-        if self._recorder.id or operation.kind is not OperationKind.STEP or self._history.is_unblocked:
+        legacy = self._journal.legacy
+        if not legacy.has_any or self._recorder.id or self._history.is_unblocked:
             return False
-        return self._journal.legacy.has_step(operation.title[:MAX_LABEL_CHARS])
+        return operation.kind is OperationKind.STEP and legacy.has_step(operation.title[:MAX_LABEL_CHARS])
 
     async def park(self, operation: JobOperation) -> None:
         """Suspend an operation until ``_unpark`` resumes it. Meanwhile it does not hold the concurrency slot."""
@@ -220,7 +221,7 @@ class Driver:
         return self._unmatch(operation)
 
     def _unmatch(self, operation: JobOperation) -> bool:
-        if operation.entry is None or self._matched.get(operation.entry.key) is not operation:
+        if not self._matched or operation.entry is None or self._matched.get(operation.entry.key) is not operation:
             return False
         del self._matched[operation.entry.key]
         self._clock.has_waiting_operations = bool(self._matched or self._held)
@@ -275,7 +276,7 @@ class Driver:
             self.running or self.finished or not self.unreplayed()
         ):
             await self._await_cancel()
-        elif not self._release_held():
+        elif not (self._held and self._release_held()):
             if self.finished:
                 await self._record_turn()
             elif (self._held or self._matched) and not (self.running or self._clock.is_closed):
@@ -372,7 +373,7 @@ class Driver:
 
     def _release_held(self) -> bool:
         """Start the operations that no longer have to wait for the replay. Returns whether there were any."""
-        if self._history.required or not self._held:
+        if self._history.required:
             return False
         released = [operation for operation in self._held if not self._must_hold(operation)]
         self._release(released)
@@ -701,7 +702,7 @@ class Driver:
         if found is not None:
             identity, name = found
             operation = next(each for each in self._unnamed if each.identity is identity)
-            operation.identity = identity._replace(name=name)
+            operation.identity = replace(identity, name=name)
             self._release([operation])
         return found is not None
 

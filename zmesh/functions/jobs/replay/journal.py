@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass
 from typing import Final
 
 import msgspec
@@ -41,8 +40,7 @@ STATUS_INTERVAL_S: Final = 0.2
 Write = Put | Delete
 
 
-@dataclass(slots=True)
-class Group:
+class Group(msgspec.Struct):
     """A group of writes that must be stored in the same transaction."""
 
     writes: Sequence[Write]
@@ -162,10 +160,11 @@ class JobJournal:
 
     def put(self, entry: Entry) -> Put:
         """Add an entry to the job's history. Returns a ``Put``, which the caller must pass to ``add``."""
-        write = self.put_value(entry.key, encode_entry(entry))
+        key = entry.key
+        write = self.put_value(key, encode_entry(entry))
         self.keys[write.key] = entry.step if entry.is_listed else None
         if entry.scope:
-            self._entries.setdefault(entry.scope, {})[entry.key] = entry
+            self._entries.setdefault(entry.scope, {})[key] = entry
         if needs_format_5(entry):
             self._claim.require_format_5()
         if needs_format_6(entry) or needs_chunks(write.value):
@@ -271,12 +270,13 @@ class JobJournal:
         count = 0
         size = 0
         for group in self._groups:
-            size += sum(len(write.value) for write in group.writes if isinstance(write, Put))
+            for write in group.writes:
+                size += len(write.value) if isinstance(write, Put) else 0
             if count and (size > BATCH_BYTES or len(writes) + len(group.writes) > BATCH_OPERATIONS):
                 break
             group.is_dropped = group.is_outcome and self._claim.is_cancelled
-            if not group.is_dropped:
-                writes.update((write.key, write) for write in group.writes)
+            for write in () if group.is_dropped else group.writes:
+                writes[write.key] = write
             count += 1
         return count, self._with_timeline(list(writes.values()))
 

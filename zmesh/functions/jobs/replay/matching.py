@@ -86,7 +86,7 @@ class CallHistory:
             origin = namesakes.next_origin(task.path, call.fingerprint and self.names.digest_of(call.fingerprint))
         legacy_name = None if call.legacy_identity is None else self.names.take(call.legacy_identity)
         identity = CallIdentity(call, Name(digest, "", 0), origin, spelling, legacy_name)
-        return identity._replace(name=namesakes.take(identity, task.number) or identity.name)
+        return replace(identity, name=namesakes.take(identity, task.number) or identity.name)
 
     def identify_key(self, call: Call, task: ScopeTask, *, is_alone: bool) -> CallIdentity:
         """Return the identity of a request for an idempotency key. Its name is the key."""
@@ -95,7 +95,8 @@ class CallHistory:
         # Give this task the key that it had in an earlier attempt, if any. Otherwise, choose an unused key. Unless all
         # tasks are idle, choose a brand-new key, because another task may still need its old key.
         name = None if is_alone else namesakes.take(identity, task.number)
-        return identity._replace(name=name or namesakes.take_new(identity if is_alone or self._tasks.is_idle else None))
+        name = name or namesakes.take_new(identity if is_alone or self._tasks.is_idle else None)
+        return replace(identity, name=name)
 
     def is_shared(self, identity: CallIdentity) -> bool:
         """Whether another task of the same job or step makes an identical call."""
@@ -115,18 +116,19 @@ class CallHistory:
     def find(self, identity: CallIdentity) -> tuple[CallIdentity, Entry | None]:
         """Return a call's identity with the final names, and its outcome. A call without a name is a new one."""
         namesakes = self._namesakes[identity.name.digest]
-        name = identity.name if identity.name.text else namesakes.take_new()
-        identity = identity._replace(name=name)
-        if namesakes.is_shared and identity.legacy_name and identity.legacy_name.tries != name.tries:
+        if not identity.name.text:
+            identity = replace(identity, name=namesakes.take_new())
+        if namesakes.is_shared and identity.legacy_name and identity.legacy_name.tries != identity.name.tries:
             # The legacy name would treat this call as a retry of another task's failed call.
-            identity = identity._replace(legacy_name=None)
-        entry = self._history.find(identity.of_try)
-        known = entry or self._history.opened.get(identity.of_try)
+            identity = replace(identity, legacy_name=None)
+        of_try = identity.of_try
+        entry = self._history.find(of_try)
+        known = entry or self._history.opened.get(of_try)
         if known is None:
             alias, entry = self._legacy.find(identity, is_shared=namesakes.is_shared)
         else:
             alias = known.alias
-        return identity._replace(alias=alias), entry
+        return replace(identity, alias=alias), entry
 
     def find_misdelivered(self, identity: CallIdentity, entry: Entry | None) -> Entry | None:
         """Return a call's own entry, marked as ``EXACT``, if the replay has already given it to another call.
@@ -135,7 +137,7 @@ class CallHistory:
         """
         arguments = identity.origin.arguments
         # A function without arguments has only one checksum. Its fingerprint is its closure, which may hold a counter.
-        if not identity.call.binding or len(identity.checksums) == 1 or (entry and entry.origin.arguments == arguments):
+        if len(identity.checksums) == 1 or (entry and entry.origin.arguments == arguments):
             return None
         if entry is not None:
             self._inexact[entry.digest, entry.origin.arguments] = entry
@@ -213,27 +215,26 @@ class Namesakes:
         self._by_call: dict[tuple[bytes, int], Name] = {}
         # This counts the calls that each task has made in this attempt.
         self._calls: dict[bytes, int] = {}
+        self._checksums: set[tuple[int, ...]] = set()
+        self._recorded_tasks: set[bytes] = set()
         for entry in entries:
             name = Name(digest, entry.name, entry.tries, entry.occurrence)
             self._by_call.setdefault((entry.origin.task, entry.origin.ordinal), name)
             # After a retry of the job, a try that had failed gets the result of a later try, which may have had other
             # arguments. So those are the ones to compare.
             outcome = history.find(entry.of_try) or entry
-            origin = entry.origin._replace(arguments=outcome.origin.arguments)
+            origin = replace(entry.origin, arguments=outcome.origin.arguments)
             self._recorded[name] = _Recorded(origin, outcome.checksums)
-            self._recorded.setdefault(name._replace(tries=0), self._recorded[name])
-        self._checksums = {recorded.checksums for recorded in self._recorded.values()}
-        self._recorded_tasks = {task for task, _ in self._by_call}
+            self._recorded.setdefault(replace(name, tries=0), self._recorded[name])
+            self._recorded_tasks.add(entry.origin.task)
         self._all_tasks = set(self._recorded_tasks)
+        self.is_shared = len(self._all_tasks) > 1
         # These are the names of the calls in the job's history that have not been replayed yet, by task id.
         self._unclaimed: dict[bytes, deque[Name]] = {}
         for name, recorded in self._recorded.items():
+            self._checksums.add(recorded.checksums)
             if not name.tries:
                 self._unclaimed.setdefault(recorded.origin.task, deque()).append(name)
-
-    @property
-    def is_shared(self) -> bool:
-        return len(self._all_tasks) > 1
 
     def next_origin(self, task: bytes, arguments: bytes) -> CallOrigin:
         ordinal = self._calls.get(task, 0)
@@ -275,6 +276,7 @@ class Namesakes:
         """
         origin = identity.origin
         self._all_tasks.add(origin.task)
+        self.is_shared = len(self._all_tasks) > 1
         own = self._unclaimed.get(origin.task, ())
         recorded = self._by_call.get((origin.task, origin.ordinal))
         if recorded is not None and recorded in own and self._fits(recorded, identity):
@@ -294,7 +296,7 @@ class Namesakes:
         #
         # Skip this if the history has a gap at ``origin.ordinal`` and only later calls remain. The gap means that this
         # call was interrupted, so it must run again.
-        oldest = next((name for name in own if self._fits(name, identity)), None)
+        oldest = next((name for name in own if self._fits(name, identity)), None) if own else None
         if oldest is not None and (recorded is not None or self._recorded[oldest].origin.ordinal < origin.ordinal):
             return self._claim_if_certain(oldest, identity)
         return None if self._unclaimed else self.take_new()
@@ -337,7 +339,7 @@ class Namesakes:
         ``tasks`` is the number of tasks created so far. Of those tasks, only the step's caller can reuse the name. This
         keeps the others from receiving a result that was meant for that caller.
         """
-        next_try = failed.name._replace(tries=failed.name.tries + 1)
+        next_try = replace(failed.name, tries=failed.name.tries + 1)
         recorded = self._recorded.get(next_try)
         if recorded is None:
             self._retries.append(_Retry(next_try, failed, tasks))

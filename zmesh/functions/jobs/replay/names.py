@@ -5,7 +5,10 @@ from __future__ import annotations
 import hashlib
 from collections import deque
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
 
 from zmesh.serialization.encoding import is_json, read_untyped, write_in_order
 
@@ -19,7 +22,7 @@ def child_identity(function: str, arguments: bytes) -> bytes:
     return write_in_order(("spawn", function, arguments if is_json(arguments) else read_untyped(arguments)))
 
 
-class Name(NamedTuple):
+class Name(Struct, frozen=True, gc=False):
     """Identifies one try of an operation in the job's history."""
 
     # This hashes what identifies the operation, such as a step's function and arguments.
@@ -34,7 +37,7 @@ def name_of(digest: bytes, occurrence: int) -> Name:
     return Name(digest, hashlib.blake2b(b"%s%d" % (digest, occurrence), digest_size=16).hexdigest(), 0, occurrence)
 
 
-class CallOrigin(NamedTuple):
+class CallOrigin(Struct, array_like=True, frozen=True, gc=False):
     """Identifies the task that called an operation. A replay uses this to tell identical calls apart."""
 
     # This is the ``ScopeTask.path`` of the calling task, an id that is the same in every attempt.
@@ -45,7 +48,7 @@ class CallOrigin(NamedTuple):
     ordinal: int = 0
 
 
-class Call(NamedTuple):
+class Call(Struct, frozen=True):
     """Describes an operation as the job's code has called it."""
 
     identity: bytes
@@ -61,7 +64,7 @@ class Call(NamedTuple):
     binding: int = 0
 
 
-class CallIdentity(NamedTuple):
+class CallIdentity(Struct, frozen=True):
     """Identifies a call in the history of its job or step. ``CallHistory`` creates it."""
 
     call: Call
@@ -124,4 +127,4 @@ class Names:
         errors are deleted from its history. Because all tries share one name, the loop's first try then finds the
         recorded result, and the step does not run again.
         """
-        self._unused.setdefault(name.digest, deque()).append(name._replace(tries=name.tries + 1))
+        self._unused.setdefault(name.digest, deque()).append(replace(name, tries=name.tries + 1))

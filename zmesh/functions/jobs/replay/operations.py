@@ -31,6 +31,7 @@ from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import SERVED
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.serialization.encoding import Mismatch, is_json
+from zmesh.serialization.recording.contents import ContentsCheckpoint
 from zmesh.serialization.wire import is_snapshot
 from zmesh.state.protocol.chunks import checked_size
 from zmesh.state.protocol.kv_store import KIB, Delete
@@ -48,6 +49,7 @@ MAX_QUESTION_BYTES: Final = 64 * KIB
 MAX_SCHEMA_BYTES: Final = 351 * KIB
 # A parent job's history stores a child's result only up to this size. A replay fetches larger results from the child.
 MAX_CHILD_RESULT_BYTES: Final = 16 * KIB
+NO_CONTENTS: Final = ContentsCheckpoint(())
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 # A ``Fetch`` function waits for a job, and returns the job's encoded result. Its argument is a timeout in seconds.
@@ -183,18 +185,21 @@ class StepOperation(Work):
         retry_at_ms = 0
         if self.opened is not None and self.opened.data:
             failures, retry_at_ms = msgspec.msgpack.decode(self.opened.data, type=tuple[int, int])
-        with closing(Outage(attempt, f"the step {self.label}")) as outage:
+        outage = None
+        try:
             while True:
-                await _sleep_until(attempt, retry_at_ms)
+                if retry_at_ms:
+                    await _sleep_until(attempt, retry_at_ms)
                 if attempt.journal.is_behind:
                     await attempt.journal.flush_shielded()
-                checkpoint = self.step.checkpoint()
+                checkpoint = self.step.checkpoint() if self.arguments else NO_CONTENTS
                 try:
                     return await self._call(scope)
                 except Exception as error:
                     release_locals(error)
                     if is_store_outage(error):
                         checkpoint.roll_back(ignore=scope.objects.is_shared)
+                        outage = outage or Outage(attempt, f"the step {self.label}")
                         async with attempt.slot.waiting():
                             await outage.wait(error)
                         continue
@@ -210,15 +215,19 @@ class StepOperation(Work):
                     logger.warning("the step %s of job %r will be retried: %s", self.label, attempt.claim.job_id, text)
                     scope.note_open(self, _encode((failures, retry_at_ms)))
                     await attempt.journal.flush_shielded()
+        finally:
+            if outage is not None:
+                outage.close()
 
     async def _call(self, scope: Scope) -> Any:
         attempt = scope.attempt
         inner = Scope(attempt, scope, self)
+        is_traced = attempt.runtime.tracing.is_on
         # The step's own scope, ``inner``, holds the job's concurrency slot while the step runs.
         attempt.slot.release()
         try:
-            with inner.entered(), attempt.credentials.hidden_from(attempt.runtime.tracing.work(f"step {self.title}")):
-                returned = await self._invocation.perform(self.step, self.step.call)
+            with inner:
+                returned = await (self._call_in_span(attempt) if is_traced else self._invocation.perform(self.step))
         except (Exception, asyncio.CancelledError) as error:
             if not attempt.lifecycle.is_over and not inner.rewind(error) and isinstance(error, Exception):
                 raise Unstorable from error
@@ -228,6 +237,10 @@ class StepOperation(Work):
             inner.close()
         attempt.journal.forget(inner.id)
         return returned
+
+    async def _call_in_span(self, attempt: AttemptContext) -> Any:
+        with attempt.credentials.hidden_from(attempt.runtime.tracing.work(f"step {self.title}")):
+            return await self._invocation.perform(self.step)
 
 
 class SleepOperation(Work):

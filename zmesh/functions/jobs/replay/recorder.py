@@ -133,7 +133,7 @@ class Recorder:
         runtime = self._attempt.runtime
         title = encodable(operation.title[:MAX_LABEL_CHARS])
         ended_ms = operation.ended_ms or runtime.wall_ms()
-        step = JobStep(title, operation.kind.value, runtime.node_id, operation.began_ms, ended_ms, operation.preview)
+        step = JobStep(title, str(operation.kind), runtime.node_id, operation.began_ms, ended_ms, operation.preview)
         label = encodable(operation.label[:MAX_LABEL_CHARS])
         identity = operation.identity
         # Overlapping operations must be replayed in their recorded order. That needs storage format 5.

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
-from contextlib import asynccontextmanager, contextmanager, suppress
+import threading
+from collections.abc import AsyncIterator, Coroutine, Mapping
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
@@ -15,17 +16,16 @@ from zmesh.functions.jobs.diagnostics.timeline import preview_of
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.replay.driver import Driver
 from zmesh.functions.jobs.replay.errors import record_error, restore_error
-from zmesh.functions.jobs.replay.history import MAX_LABEL_CHARS, Action, Entry, EntryOutcome, OperationKind, describe
+from zmesh.functions.jobs.replay.history import Action, Entry, EntryOutcome, OperationKind, describe
 from zmesh.functions.jobs.replay.legacy import is_running_sleep
 from zmesh.functions.jobs.replay.mutations.changes import ArgumentWatch, WatchedObjects
 from zmesh.functions.jobs.replay.mutations.steps import StepChanges
 from zmesh.functions.jobs.replay.names import Call, name_of
 from zmesh.functions.jobs.replay.recorder import JobOperation, Recorder
 from zmesh.functions.jobs.replay.timing.clock import ScopeClock
-from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK, ScopeTask, TaskTree
+from zmesh.functions.jobs.replay.timing.tasks import JOB_TASK, OUTPUT_SOURCE, ScopeTask, TaskTree
 from zmesh.functions.steps import Step
 from zmesh.functions.thread_pool import as_failure
-from zmesh.messaging.protocol.frames import encodable
 from zmesh.serialization.recording.set_order import record_set_orders, restore_set_orders
 
 
@@ -62,6 +62,8 @@ class Scope:
     the operation runs. A ``Driver`` decides when operations start, and in which order they return.
 
     Each step has its own scope, because a replay skips a finished step together with all of its nested operations.
+
+    Within a ``with`` block on the scope, the current task and the tasks that it creates belong to the scope.
     """
 
     def __init__(self, attempt: AttemptContext, parent: Scope | None = None, step: JobOperation | None = None) -> None:
@@ -72,6 +74,8 @@ class Scope:
         self._parent = parent
         self._step = step
         self._is_set_up = False
+        # Any of the job's threads may ask for a key, and so be the first to need the scope's history.
+        self._lock = threading.RLock()
         self.objects: WatchedObjects = WatchedObjects(None if parent is None else parent.objects)
         self.id = "" if step is None else step.scope_id
         self._clock = ScopeClock(self._lifecycle.loop)
@@ -85,28 +89,29 @@ class Scope:
         """Create the objects for recording and replay. This is done lazily, because most steps never need them."""
         if self._is_set_up:
             return
-        self._is_set_up = True
-        parent = None if self._parent is None else self._parent._recorder
-        self._recorder: Recorder = Recorder(self.attempt, parent, self._step, self._tasks)
-        self._calls = self._recorder.calls
-        self._driver = Driver(self.attempt, self._recorder, self._tasks)
+        with self._lock:
+            if not self._is_set_up:
+                parent = None if self._parent is None else self._parent._recorder
+                self._recorder: Recorder = Recorder(self.attempt, parent, self._step, self._tasks)
+                self._calls = self._recorder.calls
+                self._driver = Driver(self.attempt, self._recorder, self._tasks)
+                self._is_set_up = True
 
-    @contextmanager
-    def entered(self) -> Iterator[None]:
-        """Within this context, the current task and the tasks that it creates belong to this scope."""
-        scope_token = SCOPE.set(self)
-        task_token = JOB_TASK.set(self._main)
+    def __enter__(self) -> None:
         self._main.task = asyncio.current_task()
-        title = "" if self._step is None else encodable(self._step.title[:MAX_LABEL_CHARS])
+        title = "" if self._step is None else self._step.title
+        self._output_run = self.attempt.output.begin_run(self.id, title, self.is_replaying)
+        self._tokens = SCOPE.set(self), JOB_TASK.set(self._main), OUTPUT_SOURCE.set(self._output_run)
+
+    def __exit__(self, error_type: object, *_: object) -> None:
+        self.attempt.output.end_run(self._output_run, has_failed=error_type is not None)
         try:
-            with self.attempt.output.capturing(self.id, title, self.is_replaying):
-                yield
-        finally:
-            # If the task is garbage collected, this code runs in a different ``contextvars`` context. ``reset`` then
-            # raises ``ValueError``.
-            with suppress(ValueError):
-                JOB_TASK.reset(task_token)
-                SCOPE.reset(scope_token)
+            for token in self._tokens:
+                token.var.reset(token)  # type: ignore[arg-type]  # each token belongs to its own variable
+        except ValueError:  # A task that is garbage collected runs this in another context.
+            pass
+        # Both refer to this scope, which should be freed without the garbage collector.
+        del self._output_run, self._tokens
 
     def close(self) -> None:
         """Close the scope when its job or step function exits. Running operations continue until the job ends."""
@@ -127,7 +132,8 @@ class Scope:
         """
         self._set_up()
         self._lifecycle.call_on_loop(self._recorder.announce_soon)
-        return self._calls.names.take(identity).text
+        with self._lock:
+            return self._calls.names.take(identity).text
 
     def child_id(self, identity: bytes, operation: Work) -> str | None:
         """Return a reproducible id for a child that several tasks spawn alike, or None if only one task does.
@@ -150,7 +156,8 @@ class Scope:
         key.call = Call(b"key " + name.encode(errors="replace"))
         # With a single task, the order of calls is deterministic, so the key needs no history entry.
         key.is_alone = len(self._tasks.running) == 1 or not self._calls.has_origins
-        key.identity = self._calls.identify_key(key.call, self._current_task(), is_alone=key.is_alone)
+        with self._lock:
+            key.identity = self._calls.identify_key(key.call, self._current_task(), is_alone=key.is_alone)
         self._lifecycle.call_on_loop(self._driver.replay_key, key)
         return key.identity.name.text
 
@@ -209,7 +216,7 @@ class Scope:
         task = self._current_task()
         task.awaited_operations += 1
         try:
-            if operation.step is not None:
+            if operation.arguments and operation.step is not None:
                 operation.step.fix_arguments()
             entry = await self._find(operation)
             if operation.arguments or self.objects.abandoned:
@@ -271,7 +278,7 @@ class Scope:
             if entry.origin.arguments == operation.identity.origin.arguments and not entry.changes:
                 operation.late_result = entry.data
             return None
-        misdelivered = self._calls.find_misdelivered(operation.identity, entry)
+        misdelivered = self._calls.find_misdelivered(operation.identity, entry) if operation.call.binding else None
         if misdelivered is not None:
             # Store the mark first, so that the next attempt does not give the entry to the wrong call again.
             self._journal.add(self._journal.put(misdelivered))

@@ -126,7 +126,7 @@ class Claim:
             if self._lifecycle.is_over:
                 raise asyncio.CancelledError
             status = self._status()
-            is_status_stored = self.is_status_stored
+            is_status_stored = self.is_cancelled or status == self._stored_record
             changes_format = status.format != self._stored_record.format and not is_status_stored
             conditions = [unchanged(self._open_key, self.revision)]
             operations = list(writes)
