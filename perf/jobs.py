@@ -6,6 +6,7 @@ Run: ``python perf/jobs.py --case rate``. The other systems are downloaded into 
 - ``rate``: jobs per second. 16 threads submit 3,200 empty jobs, and then read the results.
 - ``start``: the time from submitting a single job to the first line of its function.
 - ``step/1``, ``step/3``: the CPU time per step in all processes, with 50 concurrent jobs and one or three voters.
+- ``job/1``: the same per empty job, in a burst. ``--against`` compares steps and jobs with another checkout.
 - ``killed/worker``, ``killed/leader``: the time from ``kill -9`` of a worker until its job runs on another worker. In
   the second case, the killed worker is also the Raft leader.
 - ``killed/dispatcher``: the pause after ``kill -9`` of a function's dispatcher, with 20,000 queued jobs.

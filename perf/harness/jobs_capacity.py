@@ -140,7 +140,7 @@ def _start_celery(stack: ExitStack, workers: int) -> Process:
     return group.launch(replace(job, role="celery.spawn_loads"))
 
 
-def _costs_by_load(system: str, workers: int, loop: str, scale: float) -> dict[str, dict[str, float]]:
+def _costs_by_load(system: str, workers: int, loads: list[str], loop: str, scale: float) -> dict[str, dict[str, float]]:
     with _measurement() as stack:
         caller, claimants = (
             _start_zmesh(stack, loop, workers) if system == OURS else (_start_celery(stack, workers), [])
@@ -153,8 +153,8 @@ def _costs_by_load(system: str, workers: int, loop: str, scale: float) -> dict[s
         _run_jobs(caller, f"load burst {2 * workers} {workers}", 2 * workers)
         idle = _idle_per_second(scale)
         costs = {}
-        for load, usual_jobs in JOBS_BY_LOAD.items():
-            jobs = max(2, int(usual_jobs * scale))
+        for load in loads:
+            jobs = max(2, int(JOBS_BY_LOAD[load] * scale))
             failed_before = failed_claims()
             meter = Meter()
             _run_jobs(caller, f"load {load} {jobs} {workers}", jobs)
@@ -167,13 +167,13 @@ def _costs_by_load(system: str, workers: int, loop: str, scale: float) -> dict[s
         return costs
 
 
-def measure_workers(system: str, loop: str, scale: float) -> dict[str, Measured]:
-    """Return the cost per job with many workers, for each workload.
+def measure_workers(system: str, loads: list[str], loop: str, scale: float) -> dict[str, Measured]:
+    """Return the cost per job with many workers, for each of the loads.
 
     ``times_the_other`` is the CPU time per job with many workers, divided by the CPU time with few workers.
     """
-    few = _costs_by_load(system, max(1, int(FEW_WORKERS * min(1.0, scale))), loop, scale)
-    many = _costs_by_load(system, max(2, int(MANY_WORKERS * min(1.0, scale))), loop, scale)
+    few = _costs_by_load(system, max(1, int(FEW_WORKERS * min(1.0, scale))), loads, loop, scale)
+    many = _costs_by_load(system, max(2, int(MANY_WORKERS * min(1.0, scale))), loads, loop, scale)
     return {
         load: {**cost, "times_the_other": cost["cpu_us_per_job"] / few[load]["cpu_us_per_job"]}
         for load, cost in many.items()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import signal
 import subprocess
 import time
@@ -12,6 +13,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 from harness import jobs_capacity
 from harness.jobs_loads import JOBS_BY_LOAD
@@ -19,7 +21,7 @@ from harness.jobs_nodes import Nodes, order
 from harness.jobs_ours import AT_ONCE
 from harness.jobs_rivals import postgres, postgres_programs, redis
 from harness.launcher import RUN_S, Job, Process, SideFailed
-from harness.runner import OURS, Contender, Goal, Measured, Results, benchmark_parser, loop_names, rounds
+from harness.runner import OURS, Contender, Goal, Measured, Results, benchmark_parser, checkout, loop_names, rounds
 from harness.servers import fetched, from_pypi, versions_in
 
 RATE, START = "rate", "start"
@@ -41,9 +43,10 @@ GOALS = [
     Goal(RATE, "jobs_per_second", "dbos", at_least=5),
     Goal(RATE, "jobs_per_second", "celery", at_least=1),
     Goal(START, "p50_us", "dbos", at_most=1 / 5),
-    Goal(START, "p50_us", "celery", at_most=1),
+    Goal(START, "p50_us", "celery", at_most=0.9),
     Goal("step/1", "cpu_us_per_step", "", at_most=200),
     Goal("step/3", "cpu_us_per_step", "", at_most=500),
+    Goal("trickle/workers", "cpu_us_per_job", "celery", at_most=2),
     Goal("killed/worker", "took_s", "", at_most=2),
     Goal("killed/leader", "took_s", "", at_most=4),
     Goal("crowd", "lost", "", at_most=0),
@@ -72,6 +75,29 @@ def measure_steps(voters: int, loop: str, scale: float) -> Measured:
         before = nodes.cpu_us()
         order(nodes.all[-1], f"take_steps {count}")
         return {"cpu_us_per_step": (nodes.cpu_us() - before) / (count * AT_ONCE)}
+
+
+def measure_jobs(loop: str, scale: float) -> Measured:
+    """Measure the CPU time to queue and run an empty job, summed over one Raft voter and one worker."""
+    count = max(2, int(JOBS * scale))
+    with ExitStack() as stack:
+        nodes = Nodes(stack, loop, 1, 1)
+        for words in ("serve nothing", "queue 2", "drain"):
+            order(nodes.all[-1], words)
+        before = nodes.cpu_us()
+        for words in (f"queue {count}", "drain"):
+            order(nodes.all[-1], words)
+        return {"cpu_us_per_job": (nodes.cpu_us() - before) / count}
+
+
+def measure_against(other: Path | None, measure: Callable[[str, float], Measured], loop: str, scale: float) -> Measured:
+    """Add the ratio to the same measurement with the zmesh in ``other``. ``measure`` returns one metric."""
+    ours = measure(loop, scale)
+    if other is None:
+        return ours
+    with patch.dict(os.environ, PYTHONPATH=str(other)):
+        ((metric, theirs),) = measure(loop, scale).items()
+    return {**ours, "times_the_other": ours[metric] / theirs}
 
 
 def measure_kill(whom: str, loop: str, _scale: float) -> Measured:
@@ -273,7 +299,7 @@ def compare_workers(results: Results, options: argparse.Namespace, loop: str) ->
         contenders.append(Contender("celery", "celery,solo", dict))
     for _ in range(options.runs):
         for contender in contenders:
-            costs = jobs_capacity.measure_workers(contender.system, loop, options.scale)
+            costs = jobs_capacity.measure_workers(contender.system, loads, loop, options.scale)
             for load in loads:
                 results.add(f"{load}/workers", contender, costs[load])
         contenders.reverse()
@@ -285,13 +311,15 @@ def run(argv: list[str], description: str) -> int:
     """Run the selected cases, and return the exit code. ``description`` is the text for ``--help``."""
     parser = benchmark_parser(description)
     parser.add_argument("--rival", action="append", choices=[*PACKAGES, "none"], help="default: all; may be repeated")
+    parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="compare steps and jobs with it")
     options = parser.parse_args(argv)
     results, loop = Results(GOALS, options), loop_names(options.loop)[0]
     compare(results, options, loop)
     compare_workers(results, options, loop)
     cases: dict[str, Callable[[str, float], Measured]] = {
-        "step/1": partial(measure_steps, 1),
-        "step/3": partial(measure_steps, 3),
+        "step/1": partial(measure_against, options.against, partial(measure_steps, 1)),
+        "step/3": partial(measure_against, options.against, partial(measure_steps, 3)),
+        "job/1": partial(measure_against, options.against, measure_jobs),
         "killed/worker": partial(measure_kill, "worker"),
         "killed/leader": partial(measure_kill, "leader"),
         "killed/dispatcher": jobs_capacity.measure_dispatcher_failover,

@@ -340,6 +340,7 @@ def test_whole_nodes_removes_no_healthy_node(rows_of: Any) -> None:
     ("case", "metric"),
     [
         ("rate", "jobs_per_second"),
+        ("job/1", "cpu_us_per_job"),
         ("crowd", "cpu_us_per_job"),
         ("delayed", "cpu_us_per_job"),
         ("keys", "cpu_us_per_job"),
