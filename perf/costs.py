@@ -1,0 +1,383 @@
+"""Counts the Python calls per operation, in every process that takes part.
+
+Run: ``python perf/costs.py``, or ``python perf/costs.py --case step --functions 30`` to see who makes the calls.
+
+Unlike times, the counts are the same in every run and on every machine, because the nodes run in the simulator:
+
+- ``caller`` starts each operation, except that a ``client`` attached to it publishes the events.
+- ``worker`` serves an agent, a subscriber, a function, an actor and jobs.
+- ``store`` runs the Raft replica.
+
+Each operation is counted in a burst of 50, and at 20 per second, where every one wakes the timer checks anew. The
+calls of the same simulation without those operations are subtracted. A call is the start of a Python function, or the
+resumption of a coroutine or generator, in zmesh or in a library that zmesh has called.
+
+The simulator replaces the event loop, sockets, SQLite and threads, so their code is not counted, and neither is the
+control plane. It also batches all sends, so ``SendPacer`` costs nothing here.
+
+A test fails if a total exceeds its budget in perf/cost_budgets.json by 5 %. ``--record`` writes new budgets.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import socket
+import sys
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import Any, cast
+from unittest.mock import patch
+
+from harness.runner import at_least, run_script, script_parser
+
+import zmesh
+from zmesh.base.config import PLAIN_SETTINGS
+from zmesh.client.async_channels import AttachedChannel
+from zmesh.client.connection import Connection, TimeLimits
+from zmesh.client.topics.publishing import MAX_BATCH_BYTES, Burst, Bursts, ClientPublisher
+from zmesh.node.clients.messages import VERSION, ClientHello, Request, frame
+from zmesh.node.clients.server import ClientConnection, ClientServer
+from zmesh.testing import Conditions, Delay, Place, Simulation, direct
+from zmesh.topics.backend import PublishOptions
+from zmesh.topics.topic import Topic
+
+BUDGETS = Path(__file__).with_name("cost_budgets.json")
+TOLERANCE = 1.05
+COUNT = 50
+WARM_UP_COUNT = 10
+PACES = {"burst": 0.0, "20 per second": 0.05}  # the time between two operations
+WINDOW_S = 3.0  # the duration of each count, and of the pause before it
+START_S = 5.0  # for the nodes to find each other
+PROCESSES = ("client", "caller", "worker", "store")
+# With random delays, an unrelated change that draws one more number would change the size of batches.
+NETWORK = Conditions(Delay.fixed(0.0002))
+PRODUCT = str(Path(zmesh.__file__).parent)
+NOT_COUNTED = (str(Path(PRODUCT, "testing")), __file__)
+
+Calls = Counter[tuple[str, CodeType]]  # by process and function
+Operation = Callable[[], Awaitable[object]]
+
+
+class CallCounter:
+    """Counts calls by function, and by the process whose event loop is running."""
+
+    def __init__(self) -> None:
+        self.processes: dict[asyncio.AbstractEventLoop | None, str] = {}
+        self._calls: Calls = Counter()
+
+    async def count(self, work: Awaitable[object], window_s: float) -> Calls:
+        """Count for ``window_s``. Garbage collection is off, because finalizers would run at arbitrary times."""
+        self._calls = Counter()
+        gc.disable()
+        sys.setprofile(self._on_event)
+        try:
+            window = asyncio.ensure_future(asyncio.sleep(window_s))
+            async with asyncio.timeout(window_s):
+                await work
+            await window
+        finally:
+            sys.setprofile(None)
+            gc.enable()
+        return self._calls
+
+    def _on_event(self, called: FrameType, event: str, _: object) -> None:
+        if event != "call":
+            return
+        process = self.processes.get(asyncio._get_running_loop())
+        if process is None:
+            return
+        origin: FrameType | None = called
+        while origin is not None and is_counted(origin.f_code.co_filename) is None:
+            origin = origin.f_back
+        if origin is not None and is_counted(origin.f_code.co_filename):
+            self._calls[process, called.f_code] += 1
+
+
+@cache
+def is_counted(filename: str) -> bool | None:
+    """Returns None for a library, whose calls count if those of its caller do."""
+    if filename.startswith(NOT_COUNTED):
+        return False
+    return True if filename.startswith(PRODUCT) else None
+
+
+# -- what the worker serves --------------------------------------------------------------------------------------------
+
+AGENT_ID = 7
+PAYLOAD = bytes(64)
+
+
+@dataclass
+class Reading:
+    sensor: str
+    celsius: float
+
+
+@zmesh.function
+async def add(a: int, b: int) -> int:
+    return a + b
+
+
+@zmesh.actor
+@dataclass
+class Tally:
+    total: int = 0
+
+    @zmesh.function
+    async def increment(self) -> int:
+        self.total += 1
+        return self.total
+
+
+async def add_one(number: int, pause_s: float) -> int:
+    if pause_s:
+        await asyncio.sleep(pause_s)
+    return number + 1
+
+
+@zmesh.function(durable=True)
+async def take_steps(context: zmesh.Context, count: int, pause_s: float) -> int:
+    number = 0
+    for _ in range(count):
+        number = await context.step(add_one, number, pause_s)
+    return number
+
+
+# -- a client that is attached to a simulated node ---------------------------------------------------------------------
+
+
+class SimulatedPipe(asyncio.Transport):
+    """One end of the connection between a client and its node. The node asks ``own_socket`` for the client's user."""
+
+    def __init__(self, place: Place, peer: str, own_socket: socket.socket) -> None:
+        super().__init__({"socket": own_socket})
+        self._place = place
+        self._peer = peer
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        self._place.send(self._peer, bytes(data))
+
+    def is_closing(self) -> bool:
+        return False
+
+    async def serve(self, protocol: asyncio.Protocol) -> None:
+        protocol.connection_made(self)
+        async for _, data in self._place:
+            protocol.data_received(data)
+
+
+class SimulatedClient(ClientPublisher):
+    """The publishing half of an ``AsyncClient``. It sends a burst as one batch when it is flushed, without a thread."""
+
+    def __init__(self, channel: AttachedChannel) -> None:
+        super().__init__(cast("Any", self), Bursts())
+        self._channel = channel
+
+    async def perform(self, request: Request) -> bytes:
+        return await self._channel.perform(request, TimeLimits.of(request, WINDOW_S), None)
+
+    def _start_burst(self, topic: str, options: PublishOptions) -> None:
+        self._bursts.by_topic[topic] = Burst(topic, options, MAX_BATCH_BYTES)
+
+    async def _wait(self, burst: Burst) -> Exception | None:
+        requests: list[Request] = []
+
+        class Collector:
+            async def perform(self, request: Request) -> None:
+                requests.append(request)
+
+        burst.run(cast("Any", Collector()))
+        for request in requests:
+            await self.perform(request)
+        return burst.done.result()
+
+
+# -- the operations ----------------------------------------------------------------------------------------------------
+
+OPERATIONS = ("send", "request", "event", "function call", "actor call", "strong write", "job", "step")
+
+
+class CountedMesh:
+    """The simulated processes, which count one operation at each pace."""
+
+    def __init__(self, operation: str, count: int) -> None:
+        self.calls: dict[str, Calls] = {}  # by pace
+        self._operations = count
+        self._operation = operation
+        self._counter = CallCounter()
+        self._received = 0  # messages and events, for which the sender gets no reply
+
+    async def run_process(self, place: Place, own_socket: socket.socket) -> None:
+        self._counter.processes[asyncio.get_running_loop()] = place.name.rstrip("0123456789")
+        if place.name == "client":
+            await self._run_client(place, SimulatedPipe(place, "caller", own_socket), own_socket)
+            return
+        settings: dict[str, Any] = {"mesh": "simulated", "home": "/simulated", "voter": place.name.startswith("store")}
+        network = zmesh.AgentNetwork(zmesh.NetworkConfig(**PLAIN_SETTINGS | settings), place.planes)
+        await network.join_network()
+        if place.name == "worker":
+            await self._serve(network)
+        elif place.name == "caller" and self._operation == "event":
+            connection = ClientConnection(ClientServer(network, is_ready=True))
+            await SimulatedPipe(place, "client", own_socket).serve(connection)
+        elif place.name == "caller":
+            await self._run_caller(network)
+        await asyncio.Event().wait()
+
+    async def _serve(self, network: zmesh.AgentNetwork) -> None:
+        def handle(message: zmesh.AgentMessage) -> bytes | None:
+            self._received += 1
+            return message.payload if self._operation == "request" else None
+
+        @zmesh.subscriber("readings")
+        async def record(reading: Reading) -> None:
+            self._received += 1
+
+        await network.register_agent(AGENT_ID, handler=handle)
+        for served in (record, add, Tally, take_steps):
+            await network.serve(served)
+
+    async def _run_client(self, place: Place, pipe: SimulatedPipe, own_socket: socket.socket) -> None:
+        await asyncio.sleep(START_S)
+        hello = ClientHello(VERSION, 30.0, MAX_BATCH_BYTES)
+        channel = AttachedChannel(Connection(own_socket, hello))
+        pipe.write(frame(hello))
+        topic: Topic[Reading] = Topic(cast("Any", SimulatedClient(channel)), "readings", Reading)
+
+        async def publish(count: int, pause_s: float) -> None:
+            await in_sequence(lambda: topic.publish(Reading("hall", 21.5)), count, pause_s)
+            await topic.flush()
+
+        await asyncio.gather(pipe.serve(channel), self._count(publish))
+
+    async def _run_caller(self, network: zmesh.AgentNetwork) -> None:
+        await asyncio.sleep(START_S)
+        agent = await network.register_agent()
+        function = network.remote(add)
+        method = network.remote(Tally.increment, key="one")
+        key = network.state.strong("key", int)
+        job: Any = network.remote(take_steps)
+
+        async def run_job(steps: int = 0, pause_s: float = 0.0) -> None:
+            await (await job.spawn(steps, pause_s)).result()
+
+        loads: dict[str, Callable[[int, float], Awaitable[None]]] = {
+            "send": lambda *load: in_sequence(lambda: agent.send(AGENT_ID, PAYLOAD), *load),
+            "request": lambda *load: concurrently(lambda: agent.request(AGENT_ID, PAYLOAD), *load),
+            "function call": lambda *load: concurrently(lambda: function(1, 2), *load),
+            "actor call": lambda *load: concurrently(method, *load),
+            "strong write": lambda *load: concurrently(lambda: key.put(1), *load),
+            "job": lambda *load: concurrently(run_job, *load),
+            "step": run_job,
+        }
+        await self._count(loads[self._operation])
+
+    async def _count(self, load: Callable[[int, float], Awaitable[None]]) -> None:
+        """``load(count, pause_s)`` performs the operations. Even for a count of 0, steps have their job."""
+        for pause_s in PACES.values():
+            await load(WARM_UP_COUNT, pause_s)
+        window_s = 2 * WINDOW_S if self._operation == "step" else WINDOW_S  # a step waits for the commit of the last
+        calls = {}
+        for pace, pause_s in PACES.items():
+            await asyncio.sleep(WINDOW_S)
+            self._received = 0
+            calls[pace] = await self._counter.count(load(self._operations, pause_s), window_s)
+            if self._operation in ("send", "event") and self._received != self._operations:
+                raise RuntimeError(f"the worker received {self._received} of {self._operations} messages")
+        self.calls = calls
+
+
+async def in_sequence(operation: Operation, count: int, pause_s: float) -> None:
+    for _ in range(count):
+        await operation()
+        if pause_s:
+            await asyncio.sleep(pause_s)
+
+
+async def concurrently(operation: Operation, count: int, pause_s: float) -> None:
+    async def start_after(delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+        await operation()
+
+    await asyncio.gather(*(start_after(number * pause_s) for number in range(count)))
+
+
+def count_calls(operation: str, stores: int) -> dict[str, Calls]:
+    """Return the calls that ``COUNT`` operations add, at each pace."""
+    calls = simulate(operation, stores, COUNT)
+    for pace, idle in simulate(operation, stores, 0).items():
+        calls[pace].subtract(idle)
+    return calls
+
+
+def simulate(operation: str, stores: int, count: int) -> dict[str, Calls]:
+    mesh = CountedMesh(operation, count)
+    simulation = Simulation(1, NETWORK)
+    names = [*(f"store{number}" for number in range(stores)), "worker", "caller"]
+    if operation == "event":
+        names.append("client")
+    with ExitStack() as stack:
+        own_socket, _ = map(stack.enter_context, socket.socketpair())
+        stack.callback(simulation.close)
+        # Clients do not run in the simulator otherwise, and read the real clock.
+        stack.enter_context(patch.object(time, "monotonic", lambda: simulation.world.now))
+        for name in names:
+            simulation.start(name, lambda place: mesh.run_process(place, own_socket))
+        direct(simulation.world, simulation.until(lambda: mesh.calls, 60.0, "the end of the count"))
+    return mesh.calls
+
+
+def show_functions(calls: Calls, limit: int) -> None:
+    for process in PROCESSES:
+        own = Counter({code: count for (name, code), count in calls.items() if name == process and count > 0})
+        for code, count in own.most_common(limit):
+            where = f"{code.co_filename.removeprefix(PRODUCT + '/').rpartition('/lib/')[2]}:{code.co_firstlineno}"
+            print(f"    {process:7} {count / COUNT:7.2f}  {code.co_qualname}  {where}")
+
+
+def main(argv: list[str]) -> int:
+    parser = script_parser(__doc__)
+    parser.add_argument("--case", action="append", choices=OPERATIONS, help="count this operation; may be repeated")
+    parser.add_argument("--functions", type=at_least(1), metavar="N", help="list each process's N most called")
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--stores", type=at_least(1), default=1, metavar="N", help="Raft replicas (default: 1)")
+    mode.add_argument("--check", action="store_true", help="fail if a total exceeds its budget by 5 %%")
+    mode.add_argument("--record", action="store_true", help="make the totals the new budgets")
+    parser.add_argument("--budgets", type=Path, default=BUDGETS, metavar="FILE", help="the budgets, as JSON")
+    options = parser.parse_args(argv)
+    try:
+        budgets: dict[str, float] = json.loads(options.budgets.read_text(encoding="utf-8"))
+    except (OSError, ValueError) as error:
+        parser.error(f"cannot read the budgets in {options.budgets}: {error}")
+    print(f"{'Python calls per operation':30}", *(f"{name:>8}" for name in (*PROCESSES, "total", "budget")))
+    exceeded = []
+    for operation in options.case or OPERATIONS:
+        for pace, calls in count_calls(operation, options.stores).items():
+            case = f"{operation}, {pace}"
+            shares = [sum(n for (name, _), n in calls.items() if name == process) / COUNT for process in PROCESSES]
+            total = round(sum(shares), 1)
+            budget = budgets.get(case, 0.0)
+            print(f"{case:30}", *(f"{value:8.1f}" for value in (*shares, total, budget)), flush=True)
+            if options.functions:
+                show_functions(calls, options.functions)
+            if total > budget * TOLERANCE:
+                exceeded.append(case)
+            budgets[case] = total
+    if options.record:
+        options.budgets.write_text(json.dumps(budgets, indent=2) + "\n", encoding="utf-8")
+    if options.check and exceeded:
+        print(f"Over budget: {'; '.join(exceeded)}. Find the new calls with --functions, or accept them with --record.")
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    run_script(main)
