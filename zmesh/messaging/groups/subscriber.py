@@ -653,12 +653,16 @@ class Subscriptions:
         unreported = self.unreported
         self.unreported = {}
         now = self._runtime.clock()
+        link = None
         for feed in unreported:
             if not feed.is_subscribed:
                 # Send no acknowledgement, because the publisher would treat it as a new subscription.
                 continue
             if position := feed.subscriber.take_position():
-                self._send_control(feed, POSITION, position)
+                if link is None or link.node_id != feed.node_id:
+                    link = self._links.link_to_node(feed.node_id)
+                    link.schedule_flush()
+                link.controls.append(TopicControl(POSITION, feed.topic, feed.incarnation, position))
             else:
                 self._report(feed, now)
 

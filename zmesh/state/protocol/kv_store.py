@@ -345,20 +345,16 @@ class KeyValueStore:
         return answer
 
     def _transact(self, txn: Txn) -> TxnDone | CommandRefused:
-        now = self._items.now
+        items = self._items
         succeeded = True
         for compare in txn.compares:
-            if not holds(compare, now.get(compare.key)):
+            if not holds(compare, items.now.get(compare.key)):
                 succeeded = False
                 break
         operations = txn.then if succeeded else txn.else_
         for operation in operations:
             if isinstance(operation, Put) and operation.lease and operation.lease not in self._leases:
                 return CommandRefused(CommandRefusalReason.NO_LEASE)
-        return self._carry_out(succeeded, operations)
-
-    def _carry_out(self, succeeded: bool, operations: tuple[Operation, ...]) -> TxnDone:
-        items = self._items
         revision = items.revision + 1
         room = ANSWER_BYTES
         answers: list[int | ReadResult] = []
@@ -425,7 +421,8 @@ class Lease:
 
     def answer_to(self, call: SessionCommand) -> Result | None:
         """The earlier answer to this command, or its refusal. None if the command is new."""
-        self.forget_answers(call.answered)
+        if call.answered > self.answered:
+            self.forget_answers(call.answered)
         if call.sequence < self.answered:
             return CommandRefused(CommandRefusalReason.ANSWERED)
         if call.sequence >= self.answered + WINDOW:

@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from typing import Final, NamedTuple
 
+from msgspec import Struct
+
 from zmesh.base.backoff import Backoff
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import DISK_FULL, MinorityPartition, NetworkError, Refused, StoreFull
@@ -53,7 +55,7 @@ MemberRequest = SubmitCommands | SubmitReads | RenewLeases | DescribeGroup | Man
 _Answers = asyncio.Queue[tuple[str, StrongMessage | NetworkError]]  # each with the member that was asked
 
 
-class Deadline(NamedTuple):
+class Deadline(Struct, frozen=True, gc=False):
     """When a call times out, by the clock of ``GroupRequests``. All requests of the call share it."""
 
     at: float

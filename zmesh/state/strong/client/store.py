@@ -174,7 +174,9 @@ class StrongClient(StrongStore):
         await self._acquire(self._slots, deadline)
         try:
             while True:
-                session = await self._open_session(deadline)
+                session = self._session
+                if session is None or session.is_over:
+                    session = await self._open_session(deadline)
                 if session.is_full and self._requests.remaining_s(deadline) > 0:
                     await asyncio.sleep(FULL_SESSION_S)
                     continue
@@ -226,9 +228,6 @@ class StrongClient(StrongStore):
             raise self._requests.timeout_error(is_sent=self._exists()) from None
 
     async def _open_session(self, deadline: Deadline) -> _Session:
-        session = self._session
-        if session is not None and not session.is_over:
-            return session
         await self._acquire(self._opening, deadline)
         try:
             session = self._session
