@@ -28,6 +28,7 @@ from perf.harness.servers import release_ports
 from tests.durations import read_slow_names
 from tests.selection import name_of, only_computes, tiers_of
 from zmesh.base.process.forks import direct_descriptors, locked_descriptors
+from zmesh.registry.protocol import view
 from zmesh.testing.plugin import local_mesh  # noqa: F401  # a fixture
 
 pytest_plugins = [
@@ -175,6 +176,15 @@ class _OpenResources:
             *(f"file descriptor {number} -> {target}" for number, target in sorted(self.files - before.files)),
             *(f"descriptor {number} in zmesh.base.process.forks" for number in self.registered - before.registered),
         ]
+
+
+@pytest.fixture
+def single_ring(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Membership has one ring, so a broadcast takes several hops. No cached position reaches another test."""
+    view.ring_positions.cache_clear()
+    monkeypatch.setattr(view, "RINGS", 1)
+    yield
+    view.ring_positions.cache_clear()
 
 
 @pytest.fixture(autouse=True)

@@ -25,7 +25,6 @@ from tests.support.options import (
 )
 from tests.support.real_meshes import near_size
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.registry.protocol import view
 
 pytestmark = pytest.mark.computes
 
@@ -88,11 +87,10 @@ async def test_options_of_a_message_survive(mesh, hop):
                 assert_arrived(given, message_options(message), way)
 
 
+@pytest.mark.usefixtures("single_ring")
 @simulated
 async def test_options_of_a_broadcast_survive_the_relays_of_a_tree(mesh, monkeypatch):
     near_size(monkeypatch, 1)
-    monkeypatch.setattr(view, "RINGS", 1)  # so that a broadcast takes several hops
-    monkeypatch.setattr(view, "ring_positions", view.ring_positions.__wrapped__)
     sender, *others = [await mesh.node(f"n{number}") for number in range(6)]
     await sender.register_agent(7)
     agents = [await node.register_agent() for node in others]

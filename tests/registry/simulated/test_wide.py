@@ -11,7 +11,6 @@ from tests.support.real_meshes import node_of
 from zmesh import Agent, AgentMessage, AgentNetwork, Receipt
 from zmesh.base.config import PRESETS, MembershipSettings, Preset
 from zmesh.messaging.groups.interests.connections import FEW_MEMBERS
-from zmesh.registry.protocol import view
 from zmesh.testing import GroupsSnapshot, Place, Simulation, direct, inspect_node
 
 NODES = 12
@@ -127,12 +126,11 @@ async def join(mesh: Mesh, number: int, *, client: bool = False) -> None:
     await mesh.complete()
 
 
+@pytest.mark.usefixtures("single_ring")
 def test_trees_are_built_for_the_first_broadcast_which_all_members_get_and_no_later_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(PRESETS, "lan", Preset(membership=MembershipSettings(near_size=1)))
-    monkeypatch.setattr(view, "RINGS", 1)  # so that a broadcast takes several hops
-    monkeypatch.setattr(view, "ring_positions", view.ring_positions.__wrapped__)
 
     async def director(simulation: Simulation) -> None:
         mesh = Mesh(simulation, 6)
