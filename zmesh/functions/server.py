@@ -90,6 +90,7 @@ class FunctionServer:
         register_source(function, self.name)
         self.raises = options.raises
         self._max_bytes = runtime.max_message_bytes
+        self.network = network
         self.new_context = partial(signature.context_class, network)
         self.history = runtime.history.series(self.name, "calls")
         self._clock = runtime.clock

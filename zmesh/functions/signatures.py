@@ -343,13 +343,13 @@ def _serializable_members(hint: Any, names: Mapping[str, Any]) -> Any:
     return hint if members in ([], [type(None)]) else typing.Union[*members]
 
 
-def context_parameter(function: Callable[..., Any]) -> str | None:
-    """The name of the function's first parameter, if that is a ``Context``."""
+def context_parameter(function: Callable[..., Any]) -> tuple[str, type] | tuple[None, None]:
+    """The name of the function's first parameter and the class ``Context``, if the parameter is one."""
     with suppress(UsageError, TypeError, ValueError):
         first, *_ = declared_signature(function).parameters.values()
-        if _is_context(_hint(first.annotation, list(_layers(function))[-1], "", first.name)):
-            return first.name
-    return None
+        if _is_context(hint := _hint(first.annotation, list(_layers(function))[-1], "", first.name)):
+            return first.name, _context_class(hint)
+    return None, None
 
 
 def declared_signature(function: Callable[..., Any]) -> inspect.Signature:

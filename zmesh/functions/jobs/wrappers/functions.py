@@ -50,14 +50,14 @@ def as_step(function: Any, /) -> Any:
             "@zmesh.as_step below the framework's decorator"
         )
     name = function.__name__
-    hidden = context_parameter(function)
+    hidden, context_class = context_parameter(function)
 
     @wraps(function, updated=())
     async def wrapper(*args: Any, **kwargs: Any) -> Any:
         caller = calling_job(name)
         if caller is not None:
             job, scope = caller
-            args = (scope.attempt.context.server.new_context(job), *args) if hidden else args
+            args = (context_class(scope.attempt.context.server.network, job), *args) if context_class else args
             return await job.step(Step(function, args, kwargs, name, is_wrapped=True))
         if hidden:
             raise UsageError(f"{name} takes a zmesh.Context, so only a job can call it: start its caller with spawn")
