@@ -38,7 +38,10 @@ async def crawl(context: zmesh.Context, words: list[str]) -> None:
 SCRIPT = f"""#!{sys.executable}
 import sys
 from zmesh.tools.start import zmesh_node
-sys.addaudithook(lambda event, args: event == "import" and args[0] == "zmesh.tools.node" and print("load", flush=True))
+def note_load(event, args):
+    if event == "exec" and args[0].co_filename.endswith("tools/node.py"):
+        print("load", flush=True)
+sys.addaudithook(note_load)
 sys.exit(zmesh_node())
 """
 PROBE = """

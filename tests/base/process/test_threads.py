@@ -62,7 +62,10 @@ def without_docstrings(path):
 def test_no_part_of_a_node_relies_on_a_pool():
     root = Path(zmesh.__file__).parent
     programs = ("gateway", "testing", "tools")  # their main thread outlives them
-    pools = re.compile(r"asyncio\.to_thread\((?!\.\.\.)|\.run_in_executor\(|PoolExecutor\(|await .*\.getaddrinfo\(")
+    # The hooks of a job only pass on the calls that its own code makes.
+    pools = re.compile(
+        r"asyncio\.to_thread\((?!\.\.\.)|(?<!hooks)\.run_in_executor\(|PoolExecutor\(|await .*\.getaddrinfo\("
+    )
     files = [
         path for path in (*root.rglob("*.py"), *root.glob("patterns/*.py")) if path != root / "base/process/threads.py"
     ]
