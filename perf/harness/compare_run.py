@@ -151,7 +151,7 @@ class Records:
     def describe(self, packages: Iterable[str]) -> None:
         """Record the machine and the versions, and discard earlier results if either has changed."""
         machine, before = _machine(), self.report["versions"]
-        now = before | _versions(packages)
+        now = before | installed_versions(packages)
         is_same = machine == self.report["machine"] and all(now[name] == before[name] for name in before)
         self.report = {"machine": machine, "versions": now, "cases": self.report["cases"] if is_same else {}}
 
@@ -190,7 +190,7 @@ def _machine() -> str:
     return f"{os.cpu_count()} cores ({processor}), Linux {platform.release().split('-')[0]}"
 
 
-def _versions(packages: Iterable[str]) -> dict[str, str]:
+def installed_versions(packages: Iterable[str]) -> dict[str, str]:
     ours = {
         "Python": platform.python_version(),
         "zmesh": zmesh.__version__,

@@ -120,7 +120,7 @@ def test_only_delivered_messages_are_counted(monkeypatch: pytest.MonkeyPatch, re
 
 def test_cases_stay_until_the_versions_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     versions = {"nats-py": "2"}
-    monkeypatch.setattr(compare_run, "_versions", lambda _packages: versions)
+    monkeypatch.setattr(compare_run, "installed_versions", lambda _packages: versions)
     monkeypatch.setattr(compare_run, "_busy_percent", lambda: 0)
     for case in ("one-way/64", "one-way/1024"):
         records = Records(tmp_path / "record.json")
