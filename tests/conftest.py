@@ -37,6 +37,7 @@ pytest_plugins = [
     "tests.support.namespaces",
     "tests.support.routers",
     "tests.support.strangers",
+    "tests.support.wakes",
 ]
 
 GRACE_S = 5.0

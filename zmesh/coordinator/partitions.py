@@ -13,6 +13,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.model import MeshStatus, MissingNode, NodeStatus
+from zmesh.base.process.timers import TimerGroup
 from zmesh.base.records import MemberEvent, MemberEventKind
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.event_stream import EventStream
@@ -117,7 +118,7 @@ class Partitions:
         self._changes: EventStream[MeshStatus] = EventStream()
         self._healed_at = 0.0
         self.status = MeshStatus()
-        runtime.timers.add(self._update_status, CHECK_INTERVAL_S)
+        runtime.timers.add(self._update_status, CHECK_INTERVAL_S, TimerGroup.STATE)
 
     def watch(self) -> AsyncIterator[MeshStatus]:
         """Yield the status now, and then each new one."""

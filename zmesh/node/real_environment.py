@@ -39,7 +39,7 @@ from zmesh.base.process.memory import keep_freed_memory
 from zmesh.base.process.open_files import is_caused_by_file_limit, raise_file_limit
 from zmesh.base.process.portability import try_lock
 from zmesh.base.process.threads import in_thread
-from zmesh.base.process.timers import Timers, earliest
+from zmesh.base.process.timers import TimerGroup, Timers, earliest
 from zmesh.base.records import AuthorityPart, NodeRecord, RelayPart, VoterPreference
 from zmesh.base.version import __version__
 from zmesh.errors import AddressInUse, ConfigurationError, InvitationError, KeystoreError, NetworkError
@@ -318,7 +318,7 @@ class OpenZmqEnvironment:
             timers.set_slowdown(self.control.slowdown)
             return timers.next_idle_check(now)
 
-        timers.add(count_tick)
+        timers.add(count_tick, groups=TimerGroup.RARE)
         self._plane_state.idle_interval_s = timers.idle_interval_s
         self._plane_state.idle_check_at = timers.next_idle_check(time.monotonic())
         self.control.start(self._bound, record)

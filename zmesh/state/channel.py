@@ -17,6 +17,7 @@ from typing import Final
 
 from zmesh.base.limits import FRAME_BYTES, INLINE_BYTES
 from zmesh.base.model import MessagePriority
+from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import Link
@@ -94,7 +95,7 @@ class Channel:
         self._queues: dict[str, _StateQueue] = {}
         self._receivers: dict[int, Callable[[str, bytes], None]] = {}
         dispatcher.register(self.receive, Kind.STATE)
-        runtime.timers.add(self._tick)
+        runtime.timers.add(self._tick, groups=TimerGroup.RARE)
 
     def listen(self, service: Service, receive: Callable[[str, bytes], None]) -> None:
         """Call ``receive`` with the sender and payload of each message. It may raise ``ProtocolViolation``."""
@@ -106,6 +107,7 @@ class Channel:
         A small urgent message overtakes queued messages, except within the same nonzero ``stream``. Raft messages soon
         become stale, so they are dropped while the link is reconnecting.
         """
+        self._runtime.timers.wake(TimerGroup.STATE)
         queue = self._queue_to(node_id)
         data = bytes((service,)) + payload
         is_raft = service is Service.RAFT or service is Service.MEMBERS

@@ -18,6 +18,7 @@ from zmesh.base.model import (
     check_state_key,
     check_timeout,
 )
+from zmesh.base.process.timers import TimerGroup
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, Refused, UsageError
 from zmesh.messaging.links.data_plane import DataPlane
@@ -502,7 +503,7 @@ class StateHost:
         """Start the weak store and the Raft store. Both resume from any state saved on this node's disk."""
         self.weak.start()
         self.strong.start()
-        self._runtime.timers.add(self.strong.handle_timeout)
+        self._runtime.timers.add(self.strong.handle_timeout, groups=TimerGroup.STATE)
 
     async def step_down(self) -> None:
         """Hand this node's replicas over to other nodes. This node can still read and write the shared state."""

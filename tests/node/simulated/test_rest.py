@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from math import inf
 
 import pytest
 
 import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import link_of
-from zmesh.base.process.timers import IDLE_INTERVAL_S, TICK_S, Timers
+from tests.support.wakes import VerifiedTimers
+from zmesh.base.process.timers import IDLE_INTERVAL_S, TICK_S, TimerGroup, Timers
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
 from zmesh.transport.interfaces import PeerAddress
 
@@ -139,3 +141,48 @@ async def test_with_slow_timings_ticks_grow_while_the_loop_lags(
         called_at = await calls.get()
     assert await calls.get() - called_at == pytest.approx(tick_s, abs=0.005)
     timers.close()
+
+
+@simulated
+async def test_an_event_wakes_its_group_at_once_and_other_checks_at_the_next_idle_check(mesh: SimulatedMesh) -> None:
+    loop = asyncio.get_running_loop()
+    timers = Timers(loop, loop.time, lambda name, error: None)
+    calls: list[str] = []
+    timers.add(lambda now: calls.append("topics") or inf, groups=TimerGroup.TOPICS)
+    timers.add(lambda now: calls.append("state") or inf, groups=TimerGroup.STATE)
+    timers.start()
+    await asyncio.sleep(IDLE_INTERVAL_S / 2)
+    for _ in range(2):
+        calls.clear()
+        timers.wake(TimerGroup.TOPICS)
+        await asyncio.sleep(2 * TICK_S)
+        assert calls == ["topics"]
+        await asyncio.sleep(3 * IDLE_INTERVAL_S)
+        assert calls == ["topics", "topics", "state"]
+    timers.close()
+
+
+@pytest.mark.parametrize("has_deadline", [False, True])
+@simulated
+async def test_the_simulator_reports_work_of_a_check_that_was_not_woken(
+    mesh: SimulatedMesh, has_deadline: bool
+) -> None:
+    loop = asyncio.get_running_loop()
+    errors: list[Exception] = []
+    timers = VerifiedTimers(loop, loop.time, lambda name, error: errors.append(error))
+    work: list[float] = []
+
+    def check(now: float) -> float:
+        if work and not has_deadline:
+            loop.call_soon(work.clear)
+        return now + 0.1 if work and has_deadline else inf
+
+    timers.add(check, groups=TimerGroup.STATE)
+    timers.start()
+    await asyncio.sleep(0.1)
+    work.append(1.0)
+    timers.wake(TimerGroup.MESSAGES)
+    await asyncio.sleep(0.1)
+    timers.close()
+    (error,) = errors
+    assert "was not woken" in str(error)

@@ -30,9 +30,20 @@ def earliest(*times: float | None) -> float:
     return min((at for at in times if at is not None), default=inf)
 
 
+class TimerGroup:
+    """The kinds of events that wake checks, as bits. They are plain integers, because ``enum.Flag`` is slow."""
+
+    MESSAGES: Final = 1  # any frame, and any delivery to a mailbox
+    TOPICS: Final = 2  # a publication, or a control message about topics
+    STATE: Final = 4  # an operation or a message of shared state
+    RARE: Final = 8  # all other events, such as a change of members, connections or the policy
+    ALL: Final = MESSAGES | TOPICS | STATE | RARE
+
+
 @dataclass(slots=True)
 class _Schedule:
     spacing_s: float
+    groups: int
     due: float = -inf
     not_before: float = -inf
 
@@ -42,7 +53,8 @@ class Timers:
 
     A part of the node adds a *check*: a function that does whatever is due, and returns when to call it again. Any
     event that may create a new deadline calls ``wake``: a received frame, a membership change, a call of the program.
-    Then every check is called once more within a tick, so the event need not know whose deadlines it has changed.
+    A rare event wakes every check, so it need not know whose deadlines it has changed. A frequent event wakes only
+    its ``TimerGroup``. The other checks follow at the next idle check, so a forgotten wake delays work but loses none.
 
     Some conditions cause no event, such as a full disk. Their checks return ``next_idle_check``, so that they all share
     one wake-up per idle interval.
@@ -57,7 +69,7 @@ class Timers:
     ) -> None:
         """``failed`` gets the name and the error of a check that has raised. That check is called again."""
         self.idle_interval_s = idle_interval_s
-        self.is_awake = True  # hot paths read it to save the call of ``wake``
+        self.woken = TimerGroup.ALL  # since the last firing. Hot paths read it to save the call of ``wake``
         self.on_fire: list[Callable[[float, float], None]] = []  # called first, with the time and how late that is
         self._tick_s = TICK_S
         self._slowdown = 1.0
@@ -68,16 +80,17 @@ class Timers:
         self._checks: dict[TimerCheck, _Schedule] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._fires_at = -inf  # also before the start, after the end and while it fires: then no timer is set
+        self._wake_all_at = inf  # set while some checks have not been woken for an event
         self._began_at = clock()
         self._is_closed = False
 
-    def add(self, check: TimerCheck, spacing_s: float = 0.0) -> None:
-        """Call ``check`` soon, then at the times that it returns, and after each ``wake``.
+    def add(self, check: TimerCheck, spacing_s: float = 0.0, groups: int = TimerGroup.ALL) -> None:
+        """Call ``check`` soon, then at the times that it returns, and after each ``wake`` of one of ``groups``.
 
         ``spacing_s`` is the minimum time between two calls, unless the check itself returns an earlier future time.
         Returning ``now`` means after ``spacing_s``.
         """
-        self._checks[check] = _Schedule(spacing_s)
+        self._checks[check] = _Schedule(spacing_s, groups)
         self.wake()
 
     def remove(self, check: TimerCheck) -> None:
@@ -93,25 +106,25 @@ class Timers:
         """The factor for the intervals of polling that nobody waits for. Rare heartbeats and overload raise it."""
         return self.idle_interval_s / IDLE_INTERVAL_S * self._slowdown
 
-    def wake(self) -> None:
-        """Call all checks within a tick, or as soon as their spacing allows, because something has happened."""
-        if not self.is_awake:
-            self.is_awake = True
+    def wake(self, groups: int = TimerGroup.ALL) -> None:
+        """Call the checks of ``groups`` within a tick, or as soon as their spacing allows."""
+        if not self.woken:
             self._fire_by(self._clock() + self._tick_s)
+        self.woken |= groups
 
     def wake_event(self) -> asyncio.Event:
-        """An event that is set after each ``wake``, for a task that has nothing to do until something happens."""
+        """An event that is set after each rare event, for a task that has nothing to do until something happens."""
         event = asyncio.Event()
 
         def notify(_now: float) -> float:
             event.set()
             return inf
 
-        self.add(notify)
+        self.add(notify, groups=TimerGroup.RARE)
         return event
 
     async def until(self, condition: Callable[[], bool], spacing_s: float) -> None:
-        """Wait for a condition that only becomes true with a ``wake``. It is tested at most once per ``spacing_s``."""
+        """Wait for a condition of shared state. It is tested after a ``wake``, at most once per ``spacing_s``."""
         is_met = asyncio.Event()
 
         def check(_now: float) -> float:
@@ -121,7 +134,7 @@ class Timers:
 
         while not condition():
             is_met.clear()
-            self.add(check, spacing_s)
+            self.add(check, spacing_s, TimerGroup.STATE)
             try:
                 await is_met.wait()
             finally:
@@ -162,21 +175,29 @@ class Timers:
         self._adjust_tick(late_s)
         for callback in self.on_fire:
             callback(now, late_s)
-        was_awake = self.is_awake
-        self.is_awake = False
-        first = inf
+        woken = TimerGroup.ALL if now >= self._wake_all_at else self.woken
+        self.woken = 0
+        if woken == TimerGroup.ALL:
+            self._wake_all_at = inf
+        elif woken and self._wake_all_at == inf:
+            self._wake_all_at = self.next_idle_check(now)
+        first = self._wake_all_at
         for check, schedule in list(self._checks.items()):
-            if was_awake:
+            if woken & schedule.groups:
                 schedule.due = min(schedule.due, schedule.not_before)
             if schedule.due <= now and check in self._checks:
                 schedule.not_before = now + schedule.spacing_s
-                due = self._call(check, now)
+                try:
+                    due = check(now)
+                except Exception as error:  # noqa: BLE001 - the other parts still need their checks
+                    self._failed(getattr(check, "__qualname__", "check"), error)
+                    due = now
                 schedule.due = due if due > now else schedule.not_before
             first = min(first, schedule.due)
         if not self._is_closed:
             self._fires_at = inf
             next_tick = now + self._tick_s
-            self._fire_by(next_tick if self.is_awake else max(next_tick, first + TIMER_STEP_S))
+            self._fire_by(next_tick if self.woken else max(next_tick, first + TIMER_STEP_S))
 
     def _adjust_tick(self, late_s: float) -> None:
         """With a long idle interval, many nodes may share the loop. While it lags, most iterations run no checks.
@@ -187,10 +208,3 @@ class Timers:
         self._last_late_s = late_s
         longest_s = (self.idle_interval_s - IDLE_INTERVAL_S) / 2
         self._tick_s = max(TICK_S * self._slowdown, min(LAGS_PER_TICK * lag_s, longest_s))
-
-    def _call(self, check: TimerCheck, now: float) -> float:
-        try:
-            return check(now)
-        except Exception as error:  # noqa: BLE001 - the other parts still need their checks
-            self._failed(getattr(check, "__qualname__", "check"), error)
-            return now

@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
+from math import inf
 from typing import Final, NamedTuple
 
 from msgspec import Struct
@@ -364,6 +365,10 @@ class BroadcastTrees:
             self._add(now, node_id, is_greeting=True)
 
     # -- time ----------------------------------------------------------------------------------------------------------
+
+    def tick_if_on(self, now: float) -> float:
+        """While the trees are in use, any frame may acknowledge broadcasts, or give a neighbour room."""
+        return self.tick(now) if self.is_on else inf
 
     def tick(self, now: float) -> float:
         """Handle timeouts, and replace neighbours that have failed. Returns when to call this again."""

@@ -23,6 +23,7 @@ from msgspec.structs import replace
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import ATTACHMENT_BYTES, GROUP_NAME_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
 from zmesh.base.model import Encoding, MessagePriority, MessageState, MessageType, MissedMessages
+from zmesh.base.process.timers import TimerGroup
 from zmesh.base.records import MAX_QUEUES, NodeRecord
 from zmesh.base.wildcards import is_pattern, mqtt_hint, name_error
 from zmesh.errors import MessageTooLarge, NetworkError, UsageError
@@ -226,9 +227,10 @@ class Groups:
         # This becomes true once the node's first publication has finished waiting for the peers to subscribe.
         self._has_begun = False
         plane.dispatcher.register_topic_controls(self._receive_controls)
-        runtime.timers.add(self.publisher.tick, CHECK_INTERVAL_S)
-        runtime.timers.add(self.subscriptions.tick, CHECK_INTERVAL_S)
-        runtime.timers.add(self.trees.tick)
+        runtime.timers.add(self.publisher.tick, CHECK_INTERVAL_S, TimerGroup.TOPICS)
+        runtime.timers.add(self.subscriptions.tick, CHECK_INTERVAL_S, TimerGroup.TOPICS)
+        runtime.timers.add(self.trees.tick, groups=TimerGroup.RARE)
+        runtime.timers.add(self.trees.tick_if_on)
         plane.message_reports.topics.append(self._report_of)
         links.on_connected.append(self.subscriptions.reconnected)
         links.on_renewed += self.subscriptions.renew, self.trees.greet_again

@@ -9,6 +9,7 @@ from typing import Final, Protocol
 from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.process.timers import TimerGroup
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
@@ -140,7 +141,7 @@ class SlowConsumers:
         source = credit.source
         if consumer not in self._holding:
             self._holding[consumer] = None
-            self._runtime.timers.wake()
+            self._runtime.timers.wake(TimerGroup.TOPICS)
             consumer.progress_at = self._runtime.clock()
         credit.size += size
         consumer.held_bytes += size

@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import matches
 from zmesh.errors import ProtocolViolation
 from zmesh.messaging.groups.conflating_subscriber import ConflatingSubscribers
@@ -466,7 +467,7 @@ class Subscriptions:
             self._apply(feed, subscriber.receive_urgent(now, frame.first, count, size, published, record_group.after))
         else:
             self._apply(feed, subscriber.receive(now, frame.first, count, size, published))
-        self._runtime.timers.wake()
+        self._runtime.timers.wake(TimerGroup.TOPICS)
         self._report(feed, now)
 
     def _receive_large(self, node_id: str, control: LargeRepair, body: bytes | None) -> None:

@@ -26,6 +26,7 @@ from zmesh.base.limits import (
     WIRE_VERSION,
 )
 from zmesh.base.model import Encoding, MessageType
+from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
@@ -169,7 +170,7 @@ class TopicFlusher:
             batch = FlushBatch(self._runtime, self._links)
             due = [topic for topic in due if not topic.flush_into(batch)]
             batch.send()
-            self._runtime.timers.wake()
+            self._runtime.timers.wake(TimerGroup.TOPICS)
         return due
 
 
@@ -518,7 +519,7 @@ class PublishedTopic(SendQueue):
             if parts.observers.feeds:
                 parts.observers.offer(group, first, count, data)
         parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
-        runtime.timers.wake()
+        runtime.timers.wake(TimerGroup.TOPICS)
         if isinstance(data, LargeFrame):
             self._send_large(data)
             return frame
@@ -610,7 +611,7 @@ class PublishedTopic(SendQueue):
         """Send control messages and retransmissions to subscribers. ``priority`` applies to the retransmissions."""
         if self not in self._parts.behind:
             self._parts.behind[self] = 0.0
-            self._runtime.timers.wake()
+            self._runtime.timers.wake(TimerGroup.TOPICS)
         for effect in effects:
             link = self._parts.links.link_to_node(effect.node_id)
             if isinstance(effect, SubscriberLagging):

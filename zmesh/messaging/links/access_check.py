@@ -12,6 +12,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final, NamedTuple
 
+from zmesh.base.process.timers import TimerGroup
 from zmesh.messaging.losses import Undeliverable
 from zmesh.messaging.mailboxes.batches import CreditWindow
 from zmesh.messaging.mailboxes.mailbox import UNKNOWN_S
@@ -55,7 +56,7 @@ class MessageAccessCheck:
         self._undeliverable = undeliverable
         self._deliver = deliver
         self._waiting: dict[tuple[str, int, int], deque[_WaitingRecords]] = {}
-        runtime.timers.add(self._check_waiting)
+        runtime.timers.add(self._check_waiting, groups=TimerGroup.RARE)
 
     def check(
         self,
@@ -74,6 +75,7 @@ class MessageAccessCheck:
         waiting = self._waiting.get(key)
         verdict = self._verdict(outbox, record_group) if waiting is None else None
         if verdict is None:
+            self._runtime.timers.wake()
             until = self._runtime.clock() + self._runtime.with_min_wait(UNKNOWN_S)
             self._waiting.setdefault(key, deque()).append(
                 _WaitingRecords(until, outbox, record_group, first, timestamp, credit_bytes, credit_window, [])

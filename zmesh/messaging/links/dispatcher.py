@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import NetworkError, PeerLost, Refused
 from zmesh.messaging.links.access_check import ABOUT_REQUESTS, MessageAccessCheck
 from zmesh.messaging.links.receipts import DeliveryStatus
@@ -50,6 +51,8 @@ REQUEST = Kind.REQUEST
 STREAM = Kind.STREAM
 QUEUED = Kind.QUEUED
 INTERLEAVED = Kind.INTERLEAVED
+# These frequent records of components wake only one group of checks. Other kinds wake all of them.
+WOKEN_BY_KIND = {Kind.STATE: TimerGroup.STATE, Kind.ITEM: TimerGroup.MESSAGES, Kind.UNICAST: TimerGroup.TOPICS}
 
 # This callback handles a group of records, and returns how many are still in progress. The ``int`` argument is the
 # credit per record, in bytes. When a record finishes later, its credit must be released to the ``CreditWindow``.
@@ -119,6 +122,7 @@ class RecordDispatcher:
                 held = self._access_check.follow(outbox, record_group, first, timestamp, credit_bytes, credit_window)
                 if held:
                     return held
+            self._runtime.timers.wake(WOKEN_BY_KIND.get(kind, TimerGroup.ALL))
             return self._receivers_by_kind[kind](outbox, record_group, credit_bytes, credit_window)
         if (
             outbox.origin.node_id,
@@ -202,6 +206,7 @@ class RecordDispatcher:
     def deliver_topic_controls(self, node_id: str, controls: list[TopicControl], repairs: list[bytes]) -> None:
         """Dispatch a peer's topic control messages and its retransmitted frames (``repairs``)."""
         if self._topic_controls is not None:
+            self._runtime.timers.wake(TimerGroup.TOPICS)
             self._topic_controls(node_id, controls, repairs)
 
     def deliver_control(self, outbox: Outbox, control: ControlMessage) -> None:

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 
 from zmesh.base.limits import FRAME_BYTES, INITIAL_CREDIT_BYTES, WIRE_VERSION
 from zmesh.base.model import MessagePriority
-from zmesh.base.process.timers import earliest
+from zmesh.base.process.timers import TimerGroup, earliest
 from zmesh.errors import NetworkError, ProtocolViolation
 from zmesh.messaging.links.answers import AnswerSender
 from zmesh.messaging.links.connection import LinkConnection
@@ -271,8 +271,8 @@ class Link(FrameOutbox):
     def commit_frame(self, count: int, size: int, parts: tuple[bytes | memoryview, ...]) -> None:
         if self.is_resting:
             self._table.wake(self.node_id)
-        elif not self._timers.is_awake:
-            self._timers.wake()
+        elif not self._timers.woken & TimerGroup.MESSAGES:
+            self._timers.wake(TimerGroup.MESSAGES)
         is_sent = False
         try:
             is_sent = self.transport.send(parts)

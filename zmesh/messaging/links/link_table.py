@@ -13,6 +13,7 @@ from msgspec import Struct
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import INITIAL_CREDIT_BYTES, MAX_PART_BYTES
+from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.links.answers import ACK_TICK_S
 from zmesh.messaging.links.dispatcher import RecordDispatcher
@@ -186,8 +187,8 @@ class LinkTable:
         caller should then read the remaining frames before it lets those tasks run. The remaining frames may grant more
         credit, so the tasks can send more before they block again.
         """
-        if not self._timers.is_awake:
-            self._timers.wake()
+        if not self._timers.woken & TimerGroup.MESSAGES:
+            self._timers.wake(TimerGroup.MESSAGES)
         frame = decode_frame(data)
         size = len(data) if attachment is None else len(data) + len(attachment)
         statistics = self.statistics
@@ -298,7 +299,7 @@ class LinkTable:
         if link is not None:
             link.is_resting = False
             self._awake[link] = self._busy[link] = None
-        self._timers.wake()
+        self._timers.wake(TimerGroup.MESSAGES)
         if node_id not in self._addresses:
             self._finder.want(node_id)
 

@@ -11,6 +11,7 @@ from msgspec import Struct
 
 from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES
 from zmesh.base.model import MessagePriority
+from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import MessageFailed, NetworkError
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.receipts import check_refused
@@ -56,7 +57,7 @@ class LocalOutbox(Outbox):
         self._accounts: dict[int, _Account] = {}  # of the agents that hold credit
         self._waiting_for: Counter[int | None] = Counter()  # senders, by the agent that they send to
         self._receipts = AckWaiters(runtime.loop)
-        runtime.timers.add(self._handle_timeout)
+        runtime.timers.add(self._handle_timeout, groups=TimerGroup.RARE)
 
     def flush_soonest(self) -> None:
         """Deliver in the next tick of the loop: a handler must not run inside its sender's call."""
@@ -73,8 +74,8 @@ class LocalOutbox(Outbox):
 
     def _dispatch(self) -> None:
         self._flush_scheduled = False
-        if not self._runtime.timers.is_awake:
-            self._runtime.timers.wake()
+        if not self._runtime.timers.woken & TimerGroup.MESSAGES:
+            self._runtime.timers.wake(TimerGroup.MESSAGES)
         record_groups = self.take_record_groups()
         number = self._dispatched
         timestamp = self._runtime.wall_ms()

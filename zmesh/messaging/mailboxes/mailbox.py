@@ -20,7 +20,7 @@ from typing import Any, Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import Overflow
-from zmesh.base.process.timers import Timers
+from zmesh.base.process.timers import TimerGroup, Timers
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
 from zmesh.messaging.job_work import JOB_WORK, JobWork
@@ -197,8 +197,8 @@ class Mailbox:
             self.filter_batch(batch)
             if not batch.left:
                 return 0
-        if not self._timers.is_awake:
-            self._timers.wake()
+        if not self._timers.woken & TimerGroup.MESSAGES:
+            self._timers.wake(TimerGroup.MESSAGES)
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
         if self._handler is None or self._batches.length > 0 or self._is_saturated:
@@ -813,7 +813,7 @@ class RunningHandlers:
 
     def wake_at(self, deadline: float) -> None:
         self.earliest_deadline = deadline
-        self.timers.wake()
+        self.timers.wake(TimerGroup.MESSAGES)
 
     def _index_all(self) -> None:
         for work in self.unindexed:
@@ -968,7 +968,7 @@ class RunningHandlers:
         stream_state.progress_at = self.clock() + stream_state.interval_s
         self.watched[work.message._origin, work.message._number] = work
         self._earliest_progress = min(self._earliest_progress, stream_state.progress_at)
-        self.timers.wake()
+        self.timers.wake(TimerGroup.MESSAGES)
 
     def handle_timeout(self, now: float) -> float:
         """Cancel the handlers whose deadline has passed, and send keepalives. Returns the next deadline."""
@@ -1032,7 +1032,7 @@ class Mailboxes(dict[int, Mailbox]):
         self._undecided: dict[tuple[str, int], None] | None = None
         self._sweep_at = 0.0
         self._stuck_agents: dict[int, None] = {}
-        runtime.timers.add(self._apply_policy)
+        runtime.timers.add(self._apply_policy, groups=TimerGroup.RARE)
         runtime.timers.add(self._sweep)
 
     def _sweep(self, now: float) -> float:

@@ -14,6 +14,7 @@ import msgspec
 
 from zmesh.base.model import Capability, Choice
 from zmesh.base.process.tasks import cancel_and_wait
+from zmesh.base.process.timers import TimerGroup
 from zmesh.base.public import exported_from
 from zmesh.errors import NetworkError, UnknownAgent, UsageError
 from zmesh.messaging.links.link_table import LinkTable
@@ -149,8 +150,8 @@ class Router:
             candidates = self._punctual(pool, candidates)
             if choice == Choice.STICKY and any(tried.node_id in self.slow_peers.nodes for tried in excluding):
                 choice = Choice.LEAST_OUTSTANDING
-        if not self._timers.is_awake:
-            self._timers.wake()
+        if not self._timers.woken & TimerGroup.MESSAGES:
+            self._timers.wake(TimerGroup.MESSAGES)
         if choice in LOAD_AWARE:
             self._catch_up(choice)
         is_usual = capability.key == "" and capability.choice in UNKEYED
@@ -184,8 +185,8 @@ class Router:
         self, queue: tuple[str, str], from_agent: int, excluding: Collection[Destination] = ()
     ) -> Destination:
         """The least busy member of a queue (group, name), except the publisher. Raises ``UnknownAgent``."""
-        if not self._timers.is_awake:
-            self._timers.wake()
+        if not self._timers.woken & TimerGroup.MESSAGES:
+            self._timers.wake(TimerGroup.MESSAGES)
         if self._sending:
             self.settle()
         pool = self._pools.get(queue) or self._pool(queue)

@@ -15,6 +15,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from zmesh.base.model import Capability, Choice, NodeStatus
+from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import NetworkError, RequestTimeout, UnknownAgent
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import Outbox
@@ -115,7 +116,7 @@ class SlotRequester:
         self._numbers = count()
         self._rotation = count()  # so that idle agents get requests in turn
         plane.dispatcher.register_control(SlotGrant, self._receive_grant)
-        plane.runtime.timers.add(self._handle_timeout)
+        plane.runtime.timers.add(self._handle_timeout, groups=TimerGroup.RARE)
 
     async def wait(
         self, to: Capability, from_agent: int, priority: int, timeout_s: float, excluding: Collection[Destination] = ()

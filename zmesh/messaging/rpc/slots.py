@@ -166,7 +166,7 @@ class SlotServer:
         self._runtime = plane.runtime
         self._slots: dict[int, Slots] = {}
         plane.dispatcher.register_control(SlotRequest, self._receive_request)
-        plane.runtime.timers.add(self._expire)
+        plane.runtime.timers.add(self._expire, RESERVATION_S / 2)  # a reservation gets no sooner deadline
 
     def add(self, agent_id: int, slots: Slots) -> None:
         """The agent's metadata must have ``CONCURRENCY_KEY``."""

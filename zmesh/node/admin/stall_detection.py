@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind, Shortage, lateness_cause
+from zmesh.base.process.timers import TimerGroup
 from zmesh.base.records import replica_warning
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
 from zmesh.messaging.groups.subscriber import Subscriptions, TopicFeed
@@ -58,8 +59,8 @@ class StallDetector:
         self._agents = AgentWatch(runtime, plane.mailboxes, registry)
         for check in (self._links.check, self._feeds.check, self._agents.check):
             runtime.timers.add(check, CHECK_INTERVAL_S)
-        runtime.timers.add(self._loop.check)
-        runtime.timers.add(self._check_discovery, CHECK_INTERVAL_S / 2)
+        runtime.timers.add(self._loop.check, groups=TimerGroup.RARE)
+        runtime.timers.add(self._check_discovery, CHECK_INTERVAL_S / 2, TimerGroup.RARE)
         runtime.timers.on_fire.append(self._loop.record_delay)
 
     def _check_discovery(self, now: float) -> float:
@@ -246,6 +247,7 @@ class LoopWatch:
         # Under a heavy overload, the loop also waits for the GIL while the thread that holds it waits for a CPU.
         if late_s > MIN_BLOCK_S and not self._control.shortage() & Shortage.CPU:
             self._blocks.append((now, late_s))
+            self._runtime.timers.wake()
 
     def check(self, now: float) -> float:
         """Only a due timer can be late. So after a block this checks often, else once per idle interval."""

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks
-from zmesh.base.process.timers import Timers, earliest
+from zmesh.base.process.timers import TimerGroup, Timers, earliest
 from zmesh.base.records import StrongPart
 from zmesh.errors import NetworkError
 from zmesh.registry.initial_sync import InitialSync
@@ -231,13 +231,13 @@ class StrongService:
     def _check(self, txn: Txn) -> None:
         """Raises ``Refused``. Every node reads where shared state is placed, so that does not count as a use."""
         self._access_check.check(txn)
-        self._timers.wake()
+        self._timers.wake(TimerGroup.STATE)
         self._is_used = self._is_used or any(need != PLACING for need in needs_of(txn))
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def _send(self, node_id: str, message: StrongMessage) -> None:
-        self._timers.wake()
+        self._timers.wake(TimerGroup.STATE)
         if node_id == self._own and isinstance(message, QUEUED):
             self._receive(node_id, message)  # these are only queued: nobody is called back in this tick of the loop
         elif node_id == self._own:

@@ -12,7 +12,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import LoopThread, outcome
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
-from zmesh.base.process.timers import TimerCheck, Timers
+from zmesh.base.process.timers import TimerCheck, TimerGroup, Timers
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError, MinorityPartition, NetworkError, NotJoined, UsageError
 from zmesh.registry.registry import Registry
@@ -195,7 +195,7 @@ class WeakStore:
         self._apply_rights()
         self.replicator.update_placement(force=True)
         for check, spacing_s in self._periodic_checks():
-            self._timers.add(check, spacing_s)
+            self._timers.add(check, spacing_s, TimerGroup.STATE)
         early = self._early
         self._early = []
         for node_id, payload in early:
