@@ -33,6 +33,8 @@ class VerifiedTimers(Timers):
         name = getattr(check, "__qualname__", "check")
         if groups == TimerGroup.ALL or name.startswith(NOT_VERIFIED):
             return
+        if name in ALWAYS_HAS_DEADLINE and now >= self._wake_all_at:
+            return  # the firing calls it anyway, and a second call would make it ask for a third
         before = self._effects()
         wanted = check(now)
         if self._effects() != before:
