@@ -6,6 +6,7 @@ Three nodes run in separate processes, with default settings and Unix sockets. A
 and is acknowledged when two nodes have fsynced it. Set TMPDIR to measure another disk.
 
 - ``strong-writes/64``, ``strong-reads/64``: linearizable operations per second, with 64 concurrent clients.
+  For writes, ``--against`` adds ``times_the_other``: the CPU time relative to another checkout.
 - ``strong-write/1``: the latency of one write at a time.
 - ``leader-killed``: the write outage after the leader is killed, over 200 kills.
 - ``counter``: increments of a CRDT counter per second.
@@ -35,12 +36,13 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from harness import rivals as rivals_module
 from harness import state_nodes
 from harness.launcher import RUN_S, START_S, TCP, Channel, Group, Job, play_role, roles_of
 from harness.rivals import RIVALS, Rival, connect, put_all
-from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
+from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, checkout, loop_names, run_script
 from harness.servers import SERVERS, ServerMissing, etcd_command, free_port
 from harness.state_nodes import (
     LEADER,
@@ -299,6 +301,14 @@ def measure_many(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
     return measured
 
 
+def measure_against(other: Path, run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
+    """Like ``measure_many``, with the ratio of the CPU time to that of the zmesh in ``other``."""
+    ours = measure_many(run, job)
+    with patch.dict(os.environ, PYTHONPATH=str(other)):
+        theirs = measure_many(run, job)
+    return {**ours, "times_the_other": ours["cpu_us_per_request"] / theirs["cpu_us_per_request"]}
+
+
 def measure_one(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
     """Measure the latency of one operation at a time."""
     report = run(job)
@@ -391,11 +401,12 @@ def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator
         ONE: ("state.write_one", 1000, 1, measure_one),
     }[case]
     job = scaled(Job(role, count, PAYLOAD_BYTES, count // 10, in_flight), options.scale)
+    own_measure = partial(measure_against, options.against) if options.against and case == WRITES else measure
     for loop in loops:
         for place in options.clients or ([LEADER, OUTSIDE] if "etcd" in options.rival else [LEADER]):
             ours = replace(job, loop=loop, pattern=place)
             variant = f"clients:{place},{ours.transport},{loop}"
-            yield Contender("zmesh", variant, partial(measure, group_result, ours), loop, ours.transport)
+            yield Contender("zmesh", variant, partial(own_measure, group_result, ours), loop, ours.transport)
     if case != READS:
         yield from rivals(job, measure, options.rival)
 
@@ -456,6 +467,7 @@ def parse(argv: list[str]) -> argparse.Namespace:
         choices=PLACES,
         help="where the Raft store's clients run (default: leader, and also outside with --rival etcd)",
     )
+    parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="compare Raft writes with this checkout")
     parser.add_argument("--profile", action="store_true", help="only print a CPU profile of Raft writes")
     return parser.parse_args(argv)
 

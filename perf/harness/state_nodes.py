@@ -20,8 +20,6 @@ import zmesh
 from harness.launcher import START_S, Channel, Group, Job, Process, Role, roles_of
 from harness.mesh import Side, config_of, side_with, timed
 from harness.usage import Stopwatch, latency_values, memory_kib
-from zmesh.state.api.strong_keys import Transaction
-from zmesh.state.protocol.raft.messages import RaftStatus
 from zmesh.state.strong.replica import RaftReplica
 
 VOTERS = 3
@@ -67,11 +65,12 @@ async def voting() -> RaftReplica:
     await until(own_replica)
     member = own_replica()
     assert member is not None
-    await until(lambda: _is_complete(member.status()))
+    await until(lambda: _is_ready(member))
     return member
 
 
-def _is_complete(status: RaftStatus) -> bool:
+def _is_ready(member: RaftReplica) -> bool:
+    status = member.status()
     configuration, behind = status.configuration, status.last_index - status.commit
     is_whole = len(configuration.voters) == VOTERS and not configuration.is_joint
     return is_whole and status.leader != "" and behind < MAX_UNCOMMITTED
@@ -378,7 +377,7 @@ async def _fill_weak(network: zmesh.AgentNetwork, job: Job, first: int, end: int
 
 async def _fill_strong(network: zmesh.AgentNetwork, job: Job, first: int, end: int) -> None:
     async def put(at: int) -> None:
-        async def write(transaction: Transaction) -> None:
+        async def write(transaction: zmesh.Transaction) -> None:
             for number in range(at, min(end, at + PUTS)):
                 transaction.put(f"{KEYS}{number}", os.urandom(job.size))
 
