@@ -12,6 +12,9 @@ Each operation is counted in a burst of 50, and at 20 per second, where every on
 calls of the same simulation without those operations are subtracted. A call is the start of a Python function, or the
 resumption of a coroutine or generator, in zmesh or in a library that zmesh has called.
 
+The steps of one job, and the calls of one actor, each wait for their own commit, even in a burst. ``--parallel 50``
+runs 50 jobs or actors at once. These share their commits, as those of a busy worker do.
+
 The simulator replaces the event loop, sockets, SQLite and threads, so their code is not counted, and neither is the
 control plane. It also batches all sends, so ``SendPacer`` costs nothing here.
 
@@ -31,6 +34,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import cache
+from itertools import cycle
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any, cast
@@ -208,9 +212,10 @@ OPERATIONS = ("send", "request", "event", "function call", "actor call", "strong
 class CountedMesh:
     """The simulated processes, which count one operation at each pace."""
 
-    def __init__(self, operation: str, count: int) -> None:
+    def __init__(self, operation: str, count: int, parallel: int) -> None:
         self.calls: dict[str, Calls] = {}  # by pace
         self._operations = count
+        self._parallel = parallel
         self._operation = operation
         self._counter = CallCounter()
         self._received = 0  # messages and events, for which the sender gets no reply
@@ -262,7 +267,7 @@ class CountedMesh:
         await asyncio.sleep(START_S)
         agent = await network.register_agent()
         function = network.remote(add)
-        method = network.remote(Tally.increment, key="one")
+        methods = cycle([network.remote(Tally.increment, key=str(number)) for number in range(self._parallel)])
         key = network.state.strong("key", int)
         job: Any = network.remote(take_steps)
 
@@ -273,7 +278,7 @@ class CountedMesh:
             "send": lambda *load: in_sequence(lambda: agent.send(AGENT_ID, PAYLOAD), *load),
             "request": lambda *load: concurrently(lambda: agent.request(AGENT_ID, PAYLOAD), *load),
             "function call": lambda *load: concurrently(lambda: function(1, 2), *load),
-            "actor call": lambda *load: concurrently(method, *load),
+            "actor call": lambda *load: concurrently(next(methods), *load),
             "strong write": lambda *load: concurrently(lambda: key.put(1), *load),
             "job": lambda *load: concurrently(run_job, *load),
             "step": run_job,
@@ -282,16 +287,21 @@ class CountedMesh:
 
     async def _count(self, load: Callable[[int, float], Awaitable[None]]) -> None:
         """``load(count, pause_s)`` performs the operations. Even for a count of 0, steps have their job."""
+
+        async def load_all(count: int, pause_s: float) -> None:
+            await asyncio.gather(*(load(count, pause_s) for _ in range(self._parallel)))
+
         for pause_s in PACES.values():
-            await load(WARM_UP_COUNT, pause_s)
+            await load_all(WARM_UP_COUNT, pause_s)
         window_s = 2 * WINDOW_S if self._operation == "step" else WINDOW_S  # a step waits for the commit of the last
         calls = {}
         for pace, pause_s in PACES.items():
             await asyncio.sleep(WINDOW_S)
             self._received = 0
-            calls[pace] = await self._counter.count(load(self._operations, pause_s), window_s)
-            if self._operation in ("send", "event") and self._received != self._operations:
-                raise RuntimeError(f"the worker received {self._received} of {self._operations} messages")
+            calls[pace] = await self._counter.count(load_all(self._operations, pause_s), window_s)
+            sent = self._operations * self._parallel
+            if self._operation in ("send", "event") and self._received != sent:
+                raise RuntimeError(f"the worker received {self._received} of {sent} messages")
         self.calls = calls
 
 
@@ -310,16 +320,16 @@ async def concurrently(operation: Operation, count: int, pause_s: float) -> None
     await asyncio.gather(*(start_after(number * pause_s) for number in range(count)))
 
 
-def count_calls(operation: str, stores: int) -> dict[str, Calls]:
-    """Return the calls that ``COUNT`` operations add, at each pace."""
-    calls = simulate(operation, stores, COUNT)
-    for pace, idle in simulate(operation, stores, 0).items():
+def count_calls(operation: str, stores: int, parallel: int) -> dict[str, Calls]:
+    """Return the calls that ``parallel`` times ``COUNT`` operations add, at each pace."""
+    calls = simulate(operation, stores, COUNT, parallel)
+    for pace, idle in simulate(operation, stores, 0, parallel).items():
         calls[pace].subtract(idle)
     return calls
 
 
-def simulate(operation: str, stores: int, count: int) -> dict[str, Calls]:
-    mesh = CountedMesh(operation, count)
+def simulate(operation: str, stores: int, count: int, parallel: int) -> dict[str, Calls]:
+    mesh = CountedMesh(operation, count, parallel)
     simulation = Simulation(1, NETWORK)
     names = [*(f"store{number}" for number in range(stores)), "worker", "caller"]
     if operation == "event":
@@ -335,12 +345,12 @@ def simulate(operation: str, stores: int, count: int) -> dict[str, Calls]:
     return mesh.calls
 
 
-def show_functions(calls: Calls, limit: int) -> None:
+def show_functions(calls: Calls, operations: int, limit: int) -> None:
     for process in PROCESSES:
         own = Counter({code: count for (name, code), count in calls.items() if name == process and count > 0})
         for code, count in own.most_common(limit):
             where = f"{code.co_filename.removeprefix(PRODUCT + '/').rpartition('/lib/')[2]}:{code.co_firstlineno}"
-            print(f"    {process:7} {count / COUNT:7.2f}  {code.co_qualname}  {where}")
+            print(f"    {process:7} {count / operations:7.2f}  {code.co_qualname}  {where}")
 
 
 def main(argv: list[str]) -> int:
@@ -349,6 +359,7 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--functions", type=at_least(1), metavar="N", help="list each process's N most called")
     mode = parser.add_mutually_exclusive_group()
     mode.add_argument("--stores", type=at_least(1), default=1, metavar="N", help="Raft replicas (default: 1)")
+    mode.add_argument("--parallel", type=at_least(1), default=1, metavar="N", help="run N copies of each load at once")
     mode.add_argument("--check", action="store_true", help="fail if a total exceeds its budget by 5 %%")
     mode.add_argument("--record", action="store_true", help="make the totals the new budgets")
     parser.add_argument("--budgets", type=Path, default=BUDGETS, metavar="FILE", help="the budgets, as JSON")
@@ -359,15 +370,16 @@ def main(argv: list[str]) -> int:
         parser.error(f"cannot read the budgets in {options.budgets}: {error}")
     print(f"{'Python calls per operation':30}", *(f"{name:>8}" for name in (*PROCESSES, "total", "budget")))
     exceeded = []
+    count = COUNT * options.parallel
     for operation in options.case or OPERATIONS:
-        for pace, calls in count_calls(operation, options.stores).items():
+        for pace, calls in count_calls(operation, options.stores, options.parallel).items():
             case = f"{operation}, {pace}"
-            shares = [sum(n for (name, _), n in calls.items() if name == process) / COUNT for process in PROCESSES]
+            shares = [sum(n for (name, _), n in calls.items() if name == process) / count for process in PROCESSES]
             total = round(sum(shares), 1)
             budget = budgets.get(case, 0.0)
             print(f"{case:30}", *(f"{value:8.1f}" for value in (*shares, total, budget)), flush=True)
             if options.functions:
-                show_functions(calls, options.functions)
+                show_functions(calls, count, options.functions)
             if total > budget * TOLERANCE:
                 exceeded.append(case)
             budgets[case] = total
