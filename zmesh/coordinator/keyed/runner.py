@@ -67,7 +67,7 @@ class KeyedAgent(Protocol):
 
 
 Factory = Callable[[str, StrongValue], KeyedAgent]
-Handle = Callable[[KeyedAgent], object]
+Handle = Callable[[KeyedAgent], Coroutine[Any, Any, object]]
 
 
 class ServedSlot:
@@ -202,10 +202,8 @@ class KeyedRunner:
         running = slot.keys.get(key) or self._add_key(key, slot)
         if running.is_ending:
             return None
-        if running.agent is None:
-            running.agent = self._made(running)
         running.used_at = now
-        return running.agent
+        return self._agent(running)
 
     def _add_key(self, key: bytes, slot: ServedSlot) -> RunningKey:
         running = slot.keys[key] = RunningKey(AgentKey(self._name, key.decode()), key, slot)
@@ -232,7 +230,8 @@ class KeyedRunner:
                 held_until = term.held_until
                 if self._clock() < held_until:
                     self._held_until = held_until
-                    return await self._take_turn(running, turn, self._handled(running, message, handle), term)
+                    work = self._handled(running, message) if handle is None else handle(self._agent(running))
+                    return await self._take_turn(running, turn, work, term)
                 if term.is_lost or self._store.absence:
                     break
                 if self._lease_renewed.is_set():
@@ -269,13 +268,14 @@ class KeyedRunner:
                 self._end_turn(running, turn)
             raise
 
-    async def _handled(self, running: RunningKey, message: AgentMessage, handle: Handle | None) -> object:
-        if running.agent is None:
-            running.agent = self._made(running)
-        result = running.agent.handle(message) if handle is None else handle(running.agent)
+    async def _handled(self, running: RunningKey, message: AgentMessage) -> object:
+        result = self._agent(running).handle(message)
         return await result if inspect.isawaitable(result) else result
 
-    def _made(self, running: RunningKey) -> KeyedAgent:
+    def _agent(self, running: RunningKey) -> KeyedAgent:
+        """Return the agent of a key, which the first call creates."""
+        if running.agent is not None:
+            return running.agent
         fence = running.slot.fence
         key = running.name.key
         if fence is None:
@@ -290,6 +290,7 @@ class KeyedRunner:
             raise UsageError(
                 f"the factory of {self._name!r} must return an object with a handle(message) method, not {agent!r:.80}"
             )
+        running.agent = agent
         return agent
 
     async def _take_turn(self, running: RunningKey, turn: Turn, work: Coroutine[Any, Any, object], term: Lock) -> bytes:

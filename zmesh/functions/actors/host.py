@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from types import MethodType
@@ -11,7 +11,6 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import AgentMessage
 from zmesh.base.process.loop import finished
 from zmesh.coordinator.coordination import start_router, stop_router
 from zmesh.coordinator.keyed.client import KEY_BYTES
@@ -266,7 +265,7 @@ class ActorHost:
     ) -> Coroutine[Any, Any, bytes | None]:
         """Raises ``_NotOwner``."""
         if not call.is_read_only:
-            return self._in_turn(message, call, partial(self._update, server, message, call))
+            return self._in_turn(server, message, call)
         state: Any = self._runner.agent_of(call.key.encode())
         if state is None:
             raise _NotOwner
@@ -287,15 +286,13 @@ class ActorHost:
         except MinorityPartition as error:
             raise self._not_applied(call, error) from None
 
-    async def _in_turn(
-        self, message: AgentMessage, call: ActorCall, work: Callable[[Any], Coroutine[Any, Any, bytes | None]]
-    ) -> bytes | None:
-        """Run ``work`` in the key's turn. Its exceptions bypass the runner, since they are those of a function."""
+    async def _in_turn(self, server: MethodServer, message: ReceivedMessage, call: ActorCall) -> bytes | None:
+        """Run a method in the key's turn. Its exceptions bypass the runner, since they are those of a function."""
         failures: list[Exception] = []
 
         async def handle(state: Any) -> bytes | None:
             try:
-                return await work(state)
+                return await self._update(server, message, call, state)
             except Exception as error:  # noqa: BLE001  # It is raised below.
                 failures.append(error)
                 return None
@@ -340,25 +337,22 @@ class ActorHost:
 
         Returns the error instead of raising it, because nobody would retrieve it after a cancellation.
         """
-        error = None if data is None else await self._save(call, state, data)
-        if error is None and call.events:
-            await publish_events(self._runtime, AgentKey(self.name, call.key), call.events)
-        return error
-
-    async def _save(self, call: ActorCall, state: ActorState, data: bytes) -> Exception | None:
-        budget = self._router.store.budget
-        size = len(data) if budget.is_growth(state.cached or None, data) else 0
         try:
-            with await budget.admit(size, TIMEOUT_S) as refusal:
-                if refusal:
-                    return self._not_applied(call, StoreFull(refusal))
-                await state.save(self._runner.states, data)
+            if data is not None:
+                budget = self._router.store.budget
+                size = len(data) if budget.is_growth(state.cached or None, data) else 0
+                with await budget.admit(size, TIMEOUT_S) as refusal:
+                    if refusal:
+                        return self._not_applied(call, StoreFull(refusal))
+                    await state.save(self._runner.states, data)
         except LockLost:
             return self._not_applied(call, MinorityPartition("its node lost the key while the method was running"))
         except (Refused, RuntimeError) as error:
             return error
         except NetworkError as error:
             return self._maybe_applied(call, error)
+        if call.events:
+            await publish_events(self._runtime, AgentKey(self.name, call.key), call.events)
         return None
 
     def _check_size(self, call: ActorCall, size: int) -> None:
