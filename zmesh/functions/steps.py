@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
@@ -62,15 +62,12 @@ class Parameters(NamedTuple):
         return cls(tuple(names), defaults)
 
     def named(self, call: partial[Any]) -> list[tuple[str, Any]]:
-        """The arguments by name, without a context."""
-        numbers = map("*{}".format, count())  # for ``*args``
-        arguments = [*zip(chain(self.positional, numbers), call.args, strict=False), *call.keywords.items()]
-        return [(name, each) for name, each in arguments if not isinstance(each, ContextParameter)]
-
-    def bind(self, call: partial[Any]) -> list[tuple[str, bytes]]:
-        """The canonical arguments by name, without those that repeat a default. Raises ``Mismatch``."""
-        forms = [(name, canonical(each)) for name, each in self.named(call)]
-        return sorted([(name, form) for name, form in forms if form != self.defaults.get(name)])
+        """The arguments by name, without a context. Those of ``*args`` are numbered."""
+        names: Iterable[str] = self.positional
+        if len(call.args) > len(self.positional):
+            names = chain(names, map("*{}".format, count()))
+        arguments = [*zip(names, call.args, strict=False), *call.keywords.items()]
+        return [each for each in arguments if not isinstance(each[1], ContextParameter)]
 
 
 class _Function(NamedTuple):
@@ -160,6 +157,7 @@ class Step:
                 )
             label, self._reader, self.is_plain, self._parameters = _inspect(work, self.name)
             self.label = qualified_name(work) if isinstance(work, MethodType) else label  # that depends on the instance
+        self._named = self._parameters.named(self.call)
         if is_wrapped:
             self._reader = self._reader.keeping_classes
         if step_id is not None:
@@ -173,8 +171,13 @@ class Step:
         """Equal for equal calls, in any process. A step's stored name is a hash of this, so it must never change."""
         if self.id is not None:
             return b"step id " + self.id.encode()
+        forms = []
         try:
-            return b"step " + write_in_utc((self.label, self._parameters.bind(self.call)))
+            for name, argument in self._named:
+                form = canonical(argument)
+                if form != self._parameters.defaults.get(name):
+                    forms.append((name, form))
+            return b"step " + write_in_utc((self.label, sorted(forms)))
         except Mismatch as error:
             raise UsageError(
                 f"the arguments of the step {self.name} identify it on replay, so they must be serializable, but "
@@ -189,7 +192,7 @@ class Step:
         object, whose value then depends on timing.
         """
         if self.id is None:
-            return checksums_of(self._parameters.named(self.call))
+            return checksums_of(self._named)
         positions = {name: position for position, name in enumerate(self._parameters.positional)}
         work: object = self.call.func
         checksums = {"the actor": plain_checksum("actor", work._key if isinstance(work, RemoteFunction) else None)}
@@ -223,7 +226,7 @@ class Step:
     def _data(self) -> list[tuple[str, Any, bytes]]:
         """The name, value and canonical form of each argument that is data, or else of a lambda's variables."""
         function: Any = self.call.func
-        named = self._parameters.named(self.call)
+        named = self._named
         if inspect.isfunction(function) and not (self.call.args or self.call.keywords):
             values = [*(function.__defaults__ or ())]
             with suppress(ValueError):  # a variable has no value yet
@@ -244,10 +247,10 @@ class Step:
         except Mismatch:
             return None
 
-    def _without_context(self) -> tuple[list[Any], dict[str, Any]]:
+    def _without_context(self) -> tuple[Sequence[Any], dict[str, Any]]:
         call = self.call
         if self._has_only_scalars:
-            return list(call.args), call.keywords
+            return call.args, call.keywords
         args = [None if isinstance(each, ContextParameter) else each for each in call.args]
         return args, {name: each for name, each in call.keywords.items() if not isinstance(each, ContextParameter)}
 

@@ -136,8 +136,7 @@ class Execution(JobInvocation):
         self._log = AttemptLog(attempt)
         self._earlier_attempts_bytes = 0
         self._caller = record.caller
-        # ``_root`` will run the function's operations and manage the job's concurrency slot. Hold the slot here until
-        # ``_root`` is created.
+        # ``_root`` will run the function's operations, and take over this hold on the job's concurrency slot.
         self._root: Scope | None = None
         self.slot.hold()
         # When the job is interrupted, this collects the subprocesses that it was waiting for. ``close`` kills any that
@@ -239,7 +238,6 @@ class Execution(JobInvocation):
                 self.claim.update(trace=headers)  # Later attempts continue this trace.
             arguments = await self._load(data)
             self._root = root = Scope(self._attempt)
-            self.slot.release()
             if self.claim.is_cancelled:
                 root.notice_cancel()
             RUNNING_JOB.set(self)

@@ -12,9 +12,10 @@ import re
 import sys
 import typing
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, ValuesView
+from collections.abc import Callable, Iterable, Iterator, Mapping, ValuesView
 from collections.abc import Set as AbstractSet
 from functools import partial
+from itertools import repeat
 from pathlib import PurePath
 from typing import Any, Final
 
@@ -33,6 +34,8 @@ _INTEGER: Final = 19
 _NAMED: Final = 20
 _TEXT_MODULES: Final = ("fractions", "ipaddress")  # of classes whose ``str`` has their whole value
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, deque)
+# A value of these types is its own form.
+_UNCHANGED: Final = wire.ATOMS - {int, float}
 _encode: Final = wire.write_in_utc
 
 
@@ -68,19 +71,20 @@ def qualified_name(work: Any) -> str:
 def _form(value: Any, keeps_defaults: bool = False) -> Any:
     cls = type(value)
     if cls is float and value.is_integer():
-        return _form(int(value))
+        value = int(value)
+        cls = int
     if cls is int and value.bit_length() > 63:
         return msgspec.msgpack.Ext(_INTEGER, hex(value).encode())
     if cls in wire.ATOMS:
         return value
     if cls is list or cls is tuple:
-        return [_form(each, keeps_defaults) for each in value]
+        return [each if type(each) in _UNCHANGED else _form(each, keeps_defaults) for each in value]
     if isinstance(value, enum.Enum):
         return _form(value.value, keeps_defaults)
-    if isinstance(value, Mapping):
-        return _unordered(_MAP, (_form(each, keeps_defaults) for each in value.items()))
+    if cls is dict or isinstance(value, Mapping):
+        return _unordered(_MAP, map(_form, value.items(), repeat(keeps_defaults)))
     if isinstance(value, AbstractSet):
-        return _unordered(_SET, (_form(each, keeps_defaults) for each in value))
+        return _unordered(_SET, map(_form, value, repeat(keeps_defaults)))
     fields = value._asdict() if _is_named_tuple(cls) else fields_of(value)
     if fields is not None:
         return _instance_form(cls, fields, keeps_defaults)
@@ -91,7 +95,7 @@ def _instance_form(cls: type, fields: dict[str, Any], keeps_defaults: bool) -> m
     defaults = {} if keeps_defaults else dict(defaults_of(cls))
     forms = {name: _form(part, keeps_defaults) for name, part in fields.items()}
     changed = [[name, form] for name, form in forms.items() if not _is_default(form, defaults.get(name))]
-    return msgspec.msgpack.Ext(_INSTANCE, _encode([cls.__name__.partition("[")[0], _unordered(_MAP, iter(changed))]))
+    return msgspec.msgpack.Ext(_INSTANCE, _encode([cls.__name__.partition("[")[0], _unordered(_MAP, changed)]))
 
 
 def _other_form(value: Any, keeps_defaults: bool) -> Any:
@@ -129,7 +133,7 @@ def _is_named_tuple(cls: type) -> bool:
     return issubclass(cls, tuple) and hasattr(cls, "_field_defaults")
 
 
-def _unordered(code: int, forms: Iterator[Any]) -> msgspec.msgpack.Ext:
+def _unordered(code: int, forms: Iterable[Any]) -> msgspec.msgpack.Ext:
     return msgspec.msgpack.Ext(code, b"".join(sorted(map(_encode, forms))))
 
 

@@ -147,7 +147,7 @@ class Driver:
         else:
             if operation.opened is not None:
                 self.consume(operation.opened)
-            if not self._must_hold(operation):
+            if not self.must_hold(operation):
                 return
             self.hold(operation)
         await self.park(operation)
@@ -181,7 +181,8 @@ class Driver:
         if not operation.identity.name.text:
             self._unnamed[operation] = None
 
-    def _must_hold(self, operation: JobOperation) -> bool:
+    def must_hold(self, operation: JobOperation) -> bool:
+        """Whether an operation that has no recorded outcome must wait for the replay before it runs."""
         if self._history.events or self._history.required or self._unordered:
             return True
         return self._lifecycle.state is AttemptState.CANCEL_PENDING or self._has_legacy_namesake(operation)
@@ -375,7 +376,7 @@ class Driver:
         """Start the operations that no longer have to wait for the replay. Returns whether there were any."""
         if self._history.required:
             return False
-        released = [operation for operation in self._held if not self._must_hold(operation)]
+        released = [operation for operation in self._held if not self.must_hold(operation)]
         self._release(released)
         return bool(released)
 

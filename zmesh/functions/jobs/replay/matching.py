@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Container, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -81,9 +81,8 @@ class CallHistory:
         if digest not in self._digests.get(spelling, [digest]):
             digest = min(self._digests[spelling])
         namesakes = self._namesakes_of(digest)
-        origin = CallOrigin()
-        if self.has_origins:
-            origin = namesakes.next_origin(task.path, call.fingerprint and self.names.digest_of(call.fingerprint))
+        arguments = call.fingerprint and self.names.digest_of(call.fingerprint)
+        origin = namesakes.next_origin(task.path, arguments) if self.has_origins else CallOrigin()
         legacy_name = None if call.legacy_identity is None else self.names.take(call.legacy_identity)
         identity = CallIdentity(call, Name(digest, "", 0), origin, spelling, legacy_name)
         return replace(identity, name=namesakes.take(identity, task.number) or identity.name)
@@ -200,8 +199,19 @@ class Namesakes:
     that name. If no call has that origin, ``CallHistory.match`` picks the most similar call.
     """
 
-    def __init__(self, digest: bytes, entries: Iterable[Entry], history: ScopeHistory) -> None:
+    # A job keeps an instance for each of its steps, and most have no history. They share these empty collections,
+    # because thousands of separate ones would slow down every garbage collection. Only ``_load`` replaces them.
+    _recorded: dict[Name, _Recorded] = {}  # noqa: RUF012
+    # This indexes the names of the calls in the job's history, by (task id, call number within the task).
+    _by_call: dict[tuple[bytes, int], Name] = {}  # noqa: RUF012
+    # These are the names of the calls in the job's history that have not been replayed yet, by task id.
+    _unclaimed: dict[bytes, deque[Name]] = {}  # noqa: RUF012
+    _checksums: Container[tuple[int, ...]] = ()
+    _recorded_tasks: Collection[bytes] = ()
+
+    def __init__(self, digest: bytes, entries: Sequence[Entry], history: ScopeHistory) -> None:
         self.digest = digest
+        self.is_shared = False
         # This becomes true when a replayed call has the same arguments as in the job's history. The arguments are then
         # assumed not to vary between attempts.
         self.is_stable = False
@@ -210,15 +220,18 @@ class Namesakes:
         self._usual = Likeness.SAME
         self._occurrence = 0
         self._retries: list[_Retry] = []
-        self._recorded: dict[Name, _Recorded] = {}
-        # This indexes the names of the calls in the job's history, by (task id, call number within the task).
-        self._by_call: dict[tuple[bytes, int], Name] = {}
         # This counts the calls that each task has made in this attempt.
         self._calls: dict[bytes, int] = {}
-        self._checksums: set[tuple[int, ...]] = set()
-        self._recorded_tasks: set[bytes] = set()
+        self._first_task: bytes | None = None
+        if entries:
+            self._load(entries, history)
+
+    def _load(self, entries: Sequence[Entry], history: ScopeHistory) -> None:
+        self._recorded = {}
+        self._by_call = {}
+        self._unclaimed = {}
         for entry in entries:
-            name = Name(digest, entry.name, entry.tries, entry.occurrence)
+            name = Name(self.digest, entry.name, entry.tries, entry.occurrence)
             self._by_call.setdefault((entry.origin.task, entry.origin.ordinal), name)
             # After a retry of the job, a try that had failed gets the result of a later try, which may have had other
             # arguments. So those are the ones to compare.
@@ -226,13 +239,11 @@ class Namesakes:
             origin = replace(entry.origin, arguments=outcome.origin.arguments)
             self._recorded[name] = _Recorded(origin, outcome.checksums)
             self._recorded.setdefault(replace(name, tries=0), self._recorded[name])
-            self._recorded_tasks.add(entry.origin.task)
-        self._all_tasks = set(self._recorded_tasks)
-        self.is_shared = len(self._all_tasks) > 1
-        # These are the names of the calls in the job's history that have not been replayed yet, by task id.
-        self._unclaimed: dict[bytes, deque[Name]] = {}
+        self._checksums = {recorded.checksums for recorded in self._recorded.values()}
+        self._recorded_tasks = {entry.origin.task for entry in entries}
+        self._first_task = entries[0].origin.task
+        self.is_shared = len(self._recorded_tasks) > 1
         for name, recorded in self._recorded.items():
-            self._checksums.add(recorded.checksums)
             if not name.tries:
                 self._unclaimed.setdefault(recorded.origin.task, deque()).append(name)
 
@@ -275,8 +286,9 @@ class Namesakes:
         Returns None if it is not yet clear whether the call is new or repeats a call from an earlier attempt.
         """
         origin = identity.origin
-        self._all_tasks.add(origin.task)
-        self.is_shared = len(self._all_tasks) > 1
+        if self._first_task is None:
+            self._first_task = origin.task
+        self.is_shared = self.is_shared or origin.task != self._first_task
         own = self._unclaimed.get(origin.task, ())
         recorded = self._by_call.get((origin.task, origin.ordinal))
         if recorded is not None and recorded in own and self._fits(recorded, identity):

@@ -223,8 +223,6 @@ class StepOperation(Work):
         attempt = scope.attempt
         inner = Scope(attempt, scope, self)
         is_traced = attempt.runtime.tracing.is_on
-        # The step's own scope, ``inner``, holds the job's concurrency slot while the step runs.
-        attempt.slot.release()
         try:
             with inner:
                 returned = await (self._call_in_span(attempt) if is_traced else self._invocation.perform(self.step))
@@ -233,6 +231,7 @@ class StepOperation(Work):
                 raise Unstorable from error
             raise
         finally:
+            # The step's own scope has held the job's concurrency slot while the step ran.
             attempt.slot.hold()
             inner.close()
         attempt.journal.forget(inner.id)

@@ -63,7 +63,8 @@ class Scope:
 
     Each step has its own scope, because a replay skips a finished step together with all of its nested operations.
 
-    Within a ``with`` block on the scope, the current task and the tasks that it creates belong to the scope.
+    Within a ``with`` block on the scope, the current task and the tasks that it creates belong to the scope. A new
+    scope takes over its creator's hold on the job's concurrency slot.
     """
 
     def __init__(self, attempt: AttemptContext, parent: Scope | None = None, step: JobOperation | None = None) -> None:
@@ -75,13 +76,12 @@ class Scope:
         self._step = step
         self._is_set_up = False
         # Any of the job's threads may ask for a key, and so be the first to need the scope's history.
-        self._lock = threading.RLock()
+        self._lock: threading.RLock = threading.RLock() if parent is None else parent._lock
         self.objects: WatchedObjects = WatchedObjects(None if parent is None else parent.objects)
         self.id = "" if step is None else step.scope_id
         self._clock = ScopeClock(self._lifecycle.loop)
         self._tasks = TaskTree(self._clock, self.id or attempt.claim.record.uid)
         self._main = ScopeTask(self._tasks)
-        self._slot.hold()
         if self._journal.entries_of(self.id):
             self._set_up()
 
@@ -221,7 +221,9 @@ class Scope:
             entry = await self._find(operation)
             if operation.arguments or self.objects.abandoned:
                 operation.changes = self._watch_arguments(operation)
-            value = await self._replay(operation, entry)
+            operation.began = self._recorder.position()
+            is_new = entry is None and operation.opened is None and not self._driver.must_hold(operation)
+            value = None if is_new else await self._replay(operation, entry)
             if operation.entry is None:
                 value = await self._perform(operation)
             elif operation.changes is not None:
@@ -272,7 +274,8 @@ class Scope:
             self._driver.hold(operation)
             await self._driver.park(operation)
         operation.identity, entry = self._calls.find(operation.identity)
-        operation.opened = self._recorder.history.opened.get(operation.identity.of_try)
+        if self._recorder.history.opened:
+            operation.opened = self._recorder.history.opened.get(operation.identity.of_try)
         if entry is not None and self._calls.has_origins and self._recorder.history.is_late(entry):
             operation.is_counted = True
             if entry.origin.arguments == operation.identity.origin.arguments and not entry.changes:
@@ -296,7 +299,6 @@ class Scope:
 
     async def _replay(self, operation: Work, entry: Entry | None) -> Any:
         """Return the outcome that ``entry`` records. If the operation must run instead, its ``entry`` stays None."""
-        operation.began = self._recorder.position()
         value = None
         try:
             if entry is not None and entry.outcome is EntryOutcome.RESULT:
