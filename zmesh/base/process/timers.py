@@ -88,7 +88,7 @@ class Timers:
         """Call ``check`` soon, then at the times that it returns, and after each ``wake`` of one of ``groups``.
 
         ``spacing_s`` is the minimum time between two calls, unless the check itself returns an earlier future time.
-        Returning ``now`` means after ``spacing_s``.
+        Returning ``now`` means after ``spacing_s``. Adding a check again replaces its settings.
         """
         self._checks[check] = _Schedule(spacing_s, groups)
         self.wake()

@@ -137,7 +137,6 @@ class DurableMessages:
         self._is_taking_pending = False  # whether ``_take_pending`` runs in the next tick
         plane.dispatcher.register(self.receive, Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         plane.message_reports.sources.append(self.report_of)
-        runtime.timers.add(self._tick)
 
     # -- the journal ---------------------------------------------------------------------------------------------------
 
@@ -179,6 +178,7 @@ class DurableMessages:
             OrphanedWork(self._runtime, self.locator, inbox, outbox),
             WaitingMessages(self._runtime, inbox, outbox),
         )
+        self._runtime.timers.add(self._tick)
         self._incidents.end(IncidentKind.JOURNAL_FAILED, source=str(self._storage))
         inbox.start()
         for agent_id in self._agents:

@@ -13,13 +13,12 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Iterable
-from math import inf
 from typing import Final, NamedTuple
 
 from msgspec import Struct
 
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.base.process.timers import earliest
+from zmesh.base.process.timers import TimerGroup, earliest
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
 from zmesh.messaging.groups.slow_consumers import ConsumerCredit
@@ -105,6 +104,7 @@ class BroadcastTrees:
             longest_try_s=LONGEST_TRY_S * self._timeout_scale,
         )
         self._is_dormant = True
+        runtime.timers.add(self.tick, groups=TimerGroup.RARE)
         self._is_client = False
         # These nodes were members when the mesh's first broadcast was sent, so they must receive every broadcast. A
         # node that joins later skips the broadcasts from before it joined.
@@ -175,6 +175,7 @@ class BroadcastTrees:
         ``positions`` says where to continue for each peer, as (node id, incarnation, next expected message number).
         """
         self.is_on = True
+        self._runtime.timers.add(self.tick)  # any frame may acknowledge broadcasts, or give a neighbour room
         for node_id, incarnation, position in positions:
             self.machine.adopt(node_id, incarnation, position)
         self._is_dormant = not self.machine.trees.positions()
@@ -197,6 +198,7 @@ class BroadcastTrees:
     def turn_off(self) -> None:
         """Switch broadcasts from the trees back to PUB/SUB, because the mesh has become small."""
         self.is_on = False
+        self._runtime.timers.add(self.tick, groups=TimerGroup.RARE)
         now = self._runtime.clock()
         for node_id in list(self._neighbours):
             if self._overlay.down(now, node_id):
@@ -365,10 +367,6 @@ class BroadcastTrees:
             self._add(now, node_id, is_greeting=True)
 
     # -- time ----------------------------------------------------------------------------------------------------------
-
-    def tick_if_on(self, now: float) -> float:
-        """While the trees are in use, any frame may acknowledge broadcasts, or give a neighbour room."""
-        return self.tick(now) if self.is_on else inf
 
     def tick(self, now: float) -> float:
         """Handle timeouts, and replace neighbours that have failed. Returns when to call this again."""
