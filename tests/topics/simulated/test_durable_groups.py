@@ -351,6 +351,24 @@ async def test_group_expires_only_after_its_last_member_has_been_absent_for_long
 
 
 @directed
+async def test_problem_of_a_group_without_members_names_the_group_until_one_returns(mesh):
+    a, b = await nodes(mesh, "ab")
+
+    def sources():
+        return [each.source for each in a.network.problems() if each.kind == "messages_waiting"]
+
+    await serve(b, got := [])
+    mesh.power_off("b")
+    await mesh.until(lambda: not a.network.registry.is_alive("b"), 20)
+    await publish(a, 1)
+    await mesh.until(sources, 30)
+    assert sources() == ["a subscriber in the queue group 'billing' of group 'orders.*'"]
+    await b.start()
+    await serve(b, got)
+    await mesh.until(lambda: got == [1] and not sources(), 10)
+
+
+@directed
 async def test_later_events_do_not_overtake_the_backlog(mesh):
     a, b = await nodes(mesh, "ab")
     await b.call((await serve(b, got := [])).close)

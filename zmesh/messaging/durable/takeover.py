@@ -189,8 +189,8 @@ class WaitingMessages:
         self._inbox = inbox
         self._outbox = outbox
         self._since: dict[int, float] = {}  # since when messages have waited for each absent agent
-        self._absent: list[int] = []  # the agents with an open problem
-        self._stuck: list[str] = []  # the sources of open problems
+        self._absent: list[str] = []  # the sources of open problems about absent agents
+        self._stuck: list[str] = []  # and of those about stuck agents
         self._check_at = 0.0
 
     def handle_timeout(self, now: float) -> float:
@@ -203,16 +203,17 @@ class WaitingMessages:
         self._since = {agent: self._since.get(agent, now) for agent in (*of_inbox, *of_outbox)}
         overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
         waiting = self._find(overdue.intersection(of_inbox), overdue.intersection(of_outbox))
-        for agent in self._absent:
-            if agent not in waiting:
-                self._incidents.end(IncidentKind.MESSAGES_WAITING, source=str(agent))
-        self._absent = list(waiting)
+        sources = {agent: _source(agent, spans[0].target) for agent, spans in waiting.items()}
+        for source in self._absent:
+            if source not in sources.values():
+                self._incidents.end(IncidentKind.MESSAGES_WAITING, source=source)
+        self._absent = list(sources.values())
         for agent, spans in waiting.items():
             reason = _explain(agent, spans)
             has_foreign_work = any((span.from_node and span.target) or span.origin for span in spans)
             if self._access.policy is not None and has_foreign_work:
                 reason += ", on this node (unless the policy allows this node to forward such messages)"
-            self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=str(agent), reason=reason)
+            self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=sources[agent], reason=reason)
         self._check_stuck(now)
         return self._check_at if self._since or self._inbox.has_unfinished else inf
 
@@ -244,6 +245,11 @@ class WaitingMessages:
                 if span.to_agent in unsent and (span.target or not span.group):
                     waiting.setdefault(span.to_agent, []).append(span)
         return waiting
+
+
+def _source(agent: int, encoded_target: str) -> str:
+    """A queue without members is named, because its address is a hash that means nothing to the user."""
+    return _remedy(agent, encoded_target) if agent == address_of(encoded_target) else str(agent)
 
 
 def _explain(agent: int, spans: list[StoredSpan]) -> str:
