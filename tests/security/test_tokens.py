@@ -14,7 +14,7 @@ import zmq
 from zmesh import KeystoreError, UsageError
 from zmesh.security import Token, Tokens
 from zmesh.security.crypto.keys import save
-from zmesh.security.tokens import MAX_TOKENS, TokenFile
+from zmesh.security.tokens import MAX_TOKENS, TokenFile, limits_of
 
 
 def test_a_token_is_found_until_it_expires_or_is_revoked(tmp_path: Path) -> None:
@@ -217,3 +217,9 @@ def test_earlier_versions_read_a_renewed_token_and_this_version_reads_theirs(tmp
     released = msgspec.msgpack.decode(msgspec.msgpack.encode(renewed), type=ReleasedToken)
     found = msgspec.msgpack.decode(msgspec.msgpack.encode(released), type=Token)
     assert (found.digest, found.may) == (renewed.digest, ("ask map",))
+
+
+@pytest.mark.parametrize("permission", ["fly away", "ask", "everyone may ask x"])
+def test_error_quotes_a_wrong_permission_as_it_was_typed(permission):
+    with pytest.raises(UsageError, match=f"statement '{permission}'.*: write a permission such as"):
+        limits_of([permission])

@@ -234,13 +234,14 @@ class Signature:
         except Mismatch as error:
             path = error.path
             problem = error.problem
+        is_unknown = problem == UNKNOWN
         if not path:
             problem = f"the arguments must be one JSON object or MessagePack map: {problem}"
         if not path or (problem in (MISSING, UNKNOWN) and path.isidentifier()):
             problem += f"; it takes {', '.join(self.names) or 'no arguments'}"
-        if path == "timeout_s" and problem.startswith(UNKNOWN):
+        if path == "timeout_s" and is_unknown:
             problem += f". To set a timeout in Python, use remote({self.name}, timeout_s=...)"
-        elif path in JobOptions._fields and problem.startswith(UNKNOWN):
+        elif path in JobOptions._fields and is_unknown:
             problem += f". To set this option of a job in Python, use remote({self.name}, {path}=...).spawn(...)"
         raise InvalidArguments.at(self.name, path, problem)
 

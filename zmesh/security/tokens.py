@@ -34,7 +34,7 @@ from zmesh.security.crypto.keys import (
     z85_encode,
 )
 from zmesh.security.policy.rules import EVERYONE, Grant, Policy
-from zmesh.security.policy.sentences import SENTENCE_FORM, parse_sentence
+from zmesh.security.policy.sentences import parse_permission
 from zmesh.security.protocol.chains import KEY_BYTES
 
 PREFIX: Final = "zmt_"  # The prefix lets secret scanners recognize tokens.
@@ -106,13 +106,7 @@ class GatewayKeyFile(StoredRecord):
 
 def limits_of(may: Sequence[str]) -> Policy:
     """Convert permissions such as ``ask summarize`` to a policy. Raises ``UsageError`` if one is invalid."""
-    nobody = Policy((), ())
-    prefix = f"{EVERYONE} may "
-    try:
-        sentences = [parse_sentence(f"{prefix}{each}", nobody) for each in may]
-    except UsageError as error:
-        form = "write a permission such as 'ask summarize' (call that function) or 'read news/>'"
-        raise UsageError(str(error).replace(prefix, "").replace(SENTENCE_FORM, form)) from None
+    sentences = map(parse_permission, may)
     return Policy((), [Grant(EVERYONE, sentence.act, sentence.target) for sentence in sentences])
 
 

@@ -14,6 +14,7 @@ from zmesh.base.wildcards import ONE
 from zmesh.errors import UsageError
 from zmesh.security.policy.rules import (
     ANYTHING,
+    EVERYONE,
     GROUP_ACTS,
     NODE_ACTS,
     STATE_ACTS,
@@ -66,21 +67,32 @@ _SENTENCE: Final = re.compile(
     re.DOTALL,
 )
 _ACTS: Final = {act.partition(" ")[0]: act for act in Act}
-SENTENCE_FORM: Final = "write 'WHO may ask WHAT' or 'WHO may not publish to GROUP', for example"
+_SENTENCE_FORM: Final = "write 'WHO may ask WHAT' or 'WHO may not publish to GROUP', for example"
+_PERMISSION_FORM: Final = "write a permission such as 'ask summarize' (call that function) or 'read news/>'"
 
 
 @exported_from("zmesh.security")
 def parse_sentence(text: str, policy: Policy, line: int = 0) -> PolicySentence:
     """Parse an example or a question, which may leave out ``may``. Raises ``UsageError``."""
+    return _parse(text, policy, line, typed=text, form=_SENTENCE_FORM)
+
+
+def parse_permission(text: str) -> PolicySentence:
+    """Parse a token's permission, which is a sentence without ``WHO may``. Raises ``UsageError``."""
+    return _parse(f"{EVERYONE} may {text}", Policy((), ()), 0, typed=text, form=_PERMISSION_FORM)
+
+
+def _parse(text: str, policy: Policy, line: int, *, typed: str, form: str) -> PolicySentence:
+    """Errors quote what the user has ``typed``, and advise the ``form``."""
     found = _SENTENCE.fullmatch(text.strip())
     if found is None:
-        raise UsageError(f"cannot parse the statement {text!r:.200}: {SENTENCE_FORM}")
+        raise UsageError(f"cannot parse the statement {typed!r:.200}: {form}")
     act = _ACTS[found["act"]]
     target = (found["target"] or "").strip()
     needs_target = act is not Act.ADMINISTER
     if bool(target) != needs_target:
         problem = "has a target, but 'administer' takes none" if target else "has no target"
-        raise UsageError(f"the statement {text!r:.200} {problem}: {SENTENCE_FORM}")
+        raise UsageError(f"the statement {typed!r:.200} {problem}: {form}")
     if act is Act.SEND and target not in policy.parties:
         raise UsageError(
             f"unknown party {target!r}{nearest_name(target, policy.parties)}: the policy has no such section"
