@@ -108,7 +108,10 @@ def options() -> dict[str, list[str]]:
 
 
 def prompt() -> dict[str, list[str]]:
-    from zmesh.tools.node_prompt import help_lines
+    try:
+        from zmesh.tools.node_prompt import help_lines
+    except ImportError:  # before version 0.7
+        from zmesh.tools.node import help_lines
 
     return {"zmesh-node": sorted(line.split()[0] for line in help_lines())}
 

@@ -83,9 +83,10 @@ def test_process_changes_only_as_the_manual_says(tmp_path: Path, kind: str, situ
 
 def test_exec_is_restored_when_the_timer_is_gone() -> None:
     before = os.execv, os.execve
-    with stopping_timer_before_exec(), pytest.raises(FileNotFoundError):  # noqa: PT012
+    with stopping_timer_before_exec():
         signal.setitimer(signal.ITIMER_VIRTUAL, 1000)
-        os.execve(Path(__file__).with_name("missing"), ["missing"], {})
+        with pytest.raises(FileNotFoundError):
+            os.execve(Path(__file__).with_name("missing"), ["missing"], {})
     assert signal.setitimer(signal.ITIMER_VIRTUAL, 0) == (0, 0)
     assert (os.execv, os.execve) == before
 
