@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import dataclass
 from math import inf
 
 import pytest
@@ -17,34 +18,74 @@ NOT_VERIFIED = ("Timers.wake_event",)
 ALWAYS_HAS_DEADLINE = ("StrongService.handle_timeout",)
 
 
+@dataclass(eq=False)
+class WatchedCheck:
+    """A check that remembers when it was called, and which deadline it has returned."""
+
+    check: TimerCheck
+    spacing_s: float
+    groups: int
+    not_before: float = -inf
+    due: float = -inf
+    has_missed_event: bool = False
+
+    def __post_init__(self) -> None:
+        self.name = self.__qualname__ = getattr(self.check, "__qualname__", "check")
+
+    def __call__(self, now: float) -> float:
+        self.has_missed_event = False
+        self.not_before = now + self.spacing_s
+        self.due = self.check(now)
+        return self.due
+
+
 class VerifiedTimers(Timers):
     """Before each firing that follows an event, also calls the checks that the event has not woken."""
 
-    def _fire(self) -> None:
-        now = self._clock()
-        has_had_event = self.woken or self._wake_all_at != inf
-        if isinstance(self._loop, VirtualLoop) and has_had_event and self.woken != TimerGroup.ALL:
-            for check, schedule in list(self._checks.items()):
-                if not self.woken & schedule.groups and schedule.not_before <= now < schedule.due:
-                    self._verify(check, now, schedule.due, schedule.groups)
-        super()._fire()
+    def __init__(self, loop, clock, failed, *arguments) -> None:
+        super().__init__(loop, clock, failed, *arguments)
+        self.loop = loop
+        self.report = failed
+        self.watched: dict[TimerCheck, WatchedCheck] = {}
+        self.on_fire.append(self.verify_all)
 
-    def _verify(self, check: TimerCheck, now: float, due: float, groups: int) -> None:
-        name = getattr(check, "__qualname__", "check")
-        if groups == TimerGroup.ALL or name.startswith(NOT_VERIFIED):
-            return
-        if name in ALWAYS_HAS_DEADLINE and now >= self._wake_all_at:
-            return  # the firing calls it anyway, and a second call would make it ask for a third
-        before = self._effects()
-        wanted = check(now)
-        if self._effects() != before:
-            self._failed(name, AssertionError(f"{name} was not woken, but had work"))
-        elif wanted < due - TIMER_STEP_S and name not in ALWAYS_HAS_DEADLINE:
-            self._failed(name, AssertionError(f"{name} was not woken, but had a deadline in {wanted - now:.3f} s"))
+    def add(self, check: TimerCheck, spacing_s: float = 0.0, groups: int = TimerGroup.ALL) -> None:
+        is_exempt = getattr(check, "__qualname__", "").startswith(NOT_VERIFIED)
+        if groups != TimerGroup.ALL and isinstance(self.loop, VirtualLoop) and not is_exempt:
+            self.remove(check)
+            self.watched[check] = WatchedCheck(check, spacing_s, groups)
+        elif check in self.watched:
+            self.remove(check)
+        super().add(self.watched.get(check, check), spacing_s, groups)
 
-    def _effects(self) -> tuple[int, int]:
+    def remove(self, check: TimerCheck) -> None:
+        super().remove(self.watched.pop(check, check))
+
+    def verify_all(self, now: float, _late_s: float) -> None:
+        woken = self.woken
+        for each in list(self.watched.values()):
+            if woken & each.groups:
+                each.due = -inf  # It is called as soon as its spacing allows.
+            elif woken or (each.has_missed_event and each.name not in ALWAYS_HAS_DEADLINE):
+                each.has_missed_event = True
+                if each.not_before <= now < each.due:
+                    self.verify(each, now)
+
+    def verify(self, each: WatchedCheck, now: float) -> None:
         """Work shows in that it sends, which wakes the timers, or that it schedules a callback or resumes a task."""
-        return self.woken, len(self._loop._ready)
+        woken = self.woken
+        scheduled = []
+        call_soon = self.loop.call_soon
+        self.loop.call_soon = lambda *given, **options: scheduled.append(given) or call_soon(*given, **options)
+        try:
+            wanted = each.check(now)
+        finally:
+            del self.loop.call_soon
+        if scheduled or self.woken != woken:
+            self.report(each.name, AssertionError(f"{each.name} was not woken, but had work"))
+        elif wanted < each.due - TIMER_STEP_S and each.name not in ALWAYS_HAS_DEADLINE:
+            text = f"{each.name} was not woken, but had a deadline in {wanted - now:.3f} s"
+            self.report(each.name, AssertionError(text))
 
 
 @pytest.fixture(autouse=True, scope="session")
