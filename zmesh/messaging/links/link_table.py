@@ -349,6 +349,8 @@ class LinkTable:
             self._awake.pop(link, None)
             self._busy.pop(link, None)
             self._rests_until.pop(node_id, None)
+            if len(self._rest_ends) > 2 * len(self._rests_until):  # most entries are those of closed links
+                self._rest_ends = sorted((until, peer) for peer, until in self._rests_until.items())
             self._closed_sessions.pop(node_id, None)
             # Keep the inbound session, so that nothing is delivered twice if the peer returns.
             self._closed_sessions[node_id] = link.inbound
