@@ -1,8 +1,7 @@
 """The grace period: a node that has been told to stop takes no new work, and lets its running work finish.
 
-The grace period differs from draining (``drain.py``) in two ways. A job's running steps may use the whole grace period,
-whereas draining cancels them after a few seconds. Draining also waits until the node has handed its work over, which
-needs the Raft store. The grace period waits only for the calls and jobs that are running.
+Draining (``drain.py``) also waits until the node has handed its work over, which needs the Raft store. The grace period
+waits only for the calls and jobs that are running.
 """
 
 from __future__ import annotations
