@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
@@ -60,14 +60,6 @@ class Parameters(NamedTuple):
                     defaults[each.name] = canonical(each.default)
         names = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
         return cls(tuple(names), defaults)
-
-    def named(self, call: partial[Any]) -> list[tuple[str, Any]]:
-        """The arguments by name, without a context. Those of ``*args`` are numbered."""
-        names: Iterable[str] = self.positional
-        if len(call.args) > len(self.positional):
-            names = chain(names, map("*{}".format, count()))
-        arguments = [*zip(names, call.args, strict=False), *call.keywords.items()]
-        return [each for each in arguments if not isinstance(each[1], ContextParameter)]
 
 
 class _Function(NamedTuple):
@@ -157,12 +149,26 @@ class Step:
                 )
             label, self._reader, self.is_plain, self._parameters = _inspect(work, self.name)
             self.label = qualified_name(work) if isinstance(work, MethodType) else label  # that depends on the instance
-        self._named = self._parameters.named(self.call)
+        self._name_arguments()
         if is_wrapped:
             self._reader = self._reader.keeping_classes
         if step_id is not None:
             self.name = step_id
             self.label = repr(step_id)
+
+    def _name_arguments(self) -> None:
+        """Set the two views of the arguments that identify the call. Neither has a context."""
+        args = self.call.args
+        keywords = self.call.keywords
+        names: Iterable[str] = self._parameters.positional
+        if len(args) > len(self._parameters.positional):
+            names = chain(names, map("*{}".format, count()))  # for ``*args``
+        self._named: list[tuple[str, Any]] = [*zip(names, args, strict=False), *keywords.items()]
+        if not self._has_only_scalars:
+            self._named = [(name, each) for name, each in self._named if not isinstance(each, ContextParameter)]
+            args = tuple(None if isinstance(each, ContextParameter) else each for each in args)
+            keywords = {name: each for name, each in keywords.items() if not isinstance(each, ContextParameter)}
+        self._as_passed = args, keywords
 
     # -- identity ------------------------------------------------------------------------------------------------------
 
@@ -213,7 +219,7 @@ class Step:
     def spelling(self) -> bytes | None:
         """The call as it is written. Unlike ``identity``, it does not depend on defaults or on names of parameters."""
         try:
-            return canonical((self.label, *self._without_context()), keeps_defaults=True) if self.id is None else None
+            return canonical((self.label, *self._as_passed), keeps_defaults=True) if self.id is None else None
         except Mismatch:
             return None
 
@@ -243,16 +249,9 @@ class Step:
     def legacy_identity(self) -> bytes | None:
         """The identity in formats 3 and 4, which know neither modules nor defaults; None if it has none."""
         try:
-            return write_in_order((self.name, *self._without_context())) if self.id is None else None
+            return write_in_order((self.name, *self._as_passed)) if self.id is None else None
         except Mismatch:
             return None
-
-    def _without_context(self) -> tuple[Sequence[Any], dict[str, Any]]:
-        call = self.call
-        if self._has_only_scalars:
-            return call.args, call.keywords
-        args = [None if isinstance(each, ContextParameter) else each for each in call.args]
-        return args, {name: each for name, each in call.keywords.items() if not isinstance(each, ContextParameter)}
 
     # -- arguments -----------------------------------------------------------------------------------------------------
 

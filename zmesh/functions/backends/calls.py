@@ -353,10 +353,10 @@ class LocalCalls:
                 self.callee.signature.read_arguments(payload)
             else:
                 await jobs.check_with_worker(self.name, payload)
+                jobs = self._functions.jobs  # The network may have left or rejoined during the check.
         except InvalidArguments as error:
             error.is_of_call = True
             raise
-        jobs = self._functions.jobs  # again: the network may have left or rejoined during the check
         return await jobs.enqueue(self.name, payload, job_id, options, owner="", tags={})
 
     def job(self, function: str, job_id: str, raises: Classes) -> JobBackend:

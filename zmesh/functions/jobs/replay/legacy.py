@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Container, Sequence
 from typing import Final
 
@@ -54,7 +54,7 @@ class LegacyResults:
         self.has_any = False
         self._by_key: dict[str, Entry] = {}
         # This maps a step's title to the number of its results that await replay. Nested steps are not counted.
-        self._titles: Counter[str] = Counter()
+        self._titles: dict[str, int] = defaultdict(int)
 
     def add(self, key: str, entry: Entry, revision: int) -> None:
         self.has_any = True
@@ -76,7 +76,7 @@ class LegacyResults:
             self._titles[entry.step.name] -= 1
 
     def has_step(self, title: str) -> bool:
-        return self._titles[title] > 0
+        return self._titles.get(title, 0) > 0
 
     def unreplayed(self) -> list[Entry]:
         """Return the top-level entries that have not been replayed yet, except for sleeps."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import enum
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, Final
 
 from zmesh.base.interpreter.internals import running_loop
@@ -44,6 +45,8 @@ class Lifecycle:
         self.is_over = False
         self.blocked_reason = ""
         self.loop = asyncio.get_running_loop()
+        # This bypasses ``LoopHooks``, which would search the stack only to find that zmesh has asked for the future.
+        self.create_future = partial(type(self.loop).create_future, self.loop)
         self.progressed_at = self.loop.time()
         self.cancel_requested = asyncio.Event()
         self.cancel_delivered = asyncio.Event()
