@@ -14,7 +14,7 @@ from typing import Final
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.loop import wait_for_callback
-from zmesh.base.process.timers import earliest
+from zmesh.base.process.timers import TimerGroup, earliest
 from zmesh.errors import JournalError, Refused
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
@@ -321,7 +321,7 @@ class DurableInbox:
         return earliest(due, self.machine.next_deadline(), self.work.next_deadline())
 
     def _apply(self, effects: Iterable[ReceiverEffect]) -> None:
-        self._runtime.timers.wake()
+        self._runtime.timers.wake(TimerGroup.MESSAGES)
         for effect in effects:
             if isinstance(effect, DeliverSpan):
                 if not self._is_leaving:

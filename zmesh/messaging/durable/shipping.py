@@ -8,6 +8,7 @@ from functools import partial
 from itertools import islice
 
 from zmesh.base.limits import INLINE_BYTES
+from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost
 from zmesh.messaging.durable.batches import as_records
 from zmesh.messaging.durable.locator import AgentLocator, is_queue
@@ -164,7 +165,7 @@ class Shipper:
         items then stay in the outbox. Batches are sent in the next tick, or immediately with ``sends_now``, which may
         give the machine further inputs.
         """
-        self._runtime.timers.wake()
+        self._runtime.timers.wake(TimerGroup.MESSAGES)
         ready = {}
         for effect in effects:
             if not isinstance(effect, SendDurableBatch):

@@ -52,7 +52,13 @@ STREAM = Kind.STREAM
 QUEUED = Kind.QUEUED
 INTERLEAVED = Kind.INTERLEAVED
 # These frequent records of components wake only one group of checks. Other kinds wake all of them.
-WOKEN_BY_KIND = {Kind.STATE: TimerGroup.STATE, Kind.ITEM: TimerGroup.MESSAGES, Kind.UNICAST: TimerGroup.TOPICS}
+WOKEN_BY_KIND = {
+    Kind.STATE: TimerGroup.STATE,
+    Kind.ITEM: TimerGroup.MESSAGES,
+    Kind.UNICAST: TimerGroup.TOPICS,
+    Kind.DURABLE_BATCH: TimerGroup.MESSAGES,
+    Kind.DURABLE_ACK: TimerGroup.MESSAGES,
+}
 
 # This callback handles a group of records, and returns how many are still in progress. The ``int`` argument is the
 # credit per record, in bytes. When a record finishes later, its credit must be released to the ``CreditWindow``.
