@@ -20,10 +20,11 @@ from zmesh.state.protocol.kv_codec import (
     decode_command,
     encode_result,
 )
-from zmesh.state.protocol.kv_store import KeyValueStore, Put, Txn
+from zmesh.state.protocol.kv_store import KeyValueStore, Put, Txn, TxnDone
 from zmesh.state.strong import store as module
 from zmesh.state.strong.client import StrongClient
 from zmesh.state.strong.client.requests import GroupRequests, MemberRequest
+from zmesh.state.strong.client.store import IN_FLIGHT
 from zmesh.state.strong.client.watches import WatchClient
 
 
@@ -95,6 +96,30 @@ async def test_a_cancelled_write_does_not_keep_its_number() -> None:
             for _ in range(1100):
                 await group.client.transact(put(), PATIENCE_S)
         assert group.store.revision == 1102
+
+
+@in_loop
+async def test_writes_beyond_the_limit_wait_in_order_and_cancelled_ones_keep_no_slot() -> None:
+    async with Group() as group:
+
+        def start(number: int) -> asyncio.Task[TxnDone]:
+            return asyncio.create_task(group.client.transact(put(b"%d" % number), PATIENCE_S))
+
+        await start(0)
+        for _ in range(2):
+            before = group.store.revision
+            group.is_slow = True
+            running = [start(number) for number in range(IN_FLIGHT)]
+            cancelled_early, cancelled_late, waiting = map(start, range(3))
+            await until(lambda: group.late, "they were sent")
+            assert group.store.revision == before + IN_FLIGHT
+            cancelled_early.cancel()
+            group.is_slow = False
+            group.catch_up()
+            latecomer = start(3)  # It starts when the slots are free, and the waiting calls have not yet resumed.
+            asyncio.get_running_loop().call_soon(cancelled_late.cancel)
+            await asyncio.gather(*running, cancelled_early, cancelled_late, return_exceptions=True)
+            assert [(await each).revision - before for each in (waiting, latecomer)] == [IN_FLIGHT + 1, IN_FLIGHT + 2]
 
 
 @in_loop

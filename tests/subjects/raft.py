@@ -315,7 +315,8 @@ class RaftProcess(Process):
             self.save_snapshot()
 
     def _send(self, effect: Send) -> None:
-        to, message, _ = effect
+        to = effect.to
+        message = effect.message
         if isinstance(message, VoteRequest) and not message.is_pre_vote:
             self.host.observe(Voted(message.term, self.host.name))
         elif isinstance(message, VoteAnswer) and message.is_granted and not message.is_pre_vote:

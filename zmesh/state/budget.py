@@ -233,8 +233,8 @@ class StoreBudget:
             await asyncio.sleep(min(ETCD_FLUSH_S, timeout_s / 4))
         if is_outdated or self._clock() - self._measured_at > MAX_AGE_S or self._exceeds(size):
             await self.measure(timeout_s)
-        if self._exceeds(size):
-            return nullcontext(self._explain(f"and is too full for {show_size(self._in_flight_bytes + size)} more"))
+            if self._exceeds(size):
+                return nullcontext(self._explain(f"and is too full for {show_size(self._in_flight_bytes + size)} more"))
         self._in_flight_bytes += size
         return _Reservation(self, size)
 
@@ -257,17 +257,14 @@ class StoreBudget:
         await self._tasks.close()
 
 
-class _Reservation:
+class _Reservation(Struct):
     """Releases the bytes that ``StoreBudget.admit`` has reserved at the end of a ``with`` block."""
 
-    __slots__ = ("_budget", "_size")
-
-    def __init__(self, budget: StoreBudget, size: int) -> None:
-        self._budget = budget
-        self._size = size
+    budget: StoreBudget
+    size: int
 
     def __enter__(self) -> str:
         return ""
 
     def __exit__(self, *_exception: object) -> None:
-        self._budget.release(self._size)
+        self.budget.release(self.size)

@@ -107,7 +107,8 @@ class Channel:
         A small urgent message overtakes queued messages, except within the same nonzero ``stream``. Raft messages soon
         become stale, so they are dropped while the link is reconnecting.
         """
-        self._runtime.timers.wake(TimerGroup.STATE)
+        if not self._runtime.timers.woken & TimerGroup.STATE:
+            self._runtime.timers.wake(TimerGroup.STATE)
         queue = self._queue_to(node_id)
         data = bytes((service,)) + payload
         is_raft = service is Service.RAFT or service is Service.MEMBERS

@@ -153,9 +153,12 @@ class StrongValue(Generic[B]):
     async def _change(
         self, compares: tuple[Compare, ...], operation: Put | Delete, fence: Fence | None, ttl_s: float | None = None
     ) -> TxnDone:
-        fence = _checked_fence(fence) or self.fence
-        with marking_user_timeout(self._timeout_s):
+        fence = self.fence if fence is None else _checked_fence(fence)
+        try:
             done = await self._backend.commit(Txn(compares, (operation,)), self._timeout_s, fence, ttl_s)
+        except MinorityPartition:
+            with marking_user_timeout(self._timeout_s):
+                raise
         if done.succeeded:
             _record_writes([self.key])
         return done

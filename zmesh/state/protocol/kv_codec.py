@@ -43,11 +43,8 @@ from zmesh.state.protocol.raft.rollback_detection import History, HistoryTable
 T = TypeVar("T")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
+encode_raft: Final[Callable[[RaftMessage], bytes]] = _encode
 _raft_decoder: Final = LateDecoder(RaftMessage)
-
-
-def encode_raft(message: RaftMessage) -> bytes:
-    return _encode(message)
 
 
 def decode_raft(data: bytes) -> RaftMessage:
@@ -381,13 +378,11 @@ StrongMessage = (
     | StrongRefused
 )
 
+encode_strong: Final[Callable[[StrongMessage], bytes]] = _encode
+encode_result: Final[Callable[[Result], bytes]] = _encode  # for ``CommandResults``
 _strong_decoder: Final[LateDecoder[StrongMessage]] = LateDecoder(StrongMessage)
 _result_decoder: Final[LateDecoder[Result]] = LateDecoder(Result)
 _piece_decoder: Final = LateDecoder(Piece)
-
-
-def encode_strong(message: StrongMessage) -> bytes:
-    return _encode(message)
 
 
 def decode_strong(data: bytes) -> StrongMessage:
@@ -404,21 +399,13 @@ class MemberMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     payload: bytes
 
 
+encode_member_message: Final[Callable[[MemberMessage], bytes]] = _encode
 _member_decoder: Final = LateDecoder(MemberMessage)
-
-
-def encode_member_message(message: MemberMessage) -> bytes:
-    return _encode(message)
 
 
 def decode_member_message(data: bytes) -> MemberMessage:
     """Raises only ``ProtocolViolation``."""
     return _decoded(_member_decoder.decode, data)
-
-
-def encode_result(result: Result) -> bytes:
-    """Encode the result of a command, for ``CommandResults``."""
-    return _encode(result)
 
 
 def decode_result(data: bytes) -> Result:

@@ -37,8 +37,6 @@ def recovered_id(group_id: bytes, now_ms: int) -> bytes:
 
 def supersedes(group_id: bytes, other: bytes) -> bool:
     """Whether the first group is a later recovery of the same store."""
-    if len(group_id) != ORIGIN_BYTES + TIME_BYTES or group_id == other:  # this is asked three times per Raft message
-        return False
     return origin_of(group_id) == origin_of(other) and recovered_at_ms(group_id) > recovered_at_ms(other)
 
 

@@ -109,7 +109,7 @@ class QuorumMonitor:
     @property
     def is_to_be_created(self) -> bool:
         """Whether this node knows of no store, and a node is up that may create it."""
-        if self.known:
+        if self.voters or self._seen_at:
             return False
         parts = [record.strong for record in self._registry.records_up()]
         return StrongPart.FOUNDER in parts and StrongPart.MEMBER not in parts

@@ -162,10 +162,11 @@ class ReplicaHost:
     @property
     def primary(self) -> HostedReplica | None:
         """The running replica that answers clients, if there is one."""
-        running = [each for each in self.hosted.values() if each.lifecycle.replica is not None]
-        if len(running) > 1:
-            return max(running, key=lambda each: each.standing)
-        return running[0] if running else None
+        best = None
+        for hosted in self.hosted.values():
+            if hosted.lifecycle.replica is not None and (best is None or hosted.standing > best.standing):
+                best = hosted
+        return best
 
     @property
     def replica(self) -> RaftReplica | None:
@@ -538,7 +539,7 @@ class ReplicaHost:
         if receiver in self.hosted:
             self._loop.call_soon(self._deliver, self._own, MemberMessage(sender, receiver, service, payload))
             return
-        placement = self.placement
+        placement = self._placement.current
         for host in placement.hosts_of(receiver):
             if host == self._own:
                 continue
@@ -559,8 +560,9 @@ class ReplicaHost:
 
         The message is dropped if the sending replica no longer runs on ``node_id``.
         """
-        if (message.sender not in self.hosted and node_id in self.placement.hosts_of(message.sender)) or (
-            message.sender == node_id and node_id not in self.placement.hosts
+        placement = self._placement.current
+        if (message.sender not in self.hosted and node_id in placement.hosts_of(message.sender)) or (
+            message.sender == node_id and node_id not in placement.hosts
         ):
             self._deliver(node_id, message)
 

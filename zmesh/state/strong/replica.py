@@ -18,7 +18,7 @@ from functools import partial
 from itertools import count
 from typing import Any, ClassVar, Final, NamedTuple, Protocol
 
-from msgspec import Raw
+from msgspec import Raw, Struct
 
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread
@@ -46,7 +46,6 @@ from zmesh.state.protocol.kv_codec import (
     WatchKeys,
     decode_command,
     decode_reads,
-    decode_request,
     encode_command,
     encode_raft,
     encode_result,
@@ -678,29 +677,26 @@ class PendingRequests:
         self.readable(ALL, False)
 
 
-class _Proposal(NamedTuple):
+class _Proposal(Struct):
     payloads: list[bytes]
     settled: Settled
 
 
-class _Batch:
+class _Batch(Struct):
     """Commands that were appended to the log together, in one term, from the index ``first`` on."""
 
-    __slots__ = ("count", "first", "proposals", "results", "term")
-
-    def __init__(self, first: int, count: int, term: int, proposals: list[_Proposal]) -> None:
-        self.first = first
-        self.count = count
-        self.term = term
-        self.proposals = proposals
-        self.results: list[Result] = []
+    first: int
+    count: int
+    term: int
+    proposals: list[_Proposal]
+    results: list[Result] = []
 
     def settle(self) -> None:
         """Give each caller its results, once all commands were applied."""
         at = 0
-        for payloads, settled in self.proposals:
-            end = at + len(payloads)
-            settled(self.results[at:end])
+        for proposal in self.proposals:
+            end = at + len(proposal.payloads)
+            proposal.settled(self.results[at:end])
             at = end
 
 
@@ -758,16 +754,13 @@ class StrongServer:
     # -- requests ------------------------------------------------------------------------------------------------------
 
     def receive(self, node_id: str, message: StrongMessage, reply: Reply) -> None:
-        """Answer a request, at once or later. Raises ``ProtocolViolation``."""
+        """Answer a request, at once or later. Its commands must be valid. Raises ``ProtocolViolation``."""
         serve = self._servers.get(type(message))
         if serve is None or self._replica is None:
             raise ProtocolViolation("malformed_strong", "the Raft replica received a reply to an unknown request")
         serve(self, node_id, message, reply)
 
     def _submit(self, _node_id: str, message: SubmitCommands, reply: Reply) -> None:
-        for command in message.commands:
-            decode_request(command)  # every member must be able to decode the log
-
         def settled(results: list[Result] | None) -> None:
             if results is None:
                 reply(self._not_leader(message.ticket))
@@ -791,7 +784,7 @@ class StrongServer:
     def _reply_with(self, request: SubmitCommands | SubmitReads, results: Sequence[Result], reply: Reply) -> None:
         ticket = request.ticket
         try:
-            encoded = [encode_result(result) for result in results]
+            encoded = list(map(encode_result, results))
         except TypeError:
             # The results have references to values on the disk.
             self._open_replica.encode_later(

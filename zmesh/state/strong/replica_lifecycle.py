@@ -414,23 +414,25 @@ class ReplicaLifecycle:
             self._run(retiring, "setting the Raft replica aside")
         return True
 
-    def _is_outdated(self, group_id: bytes) -> bool:
-        """Whether a group is known to be superseded. Its members may still send, and this node must not rejoin it."""
-        return supersedes(self.group_id, group_id) or supersedes(self._superseded_by, group_id)
-
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def receive(self, node_id: str, data: bytes) -> bool:
         """Handle a message of a member. Returns False if it is of another group. Raises ``ProtocolViolation``."""
         message = decode_raft(data)
-        if self.retire_if_superseded(message.group_id) or self._is_outdated(message.group_id):
+        group_id = message.group_id
+        is_of_own_group = group_id == self.group_id
+        if not is_of_own_group and (self.retire_if_superseded(group_id) or supersedes(self.group_id, group_id)):
+            return True
+        # The members of a superseded group may still send, and this node must not rejoin it.
+        if self._superseded_by and supersedes(self._superseded_by, group_id):
             return True
         table = histories_in(data, message)
-        self._histories.note_own_starts(table or {})
+        if table is not None:
+            self._histories.note_own_starts(table)
         if self.replica is None:
             self._receive_without_replica(node_id, message, table or {})
             return True
-        if message.group_id != self.group_id:
+        if not is_of_own_group:
             return False
         if table is not None and self._histories.detector.has_forgotten(table):
             self._mark_invalid(

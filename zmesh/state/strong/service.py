@@ -45,6 +45,7 @@ from zmesh.state.protocol.kv_codec import (
     SubmitReads,
     WatchBroken,
     WatchKeys,
+    decode_request,
     decode_strong,
     encode_command,
     encode_strong,
@@ -69,6 +70,7 @@ RESTING_INTERVALS: Final = 5  # idle intervals between two calls of ``_reconcile
 IDLE_RECONCILE_S: Final = 0.01  # the same for each node of the mesh, on a node without a part in the store
 MAX_NODES_WATCHING_LEADER: Final = 16  # in a larger mesh, all members share the work of sending each change to watchers
 QUEUED: Final = (SubmitCommands, SubmitReads, CommandResults, RenewLeases, LeasesRenewed)
+OF_WATCHES: Final = (KeyEvents, WatchBroken)
 ANSWERS: Final = (CommandResults, WatchBroken, GroupDescription, NotLeader, KeyEvents, LeasesRenewed, StrongRefused)
 
 
@@ -231,21 +233,23 @@ class StrongService:
     def _check(self, txn: Txn) -> None:
         """Raises ``Refused``. Every node reads where shared state is placed, so that does not count as a use."""
         self._access_check.check(txn)
-        self._timers.wake(TimerGroup.STATE)
+        if not self._timers.woken & TimerGroup.STATE:
+            self._timers.wake(TimerGroup.STATE)
         self._is_used = self._is_used or any(need != PLACING for need in needs_of(txn))
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def _send(self, node_id: str, message: StrongMessage) -> None:
-        self._timers.wake(TimerGroup.STATE)
-        if node_id == self._own and isinstance(message, QUEUED):
-            self._receive(node_id, message)  # these are only queued: nobody is called back in this tick of the loop
-        elif node_id == self._own:
-            self._loop.call_soon(self._receive, node_id, message)
-        else:
+        if node_id != self._own:
             # changes must arrive in order, or some would be missed
-            stream = message.watch if isinstance(message, KeyEvents | WatchBroken) else 0
+            stream = message.watch if isinstance(message, OF_WATCHES) else 0
             self._channel.send(node_id, Service.STRONG, encode_strong(message), is_urgent=True, stream=stream)
+            return
+        self._timers.wake(TimerGroup.STATE)
+        if isinstance(message, QUEUED):
+            self._receive(node_id, message)  # these are only queued: nobody is called back in this tick of the loop
+        else:
+            self._loop.call_soon(self._receive, node_id, message)
 
     def _receive_from(self, node_id: str, payload: bytes) -> None:
         message = decode_strong(payload)
@@ -273,6 +277,10 @@ class StrongService:
         elif isinstance(message, WatchKeys) and node_id != self._own:
             cancel = partial(primary.server.receive, node_id, CancelWatch(message.watch), reply)
             reply = WatchSender(self._channel, node_id, reply, cancel).send
+        if isinstance(message, SubmitCommands) and node_id != self._own:
+            # Every member must be able to decode the log. ``encode_command`` has checked this node's own commands.
+            for command in message.commands:
+                decode_request(command)
         for other in self._host.hosted.values():
             if other is primary or other.lifecycle.replica is None:
                 continue
@@ -330,7 +338,9 @@ class StrongService:
             self._access.count_replica_refusal()
 
     def _receive_answer(self, node_id: str, message: StrongMessage) -> None:
-        if isinstance(message, NotLeader) and not message.leader:
+        if isinstance(message, OF_WATCHES):
+            self._watches.receive(node_id, message)
+        elif isinstance(message, NotLeader) and not message.leader:
             for member in self._placement.current.members_on(node_id):
                 self._quorum_monitor.hear(member, message.voters)
         elif isinstance(message, CommandResults):
@@ -338,7 +348,6 @@ class StrongService:
         if isinstance(message, CommandResults | LeasesRenewed) and not self._host.is_leaving:
             self.client.budget.update(StoreUsage(*message.usage))
         self._requests.receive(node_id, message)
-        self._watches.receive(node_id, message)
 
     def _session_lost(self, node_id: str) -> None:
         """Handle the end of a session with a node, which normally means that the node has restarted."""
@@ -369,8 +378,8 @@ class StrongService:
         """Returns when to call this again."""
         has_requests = self._requests.handle_timeout(now)
         is_idle = not (has_requests or self._is_used or self._host.hosted or self._host.is_waiting)
-        idle_s = IDLE_RECONCILE_S * self._registry.table.count() * self._timers.polling_scale
-        later_s = max(0.0, idle_s - RECONCILE_S) if is_idle else 0.0
+        idle_s = IDLE_RECONCILE_S * self._registry.table.count() * self._timers.polling_scale if is_idle else 0.0
+        later_s = max(0.0, idle_s - RECONCILE_S)
         if now >= self._reconcile_at + later_s:
             self._reconcile_at = now + RECONCILE_S
             if not self._reconcile(now) and not has_requests:

@@ -628,18 +628,21 @@ T = TypeVar("T")
 MAX_TTL_S: Final = 10 * 365 * 24 * 3600
 
 
-async def change(
+def change(
     client: Transactor,
     compares: tuple[Compare, ...],
     operations: tuple[Operation, ...],
     timeout_s: float,
     fence: Fence | None = None,
-) -> TxnDone:
+) -> Awaitable[TxnDone]:
     """Carry out operations if all comparisons hold. Raises ``LockLost`` if the fence is no longer valid."""
-    if fence is None:
-        return await client.transact(Txn(compares, operations), timeout_s)
+    txn = Txn(compares, operations)
+    return client.transact(txn, timeout_s) if fence is None else _transact_fenced(client, txn, timeout_s, fence)
+
+
+async def _transact_fenced(client: Transactor, txn: Txn, timeout_s: float, fence: Fence) -> TxnDone:
     is_held = Compare(fence.key, CompareTarget.MOD_REVISION, Relation.EQUAL, fence.revision)
-    done = await client.transact(Txn((is_held, *compares), operations, (Get(fence.key),)), timeout_s)
+    done = await client.transact(Txn((is_held, *txn.compares), txn.then, (Get(fence.key),)), timeout_s)
     if not done.succeeded:
         (found,) = done.answers
         if isinstance(found, int) or not found.items or found.items[0].mod_revision != fence.revision:

@@ -8,6 +8,8 @@ from itertools import accumulate
 from math import exp2
 from typing import TYPE_CHECKING, Final
 
+from msgspec import Struct
+
 from zmesh.base.backoff import Backoff
 from zmesh.errors import check
 from zmesh.state.protocol.raft.messages import (
@@ -224,7 +226,7 @@ class Slowdown:
     def record(self, now: float, delay_s: float) -> None:
         """Record the delay of a message or timer. One beyond the longest timeout is an outage, and is ignored."""
         needed = self.MARGIN * delay_s / self._timeout_s
-        if needed > self.factor(now) and delay_s < self.MAX_FACTOR * self._timeout_s:
+        if needed > 1.0 and needed > self.factor(now) and delay_s < self.MAX_FACTOR * self._timeout_s:
             self._peak = min(needed, self.MAX_FACTOR)
             self._peak_at = now
 
@@ -365,15 +367,12 @@ class Log:
 UNKNOWN: Final = 1 << 62  # after a failed write the disk may have entries beyond all known ones
 
 
-class _Write:
+class _Write(Struct):
     """A running write. When it is done, the disk agrees with the log up to ``last``."""
 
-    __slots__ = ("hard_state", "last", "token")
-
-    def __init__(self, token: int, last: int, hard_state: HardState) -> None:
-        self.token = token
-        self.last = last
-        self.hard_state = hard_state
+    token: int
+    last: int
+    hard_state: HardState
 
 
 class DiskState:

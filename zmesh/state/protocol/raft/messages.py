@@ -130,7 +130,10 @@ class RaftLogEnd(NamedTuple):
 
 
 def count_entries(batches: Iterable[EntryBatch]) -> int:
-    return sum([len(batch.payloads) for batch in batches])
+    count = 0
+    for batch in batches:
+        count += len(batch.payloads)
+    return count
 
 
 def numbered(first: int, batches: Iterable[EntryBatch]) -> Iterator[tuple[int, int, EntryKind, bytes]]:
@@ -276,7 +279,7 @@ class StoredState(NamedTuple):
 # a power failure becomes an effect only when its write is on the disk: every ``Send`` may be sent at once.
 
 
-class Send(NamedTuple):
+class Send(Struct, frozen=True):
     """Send a message to a node at once. It may be lost."""
 
     to: str
@@ -316,7 +319,7 @@ class Restore(NamedTuple):
     point: SnapshotPoint
 
 
-class Apply(NamedTuple):
+class Apply(Struct, frozen=True):
     """Apply these committed entries to the state machine before the next effect.
 
     Within a process, each entry is applied once and in order. It need not be on this node's own disk yet.

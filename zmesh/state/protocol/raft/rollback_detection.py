@@ -57,24 +57,20 @@ class RollbackDetector:
         self.is_log_older = bool(before) and (before[-1].term > term or before[-1].entries > last_index)
         # The last start may have come further than it has stored here, and have reported that to the others.
         self._own = (*before[:-1], DiskPosition(before[-1].start, term, last_index)) if before else ()
-        self._has_begun = False
+        self.has_begun = False
 
     def begin(self, start: int) -> None:
         """Add the present start, which is greater than all before. It must be on the disk before others hear of it."""
         self._own = (*self._own, DiskPosition(start, 0, 0))[-MAX_STARTS:]
-        self._has_begun = self.has_new_start = True
+        self.has_begun = self.has_new_start = True
         self.version += 1
 
     def reached(self, term: int, index: int) -> None:
         """Record that the disk has this term, and the committed entries up to ``index``."""
-        last = self._own[-1] if self._has_begun else None
+        last = self._own[-1] if self.has_begun else None
         if last is not None and (term > last.term or index > last.entries):
             self._own = (*self._own[:-1], DiskPosition(last.start, max(term, last.term), max(index, last.entries)))
             self.version += 1
-
-    @property
-    def has_begun(self) -> bool:
-        return self._has_begun
 
     def table(self, *, with_own: bool) -> dict[str, History]:
         return self._others | ({self._name: self._own} if with_own and self._own else {})

@@ -119,7 +119,8 @@ class GroupRequests:
         self._lost: dict[str, float] = {}
         self._failures: dict[str, str] = {}  # by member: why it cannot write, until its next ``NotLeader``
         self._is_closed: NetworkError | None = None
-        self._probe: GroupRequest | None = None  # set while there is no leader, as a request has found
+        # A request has found no leader. Further requests fail at once, until the store answers again.
+        self.is_leaderless = False
 
     # -- commands and reads --------------------------------------------------------------------------------------------
 
@@ -147,10 +148,8 @@ class GroupRequests:
         """Send a command or read. Its ``future`` gets the result, or ``MinorityPartition``."""
         self.check_open()
         self._thread.check()
-        request = GroupRequest(data, deadline, self._loop.create_future())
-        request.is_probe = False
-        request.is_large |= has_large_result
-        if self._probe is not None:
+        request = GroupRequest(data, deadline, self._loop.create_future(), has_large_result or len(data) > LARGE_BYTES)
+        if self.is_leaderless:
             # Not at once: a program that tries again in a loop would keep the node from ever finding the leader.
             self._loop.call_soon(_fail_for_want_of_a_leader, request)
             return request
@@ -181,13 +180,14 @@ class GroupRequests:
         if not target:
             self._retry_later(waiting, make)
             return
-        large = [request for request in waiting if request.is_large]
-        small = [request for request in waiting if not request.is_large]
+        small: list[GroupRequest] = []
+        large: list[GroupRequest] = []
+        for request in waiting:
+            (large if request.is_large else small).append(request)
         for group in (small, large):
-            rest = group
-            while rest:
-                batch = _first_batch(rest)
-                rest = rest[len(batch) :]
+            while group:
+                batch = _first_batch(group)
+                del group[: len(batch)]
                 self._send_batch(target, batch, make)
 
     def _send_batch(self, target: str, batch: list[GroupRequest], make: Submit) -> None:
@@ -214,17 +214,20 @@ class GroupRequests:
         self._is_store_starting = not self._leader and bool(self._startup())
         if was_starting or self._is_store_starting:
             self.store_started_at = now
+        unanswered = []
         for request in requests:
             if request.future.done():
                 continue
             if self._is_closed is not None or (now >= request.deadline.at and self.remaining_s(request.deadline) <= 0):
-                if self._probe is None and now - request.alone_since >= ELECTION_S and not self._is_store_starting:
+                if not self.is_leaderless and now - request.alone_since >= ELECTION_S and not self._is_store_starting:
                     self._seek_leader()
                 is_sent = request.attempts > 0 or bool(self._leader)
                 request.future.set_exception(self.timeout_error(is_sent, request))
             elif not self._leader:
                 self._fail_without_majority(request, members)
-        return [request for request in requests if not request.future.done()]
+            if not request.future.done():
+                unanswered.append(request)
+        return unanswered
 
     def timeout_error(self, is_sent: bool, request: GroupRequest | None = None) -> NetworkError:
         """The error for a call whose deadline has passed, with the most specific reason that is known."""
@@ -319,7 +322,8 @@ class GroupRequests:
         sent = self.late.get(first.ticket)
         is_slow = first.is_large or now - self._progress_at < self.attempt_s
         if sent is not None and sent.node_id == self._leader and is_slow and now - sent.sent_at < MAX_TRANSFER_S:
-            self._attempts[first.ticket] = self.late.pop(first.ticket)._replace(until=now + ATTEMPT_S)
+            sent.until = now + ATTEMPT_S
+            self._attempts[first.ticket] = self.late.pop(first.ticket)
             return
         for request in requests:
             request.ticket = 0
@@ -404,26 +408,20 @@ class GroupRequests:
 
     def ask_who_leads(self, timeout_s: float) -> asyncio.Future[bytes]:
         """Send an empty read. Members other than the leader answer with the names of the voters."""
-        request = GroupRequest(EMPTY_READ, self.deadline(timeout_s), self._loop.create_future())
+        request = GroupRequest(EMPTY_READ, self.deadline(timeout_s), self._loop.create_future(), is_probe=True)
         return self._collect(request, SubmitReads).future
-
-    @property
-    def is_leaderless(self) -> bool:
-        """Whether a request has found no leader. Further requests then fail at once, until the store answers again."""
-        return self._probe is not None
 
     def _seek_leader(self) -> None:
         """Send empty reads until a leader answers."""
         if self._is_closed is None:
-            self._probe = GroupRequest(EMPTY_READ, self.deadline(NEVER), self._loop.create_future())
-            self._probe.future.add_done_callback(self._sought)
-            self._collect(self._probe, SubmitReads)
+            self.is_leaderless = True
+            self.ask_who_leads(NEVER).add_done_callback(self._sought)
 
     def _sought(self, answer: asyncio.Future[bytes]) -> None:
         if isinstance(answer.exception(), MinorityPartition) and self._is_closed is None:
             self._loop.call_later(RETRY.longest_s, self._seek_leader)
         else:
-            self._probe = None
+            self.is_leaderless = False
 
     # -- single questions ----------------------------------------------------------------------------------------------
 
@@ -495,7 +493,7 @@ class GroupRequests:
                     self.late[ticket] = attempt
                 self._forget_leader(attempt.node_id)
                 self._attempt(waiting, attempt.make)
-        return bool(self.late or self._attempts or self._probe)
+        return bool(self.late or self._attempts or self.is_leaderless)
 
     def reconcile(self) -> None:
         """Look for another leader if the present one is gone."""
@@ -512,7 +510,7 @@ class GroupRequests:
             self._answer_question(ticket, type(error)(*error.args))
 
 
-class GroupRequest:
+class GroupRequest(Struct, eq=False):
     """A command or read without an answer yet.
 
     ``sent`` counts the ``attempts`` that were no inquiries, and ``ticket`` is that of the last one. ``missed`` has the
@@ -520,36 +518,19 @@ class GroupRequest:
     when a member first answered that there is no leader. ``failures`` has the members that cannot write, and why.
     """
 
-    __slots__ = (
-        "alone_since",
-        "attempts",
-        "data",
-        "deadline",
-        "failing_since",
-        "failures",
-        "future",
-        "index",
-        "is_large",
-        "is_probe",
-        "missed",
-        "sent",
-        "ticket",
-    )
-
-    def __init__(self, data: bytes, deadline: Deadline, future: asyncio.Future[bytes]) -> None:
-        self.data = data
-        self.deadline = deadline
-        self.future = future
-        self.sent = 0
-        self.index = 0
-        self.attempts = 0
-        self.ticket = 0
-        self.is_large = len(data) > LARGE_BYTES
-        self.missed: dict[str, Sequence[str]] = {}
-        self.failures: dict[str, str] = {}
-        self.alone_since = NEVER
-        self.failing_since = NEVER
-        self.is_probe = True  # A probe only checks whether the store is available. ``submit`` clears this.
+    data: bytes
+    deadline: Deadline
+    future: asyncio.Future[bytes]
+    is_large: bool = False
+    is_probe: bool = False  # A probe only checks whether the store is available.
+    sent: int = 0
+    index: int = 0
+    attempts: int = 0
+    ticket: int = 0
+    missed: dict[str, Sequence[str]] = {}
+    failures: dict[str, str] = {}
+    alone_since: float = NEVER
+    failing_since: float = NEVER
 
     def record_failure(self, now: float, node_id: str, reason: str, voters: Sequence[str]) -> None:
         """Give up a large write that most voters keep failing to store: each attempt costs the store its leader."""
@@ -560,7 +541,7 @@ class GroupRequest:
             self.deadline = Deadline(now, now)
 
 
-class _Attempt(NamedTuple):
+class _Attempt(Struct):
     """A message to one member, which should answer before ``until``."""
 
     node_id: str
@@ -591,7 +572,7 @@ def _first_batch(requests: list[GroupRequest]) -> list[GroupRequest]:
         size += len(request.data)
         if number and (size > BATCH_BYTES or number >= BATCH_CALLS):
             return requests[:number]
-    return requests
+    return requests.copy()
 
 
 def _no_answer(is_sent: bool) -> MinorityPartition:

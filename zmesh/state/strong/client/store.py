@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -48,7 +49,15 @@ from zmesh.state.protocol.kv_store import (
     TxnDone,
 )
 from zmesh.state.strong.availability import QuorumMonitor
-from zmesh.state.strong.client.requests import ELECTION_S, Deadline, GroupRequests, MemberRequest, Submit, unavailable
+from zmesh.state.strong.client.requests import (
+    ELECTION_S,
+    Deadline,
+    GroupRequest,
+    GroupRequests,
+    MemberRequest,
+    Submit,
+    unavailable,
+)
 from zmesh.state.strong.client.watches import Check, WatchClient, nothing_refused
 from zmesh.state.strong.store import REFUSED_RETRY, StrongMember, StrongStatus, StrongStore, unexpected
 from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, VoterPlan, refusal_of
@@ -101,7 +110,10 @@ class StrongClient(StrongStore):
         self._watches = watches
         self._session: _Session | None = None
         self._opening = asyncio.Lock()
-        self._slots = asyncio.Semaphore(IN_FLIGHT)
+        # Every command takes a slot, and ``asyncio.Semaphore`` would cost a tenth of a write's CPU time.
+        self._free_slots = IN_FLIGHT
+        self._slot_waiters: deque[asyncio.Future[None]] = deque()
+        self._queued_calls = 0  # They wait for a slot, or have just got one. No later call may overtake them.
         self._uploads = ByteWindow()
         self._downloads = ByteWindow()
 
@@ -139,6 +151,8 @@ class StrongClient(StrongStore):
 
     async def transact(self, txn: Txn, timeout_s: float) -> TxnDone:
         self._check(txn)
+        if self._quorum_monitor.absence:
+            await self._fail_for_absence()
         result = await self.execute(txn, timeout_s)
         if isinstance(result, TxnDone):
             return result
@@ -149,29 +163,36 @@ class StrongClient(StrongStore):
     async def read(self, reads: tuple[Read, ...], timeout_s: float) -> TxnDone:
         txn = Txn((), reads)
         self._check(txn)
-        if self.absence:
+        if self._quorum_monitor.absence:
             await self._fail_for_absence()
-        result, _ = await self._request(SubmitReads, encode_command(txn), self._deadline(timeout_s))
+        deadline = self._deadline(timeout_s)
+        request = self._requests.submit(SubmitReads, encode_command(txn), deadline)
+        data = await request.future
+        result = decode_result(await self._fetch(SubmitReads, request, deadline) if data.startswith(DEFERRED) else data)
         if isinstance(result, TxnDone):
             return result
         raise unexpected(result)
 
-    async def execute(self, command: Txn | GrantLease | RevokeLease, timeout_s: float) -> Result:
+    def execute(self, command: Txn | GrantLease | RevokeLease, timeout_s: float) -> Awaitable[Result]:
         """Carry out a command exactly once, even if it is sent several times, and to several leaders.
 
         The command has a number in this node's session, by which the store recognises a repetition.
         """
-        if self.absence:
-            await self._fail_for_absence()
         deadline = self._deadline(timeout_s)
         size = _upload_bytes(command)
         if size <= LARGE_BYTES:
-            return await self._execute_in_session(command, deadline)
+            return self._execute_in_session(command, deadline)
+        return self._execute_large(command, size, deadline)
+
+    async def _execute_large(self, command: Txn | GrantLease | RevokeLease, size: int, deadline: Deadline) -> Result:
         async with self._reserve(self._uploads, size, deadline):
             return await self._execute_in_session(command, deadline)
 
     async def _execute_in_session(self, command: Txn | GrantLease | RevokeLease, deadline: Deadline) -> Result:
-        await self._acquire(self._slots, deadline)
+        if self._free_slots and not self._queued_calls:
+            self._free_slots -= 1
+        else:
+            await self._wait_for_slot(deadline)
         try:
             while True:
                 session = self._session
@@ -182,42 +203,71 @@ class StrongClient(StrongStore):
                     continue
                 numbered = session.begin(command)
                 try:
-                    result, sent = await self._request(SubmitCommands, encode_command(numbered), deadline)
+                    request = self._requests.submit(SubmitCommands, encode_command(numbered), deadline)
+                    data = await request.future
+                    if data.startswith(DEFERRED):
+                        data = await self._fetch(SubmitCommands, request, deadline)
                 finally:
                     del session.open[numbered.sequence]
+                result = decode_result(data)
                 if not isinstance(result, CommandRefused) or result.reason is CommandRefusalReason.NO_LEASE:
                     return result
-                if result.reason is CommandRefusalReason.TOO_MANY_UNANSWERED and sent == 1:
+                if result.reason is CommandRefusalReason.TOO_MANY_UNANSWERED and request.sent == 1:
                     await asyncio.sleep(SESSION_RETRY_S)  # wait until an earlier command is answered
                     continue
                 session.end()
-                if sent > 1:
+                if request.sent > 1:
                     raise MinorityPartition(
                         "this node was disconnected for too long: the write may or may not have taken effect"
                     )
         finally:
-            self._slots.release()
+            self._release_slot()
 
-    async def _acquire(self, lock: asyncio.Lock | asyncio.Semaphore, deadline: Deadline) -> None:
-        """Wait no longer than this call may, since the calls that hold ``lock`` may have longer timeouts."""
-        if not lock.locked():
-            await lock.acquire()
-            return
+    async def _wait_for_slot(self, deadline: Deadline) -> None:
+        loop = asyncio.get_running_loop()
+        granted: asyncio.Future[None] = loop.create_future()
+        self._slot_waiters.append(granted)
+        self._queued_calls += 1
+        if self._free_slots:
+            self._free_slots -= 1
+            loop.call_soon(self._release_slot)
+        try:
+            await self._within(deadline, granted)
+        except BaseException:
+            # The call may have been cancelled just after it got a slot.
+            if not granted.cancel() and not granted.cancelled():
+                self._release_slot()
+            raise
+        finally:
+            self._queued_calls -= 1
+
+    def _release_slot(self) -> None:
+        """Pass a slot to the call that has waited longest."""
+        while self._slot_waiters:
+            granted = self._slot_waiters.popleft()
+            if not granted.done():
+                granted.set_result(None)
+                return
+        self._free_slots += 1
+
+    async def _within(self, deadline: Deadline, turn: Awaitable[object]) -> None:
+        """Wait no longer than this call may, since the calls ahead of it may have longer timeouts."""
         try:
             async with sliding_timeout(partial(self._requests.longest_wait_s, deadline)):
-                await lock.acquire()
+                await turn
         except TimeoutError:
             raise self._requests.timeout_error(is_sent=self._exists()) from None
 
-    async def _request(self, kind: Submit, data: bytes, deadline: Deadline) -> tuple[Result, int]:
-        """Returns the result, and how often the request was sent. A deferred result is fetched when there is room."""
-        request = self._requests.submit(kind, data, deadline)
-        result = await request.future
-        if not (result.startswith(DEFERRED) and result[1:].isdigit()):
-            return decode_result(result), request.sent
-        async with self._reserve(self._downloads, int(result[1:]), deadline):
-            fetch = self._requests.submit(kind, data, deadline, has_large_result=True)
-            return decode_result(await fetch.future), request.sent + fetch.sent
+    async def _fetch(self, kind: Submit, request: GroupRequest, deadline: Deadline) -> bytes:
+        """Repeat a request whose result was deferred, as soon as there is room for the result."""
+        deferred = request.future.result()
+        if not deferred[1:].isdigit():
+            return deferred  # The caller cannot decode this, and reports the violation.
+        async with self._reserve(self._downloads, int(deferred[1:]), deadline):
+            fetch = self._requests.submit(kind, request.data, deadline, has_large_result=True)
+            data = await fetch.future
+        request.sent += fetch.sent
+        return data
 
     @asynccontextmanager
     async def _reserve(self, window: ByteWindow, size: int, deadline: Deadline) -> AsyncIterator[None]:
@@ -228,7 +278,8 @@ class StrongClient(StrongStore):
             raise self._requests.timeout_error(is_sent=self._exists()) from None
 
     async def _open_session(self, deadline: Deadline) -> _Session:
-        await self._acquire(self._opening, deadline)
+        acquiring = self._opening.acquire()
+        await (self._within(deadline, acquiring) if self._opening.locked() else acquiring)
         try:
             session = self._session
             if session is None or session.is_over:
@@ -270,6 +321,8 @@ class StrongClient(StrongStore):
 
     async def revoke(self, lease: int, timeout_s: float) -> None:
         self.held_leases.stop_renewing(lease)
+        if self.absence:
+            await self._fail_for_absence()
         await self.execute(RevokeLease(lease), timeout_s)
 
     # -- for operators -------------------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import NetworkError, Refused
 from zmesh.security.policy.enforcer import PausedWatches
-from zmesh.state.protocol.kv_codec import CancelWatch, KeyEvents, StrongMessage, WatchBroken, WatchKeys
+from zmesh.state.protocol.kv_codec import CancelWatch, KeyEvents, WatchBroken, WatchKeys
 from zmesh.state.protocol.kv_store import KeyValue, Range, Read, Txn
 from zmesh.state.strong.store import ChangesGone
 
@@ -179,10 +179,8 @@ class WatchClient:
         if self._pauses is not None:
             self._pauses.end(watch)
 
-    def receive(self, node_id: str, message: StrongMessage) -> None:
+    def receive(self, node_id: str, message: KeyEvents | WatchBroken) -> None:
         """Handle changes, or the end of a watch, from a member."""
-        if not isinstance(message, KeyEvents | WatchBroken):
-            return
         watch = self._watches.get(message.watch)
         if watch is None or watch.node_id != node_id:
             if isinstance(message, KeyEvents):  # the watch has moved, and that member was not notified
