@@ -438,7 +438,7 @@ class Agreement(Checker):
         known = next((known for known in reversed(self._committed) if known[0] < change.term), None)
         if known is not None and isinstance(host.process, RaftProcess):
             _, index, term = known
-            has_it = host.process.applied >= index or host.process.machine.term_at(index) == term
+            has_it = host.process.applied >= index or host.process.machine.state.log.term_at(index) == term
             self._demand(has_it, f"leads without entry {index}, which is committed", host)
 
     def _voted(self, host: Host, vote: Voted) -> None:
@@ -447,7 +447,7 @@ class Agreement(Checker):
 
     def _persisting(self, host: Host, write: Persist) -> None:
         process = host.process
-        previous = process.machine.term_at(write.first - 1) if isinstance(process, RaftProcess) else None
+        previous = process.machine.state.log.term_at(write.first - 1) if isinstance(process, RaftProcess) else None
         for index, term, _, payload in numbered(write.first, write.batches):
             before, same = self._written.setdefault((index, term), (previous, payload))
             is_alike = same == payload and (before == previous or None in (before, previous))

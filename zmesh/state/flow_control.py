@@ -7,8 +7,9 @@ the client's ``ByteWindow``. Results and changes stay in the store until the cli
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, nullcontext
+from operator import attrgetter
 from typing import Final
 
 from zmesh.base.limits import KIB, MIB
@@ -24,12 +25,17 @@ from zmesh.state.protocol.kv_codec import (
     StrongMessage,
     WatchBroken,
 )
+from zmesh.state.protocol.kv_store import KeyValue
 
 LARGE_BYTES: Final = 4 * KIB  # smaller commands, results and changes are never held back
 WINDOW_BYTES: Final = MIB  # two of the largest values: one is sent while the other is stored
 WATCH_WINDOW_BYTES: Final = 4 * MIB  # larger, because a client pauses before it resumes a watch
 
 Reply = Callable[[StrongMessage], None]
+
+
+def value_bytes(events: Iterable[KeyValue]) -> int:
+    return sum(map(len, map(attrgetter("value"), events)))
 
 
 class ByteWindow:
@@ -59,7 +65,7 @@ def send_results(channel: Channel, node_id: str, flow: int, reply: Reply, messag
     """Answer a request as its ``flow`` allows. Large results for which the link has no room are deferred."""
     if isinstance(message, CommandResults) and flow == ASKS_PROGRESS and channel.is_transferring:
         message = CommandResults(message.ticket, [TRANSFERRING])
-    elif isinstance(message, CommandResults) and flow == MAY_DEFER:
+    elif isinstance(message, CommandResults) and flow == MAY_DEFER and max(map(len, message.results)) > LARGE_BYTES:
         room = WINDOW_BYTES - channel.queued_bytes(node_id)
         results = []
         for result in message.results:
@@ -83,7 +89,7 @@ class WatchSender:
     def send(self, message: StrongMessage) -> None:
         if self._has_ended:
             self._cancel()
-        elif isinstance(message, KeyEvents) and sum(len(event.value) for event in message.events) > LARGE_BYTES:
+        elif isinstance(message, KeyEvents) and value_bytes(message.events) > LARGE_BYTES:
             self._send_large(message)
         else:
             self._reply(message)

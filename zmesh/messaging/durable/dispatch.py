@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterator
 from math import inf
 from typing import Final, Protocol, cast
 
+from msgspec import Struct
+
 from zmesh.errors import NetworkError, ProtocolViolation
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
@@ -42,41 +44,26 @@ def _as_outbox(sink: OutcomeSink) -> Outbox:
     return cast("Outbox", sink)
 
 
-class DispatchedSpan:
+class DispatchedSpan(Struct, eq=False):
     """The messages of a span on their way through their agent's handler, one after the other."""
 
-    __slots__ = (
-        "attempt",
-        "began_at",
-        "counted",
-        "error",
-        "is_busy",
-        "is_over",
-        "last",
-        "next",
-        "opened",
-        "origin",
-        "reported",
-        "seen_at",
-        "span",
-        "stored",
-    )
+    span: ReceivedSpan
+    last: int  # the last message that the handler may be given
+    stored: StoredSpan
+    attempt: int  # the attempt number of the first message
+    counted: int  # the last message whose attempt is counted
+    opened: list[bytes] | None = None  # the decrypted payloads of sealed messages
+    next: int = 0  # the first message that has not ended
+    reported: int = 0  # the value of ``next`` that the state machine last saw
+    error: str | None = None  # what the handler raised at ``next``
+    is_busy: bool = False  # the handler works on ``next``
+    origin: Origin | None = None
+    began_at: float = 0.0  # when the mailbox got the span, or the handler began with ``next``
+    seen_at: float = 0.0  # when the handler began with ``next``, or last reported progress
+    is_over: bool = False  # the handler gets no more of this span
 
-    def __init__(self, span: ReceivedSpan, last: int, stored: StoredSpan, attempt: int, counted: int) -> None:
-        self.span = span
-        self.last = last  # the last message that the handler may be given
-        self.stored = stored
-        self.opened: list[bytes] | None = None  # the decrypted payloads of sealed messages
-        self.attempt = attempt  # the attempt number of the first message
-        self.counted = counted  # the last message whose attempt is counted
-        self.next = span.first  # the first message that has not ended
-        self.reported = span.first  # the value of ``next`` that the state machine last saw
-        self.error: str | None = None  # what the handler raised at ``next``
-        self.is_busy = False  # the handler works on ``next``
-        self.origin: Origin | None = None
-        self.began_at = 0.0  # when the mailbox got the span, or the handler began with ``next``
-        self.seen_at = 0.0  # when the handler began with ``next``, or last reported progress
-        self.is_over = False  # the handler gets no more of this span
+    def __post_init__(self) -> None:
+        self.next = self.reported = self.span.first
 
     def messages(self, origin: Origin, delivery_id: int, clock: Callable[[], float]) -> Iterator[ReceivedMessage]:
         """Yield the messages, as long as the handler returns from each at once. The others are delivered later."""

@@ -380,6 +380,7 @@ StrongMessage = (
 
 encode_strong: Final[Callable[[StrongMessage], bytes]] = _encode
 encode_result: Final[Callable[[Result], bytes]] = _encode  # for ``CommandResults``
+encode_piece: Final[Callable[[Piece], bytes]] = _encode  # a piece of a snapshot is below 1 MiB
 _strong_decoder: Final[LateDecoder[StrongMessage]] = LateDecoder(StrongMessage)
 _result_decoder: Final[LateDecoder[Result]] = LateDecoder(Result)
 _piece_decoder: Final = LateDecoder(Piece)
@@ -411,11 +412,6 @@ def decode_member_message(data: bytes) -> MemberMessage:
 def decode_result(data: bytes) -> Result:
     """Decode the result of a command. Raises only ``ProtocolViolation``."""
     return _decoded(_result_decoder.decode, data)
-
-
-def encode_piece(piece: Piece) -> bytes:
-    """Encode a piece of a snapshot, which is below 1 MiB."""
-    return _encode(piece)
 
 
 def decode_piece(data: bytes) -> Piece:

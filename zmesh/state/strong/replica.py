@@ -731,7 +731,7 @@ class StrongServer:
         # numbers of the watches, by the node and the number that it uses
         self._numbers: dict[str, dict[int, int]] = {}
         self._leases: LeaseTimers | None = None  # set while this node leads
-        self._term = 0
+        self._led_term = 0  # the term in which this node leads, or 0
         self._follows = asyncio.Event()
         self._alone_since: float | None = clock()  # None while there is a leader
 
@@ -897,7 +897,7 @@ class StrongServer:
 
     def applied(self, done: Iterable[tuple[Command, Result]], term: int) -> None:
         """Update the leases and watches after entries of one term were applied, with these results."""
-        if self._leases is None and self._is_leading_in(term):
+        if self._leases is None and term == self._led_term and self._open_replica.is_leader:
             self._leases = LeaseTimers(self._clock(), self._open_replica.store.leases)
         elif self._leases is not None:
             for command, result in done:
@@ -905,9 +905,6 @@ class StrongServer:
                     self._follow(self._leases, command, result)
         if self._watches is not None:
             self._watches.changed()
-
-    def _is_leading_in(self, term: int) -> bool:
-        return self._replica is not None and self._replica.is_leader and term == self._term
 
     def _follow(self, leases: LeaseTimers, command: Command, result: Result) -> None:
         if isinstance(command, SessionCommand):
@@ -919,7 +916,7 @@ class StrongServer:
 
     def role_changed(self, change: RoleChanged) -> None:
         """Handle a new role, leader or term."""
-        self._term = change.term
+        self._led_term = change.term if change.role is Role.LEADER else 0
         if change.leader:
             self._alone_since = None
         elif self._alone_since is None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from tests.state.protocol.raft.group import DISK, GROUP_ID, Group
 from zmesh.state.protocol.raft.messages import (
@@ -20,6 +21,7 @@ from zmesh.state.protocol.raft.messages import (
     HardState,
     Persist,
     RaftEffect,
+    ReadsReady,
     Rejected,
     Role,
     RoleChanged,
@@ -73,7 +75,7 @@ def test_a_node_that_sees_a_later_term_adopts_it_and_follows(role: Role) -> None
         group.do("a", raft.receive(0.0, "b", TimeoutNow(GROUP_ID, 1)))
     assert raft.role is role
     group.do("a", group.tell("a", "c", append(7, (0, 0))))
-    assert (raft.role, raft.leader, raft.status(0.0).term) == (Role.FOLLOWER, "c", 7)
+    assert (raft.role, raft.status(0.0).leader, raft.status(0.0).term) == (Role.FOLLOWER, "c", 7)
 
 
 def test_a_message_of_an_earlier_term_is_rejected_with_the_present_term() -> None:
@@ -198,7 +200,7 @@ def test_a_candidate_follows_the_leader_of_its_term() -> None:
     group.do("a", group.tell("a", "b", VoteAnswer(GROUP_ID, 1, True, True)))
     assert group.rafts["a"].role is Role.CANDIDATE
     group.do("a", group.tell("a", "b", append(1, (0, 0))))
-    assert (group.rafts["a"].role, group.rafts["a"].leader) == (Role.FOLLOWER, "b")
+    assert (group.rafts["a"].role, group.rafts["a"].status(0.0).leader) == (Role.FOLLOWER, "b")
 
 
 def test_after_a_split_vote_there_is_another_election() -> None:
@@ -280,6 +282,45 @@ def test_a_follower_with_a_slow_disk_learns_of_a_commit_before_the_next_heartbea
         group.run(lambda to, sender, _: (to, sender) != ("c", ""))
     group.pass_time(0.01)
     assert group.members["c"].applied == [b"x"]
+
+
+def test_a_new_commit_index_is_not_answered_but_the_next_heartbeat_is() -> None:
+    group = Group("abc")
+    group.elect("a")
+    group.pass_time(0.05)
+    group.write("a", "x")
+    group.run()
+    for answers in (0, 1):
+        group.time_out("a")
+        group.run(lambda to, _sender, _what: to != "a")
+        assert group.members["b"].applied == [b"x"]
+        assert [sender for _, sender, _ in group.waiting].count("b") == answers
+        group.run()
+        group.pass_time(0.01)
+
+
+def test_a_read_that_brings_a_new_commit_index_is_answered() -> None:
+    group = Group("ab")
+    leader = group.elect("a")
+    group.write("a", "x")
+    group.run()
+    ticket, effects = leader.read(group.now)
+    group.do("a", effects)
+    group.run()
+    assert group.members["a"].seen[-1] == ReadsReady(ticket)
+
+
+def test_a_follower_with_a_slow_disk_answers_every_second_new_commit_index() -> None:
+    """Under load each heartbeat has a new commit index, and the leader must not take the follower for silent."""
+    group = Group("abc")
+    group.elect("a")
+    group.pass_time(0.25)
+    group.write("a", "w", "x", "y", "z")
+    (append,) = [what for to, _, what in group.waiting if to == "b"]
+    follower = group.rafts["b"]
+    follower.receive(group.now, "a", append)
+    heartbeats = [replace(append, commit=append.commit + count, batches=()) for count in range(1, 5)]
+    assert [len(sent(follower.receive(group.now, "a", each), Appended)) for each in heartbeats] == [0, 1, 0, 1]
 
 
 def test_a_read_asks_no_learner() -> None:
@@ -402,7 +443,7 @@ def test_what_is_proposed_to_a_follower_is_not_taken_and_it_says_who_leads() -> 
     group = Group("abc")
     group.elect("a")
     assert group.rafts["b"].propose(group.now, [b"x"]) == (range(0), [])
-    assert group.rafts["b"].leader == "a"
+    assert group.rafts["b"].status(0.0).leader == "a"
 
 
 # -- P 5.4: safety -----------------------------------------------------------------------------------------------------

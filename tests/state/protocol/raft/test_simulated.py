@@ -171,7 +171,7 @@ def take_failed_for_done(self: DiskState, token: int, retry_at: float) -> bool:
 
 def read_at_once(self: Raft, now: float) -> tuple[int, list[RaftEffect]]:
     status = self.status(now)
-    if status.role is not Role.LEADER or self.term_at(status.commit) != status.term:
+    if status.role is not Role.LEADER or self.state.log.term_at(status.commit) != status.term:
         return 0, []
     ticket = next(TICKETS)
     return ticket, [ReadsReady(ticket)]

@@ -322,7 +322,7 @@ def test_a_leader_without_a_majority_gives_up() -> None:
     group.pass_time(30.0)  # ``elect`` lets a timer fire late, which stretches the timeout for a while
     group.cut = {"a": None}
     group.pass_time(group.settings.election_timeout_s[0] + group.settings.heartbeat_s)
-    assert (raft.role, raft.leader) == (Role.FOLLOWER, "")
+    assert (raft.role, raft.status(0.0).leader) == (Role.FOLLOWER, "")
 
 
 def test_a_pre_vote_changes_nobodys_term_and_needs_no_disk() -> None:
@@ -388,7 +388,7 @@ def test_the_end_of_somebody_else_changes_nothing() -> None:
     group = Group("abc")
     group.elect("a")
     assert group.rafts["b"].peer_lost(group.now, "c") == []
-    assert group.rafts["b"].leader == "a"
+    assert group.rafts["b"].status(0.0).leader == "a"
 
 
 # -- 5: snapshots ------------------------------------------------------------------------------------------------------

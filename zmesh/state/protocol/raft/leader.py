@@ -6,6 +6,8 @@ import enum
 from collections import deque
 from typing import Final
 
+from msgspec import Struct, field
+
 from zmesh.errors import ProtocolViolation, UsageError
 from zmesh.state.protocol.raft.log import RaftState
 from zmesh.state.protocol.raft.messages import (
@@ -485,50 +487,28 @@ class PeerState(enum.Enum):
     SNAPSHOT = "snapshot"  # it needs entries that are no longer in the log
 
 
-class Peer:
+class Peer(Struct, eq=False):
     """A follower or learner. Its disk has the log up to ``match``; ``next`` is the next entry to send."""
 
-    __slots__ = (
-        "commit",
-        "first_round",
-        "heard_at",
-        "in_flight",
-        "in_flight_bytes",
-        "is_probed",
-        "is_spare",
-        "leaves_at",
-        "match",
-        "name",
-        "next",
-        "piece",
-        "piece_at",
-        "piece_round",
-        "point",
-        "resend_round",
-        "round",
-        "state",
-    )
-
-    def __init__(self, name: str, now: float, next_index: int, first_round: int) -> None:
-        self.name = name
-        self.match = 0
-        self.next = next_index
-        self.round = 0  # the last one that it has answered
-        # earlier answers are from another process of that name, perhaps with another disk
-        self.first_round = first_round
-        self.commit = 0  # the last commit index sent to it
-        self.heard_at = now
-        self.state = PeerState.PROBE
-        self.is_probed = False  # a message is unanswered
-        self.is_spare = False  # a majority does not need it, so new commands may wait for it
-        self.in_flight: deque[tuple[int, int]] = deque()  # the last index and the size of each message with entries
-        self.in_flight_bytes = 0
-        self.resend_round = 0  # rejections of earlier rounds concern entries that were already sent again
-        self.point: SnapshotPoint | None = None  # the snapshot that is being sent to it,
-        self.piece = 0  # its next piece,
-        self.piece_at = 0.0  # when that was last sent or asked about,
-        self.piece_round = 0  # and the round in which it was sent
-        self.leaves_at: float | None = None  # it is no longer a member, and gets the log until then
+    name: str
+    heard_at: float
+    next: int
+    first_round: int  # earlier answers are from another process of that name, perhaps with another disk
+    match: int = 0
+    round: int = 0  # the last one that it has answered
+    commit: int = 0  # the last commit index sent to it
+    state: PeerState = PeerState.PROBE
+    is_probed: bool = False  # a message is unanswered
+    is_spare: bool = False  # a majority does not need it, so new commands may wait for it
+    # the last index and the size of each message with entries
+    in_flight: deque[tuple[int, int]] = field(default_factory=deque)
+    in_flight_bytes: int = 0
+    resend_round: int = 0  # rejections of earlier rounds concern entries that were already sent again
+    point: SnapshotPoint | None = None  # the snapshot that is being sent to it,
+    piece: int = 0  # its next piece,
+    piece_at: float = 0.0  # when that was last sent or asked about,
+    piece_round: int = 0  # and the round in which it was sent
+    leaves_at: float | None = None  # it is no longer a member, and gets the log until then
 
     def has_room(self, settings: RaftSettings) -> bool:
         """Whether entries may be sent to it now."""

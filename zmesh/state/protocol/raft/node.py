@@ -80,7 +80,7 @@ class Raft:
     def propose(self, now: float, payloads: Sequence[bytes]) -> tuple[range, list[RaftEffect]]:
         """Append commands to the log. Returns their indexes, which are certain only once they are applied in this term.
 
-        The range is empty, and nothing was accepted, if this node is not the leader (see ``leader``), is handing over
+        The range is empty, and nothing was accepted, if this node is not the leader (see ``status``), is handing over
         to another one, or has too many uncommitted entries.
         """
         role = self._role
@@ -256,15 +256,6 @@ class Raft:
         if isinstance(role, Candidate):
             return Role.PRE_CANDIDATE if role.is_pre_vote else Role.CANDIDATE
         return Role.LEADER if isinstance(role, Leader) else Role.FOLLOWER
-
-    @property
-    def leader(self) -> str:
-        """The leader, if this node knows it, else ""."""
-        return self._role.leader
-
-    def term_at(self, index: int) -> int | None:
-        """The term of an entry, or None if the log does not have it."""
-        return self.state.log.term_at(index)
 
     def status(self, now: float) -> RaftStatus:
         state = self.state
@@ -485,6 +476,7 @@ class Follower:
         self._agreed = 0  # the log agrees with the leader's up to here; within a term this only grows
         self._reported = 0  # the leader knows that the disk has the log up to here
         self._must_answer = False
+        self._may_skip_answer = False
         self._restart_timeout(now)
 
     def _restart_timeout(self, now: float) -> None:
@@ -515,6 +507,7 @@ class Follower:
         """Append the leader's entries, if the log has the entry before them."""
         state = self.state
         log = self.state.log
+        is_new_round = message.round > self._round
         self._round = max(self._round, message.round)
         previous = message.previous_index
         if previous > log.base_index and log.term_at(previous) != message.previous_term:
@@ -528,6 +521,12 @@ class Follower:
         self._agreed = max(self._agreed, previous + count_entries(message.batches))
         if min(message.commit, self._agreed) > state.commit:
             state.commit_to(min(message.commit, self._agreed))
+            # The leader follows a lone write with its commit index, and an answer would only repeat the last one. The
+            # message may also be a heartbeat, so the next one is answered in any case.
+            has_news = is_new_round or min(self._agreed, state.disk.stable) > self._reported
+            if self._may_skip_answer and not message.batches and not has_news:
+                self._may_skip_answer = False
+                return
         self._must_answer = True
         if not message.batches or self._agreed <= state.disk.stable:
             self.answer()
@@ -552,6 +551,7 @@ class Follower:
             return
         if self._must_answer or match > self._reported:
             self._must_answer = False
+            self._may_skip_answer = True
             self._reported = match
             state.send(self.leader, Appended(state.group_id, state.term, self._round, match))
 

@@ -11,6 +11,7 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.process.loop import LoopThread
 from zmesh.errors import NetworkError, Refused
 from zmesh.security.policy.enforcer import PausedWatches
+from zmesh.state.flow_control import value_bytes
 from zmesh.state.protocol.kv_codec import CancelWatch, KeyEvents, WatchBroken, WatchKeys
 from zmesh.state.protocol.kv_store import KeyValue, Range, Read, Txn
 from zmesh.state.strong.store import ChangesGone
@@ -82,7 +83,7 @@ class WatchClient:
                 if isinstance(changes, NetworkError):
                     raise changes
                 watch.waiting -= len(changes)
-                watch.waiting_bytes -= sum(len(each.value) for each in changes)
+                watch.waiting_bytes -= value_bytes(changes)
                 await self._until_allowed(watch)
                 yield changes
         finally:
@@ -199,7 +200,7 @@ class WatchClient:
         watch.since = max(watch.since, message.revision + 1)
         if changes:
             watch.waiting += len(changes)
-            watch.waiting_bytes += sum(len(each.value) for each in changes)
+            watch.waiting_bytes += value_bytes(changes)
             watch.changes.put_nowait(changes)
         if watch.waiting > BACKLOG or (watch.may_pause and watch.waiting_bytes > BACKLOG_BYTES):
             reason = (
