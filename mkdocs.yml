@@ -1,6 +1,6 @@
 # The manual as a site, for Zensical: `make site` builds it into build/site, and fails on a broken link or anchor.
 site_name: zmesh
-site_description: Brokerless RPC, messaging and durable jobs for Python
+site_description: A brokerless network for agents, in Python on ZeroMQ
 docs_dir: build/site-source  # docs/build_site.py copies docs/ there
 site_dir: build/site
 
