@@ -270,14 +270,18 @@ async def _probe(network: AgentNetwork, address: str) -> list[Finding]:
 
 
 async def _with_probe(network: AgentNetwork, finding: Finding, nodes: Mapping[str, NodeInfo]) -> Finding:
-    """Add to a finding about missing nodes their shortage, or else what responds at the last address of one of them."""
-    if finding.missing and (cause := _lateness_cause(network, finding.missing[0])):
+    """Add to a finding about missing nodes their shortage, or else what responds at the last address of one of them.
+
+    A shortage explains silence, but not a refused connection: that proves that the process has ended.
+    """
+    node = next((nodes[name] for name in finding.missing if nodes[name].address and not nodes[name].relay), None)
+    cause = _lateness_cause(network, finding.missing[0]) if finding.missing else None
+    if cause and (node is None or await _state(node.address, node.port, greets=False) != REFUSED):
         return replace(finding, advice=f"probably {cause[1]} [{cause[0]}]")
-    for node in (nodes[name] for name in finding.missing):
-        if node.address and not node.relay:
-            found = await _probe(network, node_address(node))
-            return replace(finding, details=tuple(each.summary() for each in found))
-    return finding
+    if node is None:
+        return finding
+    found = await _probe(network, node_address(node))
+    return replace(finding, details=tuple(each.summary() for each in found))
 
 
 def _lost_voters(network: AgentNetwork) -> set[str]:

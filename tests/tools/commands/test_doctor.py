@@ -27,6 +27,8 @@ from tests.tools.programs import (
     start_node,
 )
 from zmesh import Incident
+from zmesh.base.incidents import Shortage, lateness_cause
+from zmesh.node.admin import stall_detection
 from zmesh.security.crypto.certificates import why_revoked
 from zmesh.security.protocol.rulings import Ruling, Standing
 from zmesh.tools.commands.doctor import Finding, incident_finding, latest_incidents, merge_lost_voters
@@ -112,6 +114,27 @@ def test_a_program_that_has_ended_is_a_fault_only_if_it_did_not_say_so(tmp_path:
     assert [text for text in faults if "ends" in text or "nothing is listening" in text] == []
     assert b"nothing is listening" in said
     assert "check that its machine is on and its node is running" in advice_on(said, "dies is disconnected")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fault", "advice"),
+    [(signal.SIGKILL, "its node is running"), (signal.SIGSTOP, "probably the CPUs of this node are overloaded")],
+    ids=["killed", "silent"],
+)
+def test_overload_explains_a_silent_node_but_not_an_ended_one(tmp_path, monkeypatch, fault, advice) -> None:
+    monkeypatch.setattr(stall_detection, "lateness_cause", lambda _own, peer: lateness_cause(Shortage.CPU, peer))
+    with (
+        node_here(tmp_path, "--name", "desk", more=DEFAULT_TIMES) as desk,
+        start_node(tmp_path, "--name", "lamp", more=DEFAULT_TIMES) as lamp,
+    ):
+        desk.expect(partial(about, "node_joined", "lamp"))
+        lamp.signal(fault)
+        desk.expect(partial(about, "node_died", "lamp"))
+        said = run_via_node("doctor", "--json", home=tmp_path).stdout
+        if fault == signal.SIGSTOP:
+            lamp.signal(signal.SIGKILL)
+    assert advice in advice_on(said, "lamp is disconnected")
 
 
 def test_lost_voters_and_the_store_that_needs_them_are_one_fault() -> None:
