@@ -142,7 +142,6 @@ class Execution(JobInvocation):
         # When the job is interrupted, this collects the subprocesses that it was waiting for. ``close`` kills any that
         # the job's own cleanup code leaves running.
         self._subprocesses: list[Subprocess] = []
-        self._is_closed = False
         self._storing_timeout: asyncio.Task[None] | None = None
         self._handover: tuple[JobRecord, list[Operation]] | None = None
         if record.state is JobState.CANCELLED:
@@ -573,13 +572,11 @@ class Execution(JobInvocation):
 
     def close(self) -> None:
         """Cancel the remaining operations. The concurrency slot is released once the job's threads have finished."""
-        if not self._is_closed:
-            self._is_closed = True
-            self._lifecycle.end()
-            self._attempt.close()
-            self._log.close()
-            if self._root is not None:
-                self._root.close()
+        self._lifecycle.end()
+        self._attempt.close()
+        self._log.close()
+        if self._root is not None:
+            self._root.close()
         self._lifecycle.cancel_tasks()
         while self._subprocesses:
             kill_with_descendants(self._subprocesses.pop())

@@ -11,11 +11,9 @@ from collections import deque
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
-from msgspec import Raw
-
 from zmesh.serialization.encoding import Mismatch
 from zmesh.serialization.recording.canonical import canonical
-from zmesh.serialization.wire import ATOMS, fields_of, write_in_utc
+from zmesh.serialization.wire import ATOMS, fields_of
 
 MAX_PATHS: Final = 64
 """The most checksums that are stored for one call. Beyond that, fields share the checksum of their parent."""
@@ -34,7 +32,7 @@ def checksums_of(arguments: Iterable[tuple[str, Any]]) -> dict[str, int]:
                 pending += [(f"{path}.{name}", column) for name, column in columns.items()]
                 value = rest
         try:
-            checksums[path] = zlib.crc32(write_in_utc((path, Raw(canonical(value)))))
+            checksums[path] = zlib.crc32(canonical((path, value)))
         except Mismatch:
             continue
     return checksums

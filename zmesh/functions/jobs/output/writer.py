@@ -141,7 +141,7 @@ class OutputWriter:
         """Return the run to which values are attributed while it is the ``OUTPUT_SOURCE``. Call ``end_run`` later."""
         outer = OUTPUT_SOURCE.get()
         depth = outer.depth + 1 if scope and isinstance(outer, ScopeRun) else 0
-        run = ScopeRun(self, scope, step, is_replaying, depth)
+        run = ScopeRun(self, scope, encodable(step[:MAX_LABEL_CHARS]), is_replaying, depth)
         with self._lock:
             for position, emitted in self._provisional.get(scope, {}).items():
                 run.expect(position, emitted)
@@ -169,9 +169,8 @@ class OutputWriter:
             run = self._current_run()
             if run is None or run.has_failed or self._lifecycle.is_over:
                 return
-            step = encodable(run.step[:MAX_LABEL_CHARS])
             if run.expected:
-                if run.match(_Emitted(step, path, hash(json))):
+                if run.match(_Emitted(run.step, path, hash(json))):
                     return
                 self._supersede(run.scope, run.take_expected(path))
             if self.size_bytes + len(json) > MAX_OUTPUT_BYTES:
@@ -180,7 +179,7 @@ class OutputWriter:
                     "spawn another job for the remaining work"
                 )
             self._journal.check_room(len(json), is_new_step=False)
-            self._append(OutputItem(run.scope, step, path, json))
+            self._append(OutputItem(run.scope, run.step, path, json))
 
     def _current_run(self) -> ScopeRun | None:
         """A thread that has not inherited the job's context belongs to the innermost step, if there is only one."""

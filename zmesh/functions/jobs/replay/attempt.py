@@ -118,7 +118,4 @@ class AttemptContext:
     def _refresh_status(self) -> None:
         wakes_ms = self._wakeups_ms[0] if self._wakeups_ms else 0
         obstacle = next(iter(self._obstacles.values()), "")
-        is_suspended = not self.slot.is_needed
-        record = self.claim.record
-        if (is_suspended, wakes_ms, obstacle) != (record.is_suspended, record.wakes_ms, record.obstacle):
-            self.claim.update(is_suspended=is_suspended, wakes_ms=wakes_ms, obstacle=obstacle)
+        self.claim.update(is_suspended=not self.slot.is_needed, wakes_ms=wakes_ms, obstacle=obstacle)

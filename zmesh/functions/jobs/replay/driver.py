@@ -62,8 +62,7 @@ class Driver:
 
     If the code does not start the operations that its history lists, the code has *diverged*.
 
-    The driver runs in a single task. That task is created when there is first something to deliver, and is reused until
-    the scope is closed, because a task for each step would take a twentieth of the step's CPU time.
+    The driver runs in a single task, which exists only while there is something to deliver.
     """
 
     def __init__(self, attempt: AttemptContext, recorder: Recorder, tasks: TaskTree) -> None:
@@ -93,9 +92,7 @@ class Driver:
         self._unnamed: dict[JobOperation, None] = {}
         self._numbers = count()
 
-        self._is_driving = False
-        # The driver's task waits for this future while it has nothing to do. The result says whether it must continue.
-        self._idle: asyncio.Future[bool] | None = None
+        self._task: asyncio.Task[None] | None = None
         # This event is set when an operation starts or finishes, or when the job's code stops awaiting one.
         self._activity = asyncio.Event()
         # This is true once the job's code has had enough loop iterations to react to the last outcome.
@@ -220,7 +217,7 @@ class Driver:
         """Drop an operation that the code no longer awaits. Returns whether it was waiting for a recorded outcome."""
         self._held.pop(operation, None)
         self._unnamed.pop(operation, None)
-        if self._is_driving:
+        if self._task is not None:
             self.wake()
         return self._unmatch(operation)
 
@@ -239,8 +236,6 @@ class Driver:
     def close(self) -> None:
         self.end_replay()
         self._activity.set()
-        if self._idle is not None and not self._idle.done():
-            self._idle.set_result(False)
         if not self._open:
             self._slot.release()
 
@@ -249,30 +244,22 @@ class Driver:
     def wake(self) -> None:
         self._activity.set()
         self._clock.has_waiting_operations = bool(self._matched or self._held)
-        if not (self._is_driving or self._lifecycle.is_over):
-            self._is_driving = True
+        if self._task is None and not self._lifecycle.is_over:
             self._slot.hold()
-            if self._idle is None or self._idle.done():
-                self._lifecycle.spawn(self._drive, "job replay")
-            else:
-                self._idle.set_result(True)
+            self._task = self._lifecycle.spawn(self._drive, "job replay")
 
     async def _drive(self) -> None:
-        while True:
-            self._attempt.busy_replays += 1
-            try:
-                for number in count(1):
-                    if self._lifecycle.is_over or not await self._advance():
-                        break
-                    if self._recorder.has_entries and not number % EVENTS_PER_PAUSE:
-                        await asyncio.sleep(0.001)
-            finally:
-                self._attempt.busy_replays -= 1
-                self._is_driving = False
-                self._slot.release()
-            self._idle = None if self._clock.is_closed else self._lifecycle.create_future()
-            if self._idle is None or not await self._idle:
-                return
+        self._attempt.busy_replays += 1
+        try:
+            for number in count(1):
+                if self._lifecycle.is_over or not await self._advance():
+                    return
+                if self._recorder.has_entries and not number % EVENTS_PER_PAUSE:
+                    await asyncio.sleep(0.001)
+        finally:
+            self._attempt.busy_replays -= 1
+            self._task = None
+            self._slot.release()
 
     async def _advance(self) -> bool:
         """Do one unit of work, such as replaying an event or delivering outcomes. Returns False if there is none."""

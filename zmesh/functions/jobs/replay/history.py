@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
 
@@ -186,7 +186,7 @@ class ScopeHistory:
     completed step would make that step run a second time.
     """
 
-    def __init__(self, entries: Iterable[Entry]) -> None:
+    def __init__(self, entries: Sequence[Entry]) -> None:
         self.events: deque[ReplayEvent] = deque()
         self.required: dict[Try, Entry] = {}
         # Both are positions in the history. ``end`` is the last position. ``progress`` is the start of the last
@@ -203,9 +203,8 @@ class ScopeHistory:
         self.ordered: set[Try] = set()
         self._results: dict[str, Entry] = {}
         self._late: set[Try] = set()
-        entries = sorted(entries, key=lambda entry: entry.ended)
         if entries:
-            self._load(entries)
+            self._load(sorted(entries, key=lambda entry: entry.ended))
 
     def _load(self, entries: Sequence[Entry]) -> None:
         """Index the entries, which must be sorted by ``ended``, and build the list of events to replay."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
-from collections.abc import Collection, Container, Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -199,19 +199,8 @@ class Namesakes:
     that name. If no call has that origin, ``CallHistory.match`` picks the most similar call.
     """
 
-    # A job keeps an instance for each of its steps, and most have no history. They share these empty collections,
-    # because thousands of separate ones would slow down every garbage collection. Only ``_load`` replaces them.
-    _recorded: dict[Name, _Recorded] = {}  # noqa: RUF012
-    # This indexes the names of the calls in the job's history, by (task id, call number within the task).
-    _by_call: dict[tuple[bytes, int], Name] = {}  # noqa: RUF012
-    # These are the names of the calls in the job's history that have not been replayed yet, by task id.
-    _unclaimed: dict[bytes, deque[Name]] = {}  # noqa: RUF012
-    _checksums: Container[tuple[int, ...]] = ()
-    _recorded_tasks: Collection[bytes] = ()
-
-    def __init__(self, digest: bytes, entries: Sequence[Entry], history: ScopeHistory) -> None:
+    def __init__(self, digest: bytes, entries: Iterable[Entry], history: ScopeHistory) -> None:
         self.digest = digest
-        self.is_shared = False
         # This becomes true when a replayed call has the same arguments as in the job's history. The arguments are then
         # assumed not to vary between attempts.
         self.is_stable = False
@@ -220,18 +209,16 @@ class Namesakes:
         self._usual = Likeness.SAME
         self._occurrence = 0
         self._retries: list[_Retry] = []
+        self._recorded: dict[Name, _Recorded] = {}
+        # This indexes the names of the calls in the job's history, by (task id, call number within the task).
+        self._by_call: dict[tuple[bytes, int], Name] = {}
         # This counts the calls that each task has made in this attempt.
         self._calls: dict[bytes, int] = {}
-        self._first_task: bytes | None = None
-        if entries:
-            self._load(entries, history)
-
-    def _load(self, entries: Sequence[Entry], history: ScopeHistory) -> None:
-        self._recorded = {}
-        self._by_call = {}
-        self._unclaimed = {}
+        # A job keeps an instance for each step. Unlike sets, these dicts cost the garbage collector nothing.
+        self._checksums: dict[tuple[int, ...], None] = {}
+        self._recorded_tasks: dict[bytes, None] = {}
         for entry in entries:
-            name = Name(self.digest, entry.name, entry.tries, entry.occurrence)
+            name = Name(digest, entry.name, entry.tries, entry.occurrence)
             self._by_call.setdefault((entry.origin.task, entry.origin.ordinal), name)
             # After a retry of the job, a try that had failed gets the result of a later try, which may have had other
             # arguments. So those are the ones to compare.
@@ -239,11 +226,13 @@ class Namesakes:
             origin = replace(entry.origin, arguments=outcome.origin.arguments)
             self._recorded[name] = _Recorded(origin, outcome.checksums)
             self._recorded.setdefault(replace(name, tries=0), self._recorded[name])
-        self._checksums = {recorded.checksums for recorded in self._recorded.values()}
-        self._recorded_tasks = {entry.origin.task for entry in entries}
-        self._first_task = entries[0].origin.task
-        self.is_shared = len(self._recorded_tasks) > 1
+            self._recorded_tasks[entry.origin.task] = None
+        self._all_tasks = self._recorded_tasks.copy()
+        self.is_shared = len(self._all_tasks) > 1
+        # These are the names of the calls in the job's history that have not been replayed yet, by task id.
+        self._unclaimed: dict[bytes, deque[Name]] = {}
         for name, recorded in self._recorded.items():
+            self._checksums[recorded.checksums] = None
             if not name.tries:
                 self._unclaimed.setdefault(recorded.origin.task, deque()).append(name)
 
@@ -286,9 +275,8 @@ class Namesakes:
         Returns None if it is not yet clear whether the call is new or repeats a call from an earlier attempt.
         """
         origin = identity.origin
-        if self._first_task is None:
-            self._first_task = origin.task
-        self.is_shared = self.is_shared or origin.task != self._first_task
+        self._all_tasks[origin.task] = None
+        self.is_shared = len(self._all_tasks) > 1
         own = self._unclaimed.get(origin.task, ())
         recorded = self._by_call.get((origin.task, origin.ordinal))
         if recorded is not None and recorded in own and self._fits(recorded, identity):

@@ -223,7 +223,7 @@ class Scope:
                 operation.changes = self._watch_arguments(operation)
             operation.began = self._recorder.position()
             is_new = entry is None and operation.opened is None and not self._driver.must_hold(operation)
-            value = None if is_new else await self._replay(operation, entry)
+            value: Any = None if is_new else await self._replay(operation, entry)
             if operation.entry is None:
                 value = await self._perform(operation)
             elif operation.changes is not None:
@@ -274,8 +274,7 @@ class Scope:
             self._driver.hold(operation)
             await self._driver.park(operation)
         operation.identity, entry = self._calls.find(operation.identity)
-        if self._recorder.history.opened:
-            operation.opened = self._recorder.history.opened.get(operation.identity.of_try)
+        operation.opened = self._recorder.history.opened.get(operation.identity.of_try)
         if entry is not None and self._calls.has_origins and self._recorder.history.is_late(entry):
             operation.is_counted = True
             if entry.origin.arguments == operation.identity.origin.arguments and not entry.changes:

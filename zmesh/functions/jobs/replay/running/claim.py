@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, NoReturn, TypeVar
+from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
@@ -71,7 +71,6 @@ class Claim:
         self._on_cancel = on_cancel
         self._open_key = store.keys.open + job_id
         self._status_key = store.keys.status + job_id
-        self._reads = Get(self._open_key), Get(self._status_key)
         self._stored_record = record
         self._stored_revision = revision
         # While a write is waiting for disk space, the job's status shows this message.
@@ -130,14 +129,15 @@ class Claim:
             is_status_stored = self.is_cancelled or status == self._stored_record
             changes_format = status.format != self._stored_record.format and not is_status_stored
             conditions = [unchanged(self._open_key, self.revision)]
-            operations = writes
+            operations = list(writes)
             if not is_status_stored:
+                changed = replace(status, changed_ms=self._store.runtime.wall_ms())
                 conditions.append(unchanged(self._status_key, self._stored_revision))
-                operations += self._status_writes(status, changes_format=changes_format)
-            try:
-                done = await self._transact(Txn(tuple(conditions), operations, self._reads))
-            except NetworkError as error:
-                self._stop(error)
+                operations.append(Put(self._status_key, write_record(changed)))
+                if changes_format:
+                    operations.append(Put(self._open_key, write_open_record(changed)))
+            txn = Txn(tuple(conditions), tuple(operations), (Get(self._open_key), Get(self._status_key)))
+            done = await self.stop_on_error(self._transact(txn))
             if done.succeeded:
                 if not is_status_stored:
                     self._stored_record = status
@@ -152,11 +152,6 @@ class Claim:
             elif self.is_cancelled != was_cancelled:
                 return False
         return True
-
-    def _status_writes(self, status: JobRecord, *, changes_format: bool) -> tuple[Put, ...]:
-        changed = replace(status, changed_ms=self._store.runtime.wall_ms())
-        write = Put(self._status_key, write_record(changed))
-        return (write, Put(self._open_key, write_open_record(changed))) if changes_format else (write,)
 
     async def try_write(self, write: Put) -> bool:
         """Write one key if this worker still owns the job, without retrying. Returns whether the write succeeded."""
@@ -178,12 +173,9 @@ class Claim:
         try:
             return await request
         except NetworkError as error:
-            self._stop(error)
-
-    def _stop(self, error: NetworkError) -> NoReturn:
-        self.store_error = error
-        self._lifecycle.stop()
-        raise asyncio.CancelledError from None
+            self.store_error = error
+            self._lifecycle.stop()
+            raise asyncio.CancelledError from None
 
     # -- ending the claim ----------------------------------------------------------------------------------------------
 
