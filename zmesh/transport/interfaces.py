@@ -98,8 +98,8 @@ class FrameReceiver(Protocol):
     def receive_frame(self, node_id: str, data: bytes, attachment: bytes | memoryview | None) -> bool:
         """Handle a frame from the peer authenticated as ``node_id``. Raises ``ProtocolViolation``.
 
-        An attachment may be a view of memory that is reused once nothing refers to the view any more. Returns True
-        as a hint that further frames should be read before the loop runs the tasks that this frame has woken.
+        An attachment may be any buffer. A memoryview is of memory that is reused once no view refers to it. Returns
+        True as a hint that further frames should be read before the loop runs the tasks that this frame has woken.
         """
 
     def refuse(self, node_id: str, violation: ProtocolViolation) -> None:

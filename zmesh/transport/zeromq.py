@@ -609,11 +609,11 @@ class RouterInbound:
         return node_id
 
     @staticmethod
-    def _read_attachment(router: zmq.Socket[bytes]) -> tuple[bytes, int | None]:
+    def _read_attachment(router: zmq.Socket[bytes]) -> tuple[Any, int | None]:
         """Read the other parts of a message: an attachment, or a marker (``DealerTransport.send_marker``)."""
         attachment = router.recv(NOBLOCK, False)
         if not attachment.more:
-            return attachment.bytes, None
+            return attachment, None  # the link copies its payloads, so ``attachment.bytes`` would be a second copy
         last = router.recv(NOBLOCK, copy=False)
         if not last.more and not len(attachment) and len(last) == MARKER_BYTES:
             return b"", int.from_bytes(last.bytes)

@@ -55,3 +55,19 @@ async def test_an_answer_may_be_the_view_that_was_asked_with(home: Path) -> None
         for _ in range(20):
             assert (await asker.request(7, payload, timeout_s=PATIENCE_S)).payload == payload
     assert isinstance(zmesh.AgentMessage(1, 2, payload).payload, bytes)
+
+
+@in_loop
+async def test_payloads_over_zeromq_are_bytes_whether_bundled_whole_or_in_chunks(home: Path) -> None:
+    received: list[zmesh.AgentMessage] = []
+    async with Mesh(home) as mesh:
+        a, b = [await mesh.node(name, unix_sockets=False, tls=False) for name in "ab"]
+        await a.register_agent(7, handler=received.append, payload_views=True)
+        sender = await b.register_agent(9)
+        await b.registry.wait_for_agent(7, PATIENCE_S)
+        payloads = [bytes([number]) * size for number, size in enumerate([3 * LARGE, *[20_000] * 200, LARGE])]
+        for payload in payloads:
+            await sender.send(7, payload)
+        await until(lambda: len(received) == len(payloads), "all have come")
+    assert {type(message.payload) for message in received} == {bytes}
+    assert [message.payload for message in received] == payloads

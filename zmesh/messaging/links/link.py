@@ -952,17 +952,18 @@ class InboundSession:
         left = iter(sizes)
         end = 0
         is_pinned = False
+        view = memoryview(attachment)
         for record_group in frame.record_groups:
             payloads = record_group.payloads
-            wants_views = self._wants_views(record_group)
+            wants_views = self._wants_views(record_group, attachment)
             is_pinned = is_pinned or wants_views
             for index, size in zip(range(len(payloads)), left, strict=False):
                 start = end
                 end += size
-                payload = attachment[start:end]
+                payload = view[start:end]
                 payloads[index] = payload if wants_views else bytes(payload)  # type: ignore[assignment]  # any buffer
-        if is_pinned and isinstance(attachment, memoryview):
-            self._pinned_bundles.append(weakref.ref(attachment.obj))
+        if is_pinned:
+            self._pinned_bundles.append(weakref.ref(view.obj))
 
     def takes_bundles(self) -> bool:
         """Whether the peer may send bundles. A bundle is one buffer with several payloads.
@@ -974,10 +975,12 @@ class InboundSession:
             self._pinned_bundles = [memory for memory in self._pinned_bundles if memory() is not None]
         return len(self._pinned_bundles) < MAX_PINNED_BUNDLES
 
-    def _wants_views(self, record_group: RecordGroup) -> bool:
+    def _wants_views(self, record_group: RecordGroup, buffer: object) -> bool:
+        """Whether the payloads are passed on without a copy. Only shared memory arrives as a memoryview."""
         mailbox = self._table.dispatcher.mailboxes.get(record_group.to_agent)
         return (
-            mailbox is not None
+            isinstance(buffer, memoryview)
+            and mailbox is not None
             and mailbox.takes_views
             and record_group.kind <= REQUEST
             and record_group.message_type < SEALED
@@ -1031,7 +1034,7 @@ class InboundSession:
         payload = self.reassembly.receive(total, offset, attachment, record_group.kind)
         if payload is None or not self.is_in_time(frame.age_ms, record_group, frame.first, outbox):
             return 0
-        if not isinstance(payload, bytes) and not self._wants_views(record_group):
+        if not self._wants_views(record_group, payload):
             payload = bytes(payload)
         record_group.payloads = [payload]  # type: ignore[list-item]  # some agents accept a memoryview
         # The whole message must count against the sender's credit until it is handled. The credit for the earlier
