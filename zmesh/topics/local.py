@@ -67,19 +67,20 @@ class LocalTopics:
 
     async def publish_batch(self, batch: PublishBatch) -> None:
         agent = self._functions.caller()
-        node = self._functions.node()
         topic = batch.topic
         options = batch.options
         durable = options.durable
         sealed = options.sealed
         if options.clear:
+            node = self._functions.node()
             node.plane.runtime.access.check(Act.PUBLISH, topic, agent.agent_id)
             for event in batch.events:
                 await _retained_of(node).writer.clear(topic, event.key, agent.agent_id)
             return
-        if options.retain and not _retained_of(node).writer.is_retaining(topic):
-            await _retained_of(node).writer.retain(topic)
+        if options.retain and not _retained_of(self._functions.node()).writer.is_retaining(topic):
+            await _retained_of(self._functions.node()).writer.retain(topic)
         if durable:
+            node = self._functions.node()
             if node.config.client:
                 raise _no_journal()
             await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
@@ -89,7 +90,7 @@ class LocalTopics:
             else:
                 receipt = await agent.publish(topic, payload, key=key, durable=durable, sealed=sealed, encoding=_PACKED)
             if options.ttl_s:
-                _retained_of(node).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
+                _retained_of(self._functions.node()).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
 
     async def reject(self, rejection: EventRejection) -> None:
         mailbox = self._functions.node().plane.mailboxes.get(rejection.agent_id)

@@ -123,14 +123,15 @@ class SubscriberServer:
 
     async def _handle(self, message: ReceivedMessage) -> None:
         handover = self._handover
-        if message.group is None or (handover is not None and handover.repeats and handover.is_repeat(message)):
+        topic = message.group
+        if topic is None or (handover is not None and handover.repeats and handover.is_repeat(message)):
             return
         if handover is not None and handover.kept is not None and handover.set_aside(message):
             return
         while self._node.agent_manager.health.is_starting(self._agent.agent_id):
             self._mailbox.record_progress()
             await asyncio.sleep(STARTUP_POLL_S)
-        call = partial(self._function, **{self._parameter: self._argument(message, message.group)})
+        call = partial(self._function, **{self._parameter: self._argument(message, topic)})
         invocation = None
         if self._context is not None:
             invocation = PlainCall(message, self._threads, self._threads, ())

@@ -14,6 +14,7 @@ import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, node_of, statistics, until
 from zmesh.messaging.groups.local_members import topic_of
+from zmesh.messaging.groups.topics import MANY_TOPICS
 from zmesh.messaging.pacing import MAX_TOKENS, MAX_WAIT_S, YIELD_AFTER_S
 
 TRANSPORTS = {"unix": {}, "tls": {"unix_sockets": False}, "zeromq": {"unix_sockets": False, "tls": False}}
@@ -110,6 +111,29 @@ async def test_a_tight_loop_is_batched_and_a_slow_one_after_it_is_not(tmp_path):
         receipts = [await agent.publish("news", b"one of many sensors") for _ in range(3 * MAX_TOKENS)]
         assert receipts[-1].state is not zmesh.MessageState.QUEUED
     assert "zmesh-pacer" not in [thread.name for thread in threading.enumerate()]
+
+
+@simulated
+async def test_a_topic_that_was_flushed_alone_is_batched_again_and_keeps_its_messages_for_a_joiner(mesh: SimulatedMesh):
+    remote, local = [], []
+    await add_display(await mesh.node("display"), remote.append)
+    network = await mesh.node("sensor")
+    agent, joiner = await network.register_agent(1), await network.register_agent(3, handler=local.append)
+    names = [f"sensors.{number}" for number in range(MANY_TOPICS)]
+    for name in names:
+        await (await agent.publish(name, b"ready")).delivered()
+    joining = asyncio.ensure_future(joiner.join_group(names[0]))
+    await asyncio.sleep(0)  # The subscription now begins before the loop flushes the topics.
+    flush = node_of(network).agent_manager.groups.publisher.flush
+    await (await agent.publish(names[0], b"alone")).sent()
+    frames = network.statistics().frames_sent
+    for name in names:
+        await agent.publish(name, b"together")
+    flush()
+    assert network.statistics().frames_sent == frames, "no topic has sent a frame of its own"
+    await joining
+    assert [message.payload for message in local] == [b"alone", b"together"]
+    await until(lambda: remote.count(b"together") == len(names), "the display has the batch")
 
 
 @in_loop

@@ -260,11 +260,11 @@ class LocalMembers:
 
     def is_received(self, topic: bytes) -> bool:
         """Whether any local agent subscribes to ``topic``, directly or through a wildcard pattern."""
-        return topic == BROADCAST_TOPIC or topic in self._members or bool(self._patterns and self._members_of(topic))
+        return topic == BROADCAST_TOPIC or topic in self._members or bool(self._patterns and self.members_of(topic))
 
     def is_received_by(self, agent_id: int, topic: bytes) -> bool:
         """Whether the agent subscribes to ``topic``, directly or through a wildcard pattern."""
-        return agent_id in self._members_of(topic)
+        return agent_id in self.members_of(topic)
 
     def join(self, agent_id: int, group: str, last: int) -> bytes:
         """Add an agent to a group, and return the group's topic.
@@ -305,7 +305,7 @@ class LocalMembers:
         """
         group = group_of(topic) or ""
         wanted = dict(self._members.get(topic, ()))
-        for agent_id in self._members_of(topic):
+        for agent_id in self.members_of(topic):
             by_pattern = (
                 members[agent_id]
                 for other, members in self._members.items()
@@ -469,12 +469,12 @@ class LocalMembers:
 
     def count(self, topic: bytes) -> int:
         """Return the number of local agents that receive ``topic``."""
-        return len(self._mailboxes if topic == BROADCAST_TOPIC else self._members_of(topic))
+        return len(self._mailboxes if topic == BROADCAST_TOPIC else self.members_of(topic))
 
     def _receivers_of(self, topic: bytes) -> Sequence[int]:
-        return list(self._mailboxes) if topic == BROADCAST_TOPIC else self._members_of(topic)
+        return list(self._mailboxes) if topic == BROADCAST_TOPIC else self.members_of(topic)
 
-    def _members_of(self, topic: bytes) -> Sequence[int]:
+    def members_of(self, topic: bytes) -> Sequence[int]:
         """Return the ids of the agents that subscribe to ``topic``, without duplicates."""
         found = self._found.get(topic)
         if found is None:

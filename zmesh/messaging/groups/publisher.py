@@ -277,7 +277,7 @@ class Groups:
             return None
         if topic.sender != from_agent and (
             self._runtime.access.policy is not None
-            or (self._announcement.awaited or not self._has_begun if group is None else self._queues.exist_for(group))
+            or (self._announcement.awaited or not self._has_begun if group is None else self._queues.of(group))
         ):
             return None
         if (
@@ -323,7 +323,7 @@ class Groups:
         else:
             number = topic.send_alone(from_agent, payload, key, fields, trace, encoding=options.encoding)
         receipt = Receipt(topic, number)
-        if group is not None and self._queues.exist_for(group):
+        if group is not None and self._queues.of(group):
             topic.sender = -1  # The next message must not take the fast path, which skips the queue groups.
             if queued := await self._queues.publish(from_agent, group, payload, key, options):
                 receipt = Receipt(QueuedDelivery(topic, queued), number)
@@ -342,7 +342,7 @@ class Groups:
                 f"the payload has {len(payload)} bytes, but a broadcast can have at most {ATTACHMENT_BYTES}: publish "
                 "large messages to a group (topic) instead"
             )
-        if group is not None and len(payload) > max_bytes - QUEUED_BYTES and self._queues.exist_for(group):
+        if group is not None and len(payload) > max_bytes - QUEUED_BYTES and self._queues.of(group):
             room = max_bytes - len(group.encode()) - GROUP_NAME_BYTES - 2
             checked_payload(
                 payload, room, "the limit for queue groups (max_message_bytes minus the group name and key)"
@@ -428,7 +428,7 @@ class Groups:
         await topic.wait_for_room(len(payload), options.priority)
         readers = [name for name in topic.readers() if not self._runtime.sealer.revocation_of(name)]
         older = [name for name in readers if name in self._peers and not self._peers[name][0].has_policies]
-        check_sealable(group, has_queues=self._queues.exist_for(group), older=older)
+        check_sealable(group, has_queues=bool(self._queues.of(group)), older=older)
         purpose = purpose_of_publication(from_agent, group)
         data = self._runtime.sealer.seal(payload, readers, purpose)
         checked_payload(data, max(max_bytes, LAST_CHUNK_BYTES), "the limit after sealing (max_message_bytes)")

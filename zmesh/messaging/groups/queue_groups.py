@@ -59,6 +59,8 @@ class Queues:
     ) -> None:
         self._runtime = runtime
         self._registry = registry
+        # This returns the queue groups that get a topic's messages, as (name or pattern, queue name) pairs.
+        self.of = registry.table.index.queues_of
         self._router = router
         self._requests = requests
         self._append = append
@@ -82,9 +84,6 @@ class Queues:
         status.listeners.append(self)
         runtime.on_close.append(self._close)
 
-    def exist_for(self, group: str) -> bool:
-        return bool(self._registry.queues_of(group))
-
     def has_member_on(self, queue: tuple[str, str], node_id: str, incarnation: int) -> bool:
         """Whether the registry lists a member of a queue group in this process of a node, healthy or not."""
         members = self._registry.table.index.all_members(queue)
@@ -102,7 +101,7 @@ class Queues:
         envelope = b"%b\0%c%b%b" % (group.encode(), len(encoded), encoded, payload)
         queued = []
         trace = tracing.event_headers(options.classes) if options.classes or tracing.is_on else None
-        for queue in self._registry.queues_of(group):
+        for queue in self.of(group):
             message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace)
             if self._unhandled < MAX_UNHANDLED:
                 self._unhandled += 1

@@ -146,29 +146,37 @@ class TopicFlusher:
     def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
         self._runtime = runtime
         self._links = links
-        self._due: dict[PublishedTopic, None] = {}
+        self._unsent: dict[PublishedTopic, None] = {}
+        # ``send_now`` has flushed these topics. They are kept apart, so that its next call need not visit them again.
+        self._undelivered: dict[PublishedTopic, None] = {}
+        self._is_scheduled = False
 
     def add(self, topic: PublishedTopic) -> None:
-        if not self._due:
+        if not self._is_scheduled:
+            self._is_scheduled = True
             self._runtime.loop.call_soon(self._flush)
-        self._due[topic] = None
+        self._unsent[topic] = None
 
     def send_now(self) -> None:
         """Send pending messages to other nodes now. Local agents get them in the next event loop iteration."""
-        for topic in self._send_together([topic for topic in self._due if topic.pending_bytes]):
-            topic.flush()
+        for topic in self._send_together() if self._unsent else ():
+            self._undelivered[topic] = None
+            topic.send_pending()
 
     def _flush(self) -> None:
-        due = list(self._due)
-        self._due = {}
-        for topic in self._send_together(due):
+        self._is_scheduled = False
+        due = self._undelivered | self._send_together()
+        self._undelivered = {}
+        for topic in due:
             topic.end_tick()
 
-    def _send_together(self, due: list[PublishedTopic]) -> list[PublishedTopic]:
+    def _send_together(self) -> dict[PublishedTopic, None]:
         """Send the frames of many topics in one batch. Returns the topics that must still be flushed one by one."""
+        due = self._unsent
+        self._unsent = {}
         if len(due) >= MANY_TOPICS:
             batch = FlushBatch(self._runtime, self._links)
-            due = [topic for topic in due if not topic.flush_into(batch)]
+            due = {topic: None for topic in due if not topic.flush_into(batch)}
             batch.send()
             self._runtime.timers.wake(TimerGroup.TOPICS)
         return due
@@ -405,18 +413,16 @@ class PublishedTopic(SendQueue):
         machine = self.machine
         parts = self._parts
         group = self.origin.group
-        size = self.budget_base - self.budget
         frames = batch.frames
         if (
             not record_groups
             or self._priority != NORMAL
-            or size > INLINE_BYTES
+            or self.budget_base - self.budget > INLINE_BYTES
             or batch.room_bytes <= 0
-            or self._undelivered
             or self.closed is not None
+            or group is None
+            or not machine.was_published_to
         ):
-            return False
-        if group is None or not machine.was_published_to:
             return False
         for node_id, subscriber in machine.subscribers.items():
             # Do not batch for a lagging subscriber, because frames could pile up on its link without limit. Returning
@@ -426,22 +432,26 @@ class PublishedTopic(SendQueue):
         self._record_groups = []
         self.sender = -1
         first = machine.next_record
+        count = self._next - first
+        now = batch.now
         runtime = self._runtime
         data = self.topic + encode(TopicFrame(WIRE_VERSION, runtime.incarnation, first, batch.timestamp, record_groups))
-        machine.published(batch.now, self._next - first, data)
-        parts.history.add(HeldFrame(first, self._next - first, data, batch.now, group))
-        self.meter.add(batch.now, self._next - first, len(data), record_groups)
+        size = len(data)
+        machine.published(now, count, data)
+        parts.history.add(HeldFrame(first, count, data, now, group))
+        self.meter.add(now, count, size, record_groups)
         if parts.observers.feeds:
-            parts.observers.offer(group, first, self._next - first, data)
-        batch.room_bytes -= len(data)
+            parts.observers.offer(group, first, count, data)
+        batch.room_bytes -= size
         for node_id in machine.subscribers:
             frames[node_id].append(data)
-        parts.behind.setdefault(self, batch.now + TAIL_WAIT.first_s)
-        runtime.statistics.messages_published += self._next - first
-        runtime.statistics.bytes_sent += len(data)
-        is_received_here = parts.members.count(self.topic)
+        parts.behind.setdefault(self, now + TAIL_WAIT.first_s)
+        runtime.statistics.messages_published += count
+        runtime.statistics.bytes_sent += size
+        # An agent that joins before ``end_tick`` gets the undelivered frames, and must also get those that follow.
+        is_received_here = self._undelivered or parts.members.members_of(self.topic)
         if is_received_here or self.retained is not None or parts.conflating_publisher.buffers:
-            frame = PublishedMessages(record_groups, first, batch.timestamp, len(data))
+            frame = PublishedMessages(record_groups, first, batch.timestamp, size)
             self._offer_to_others(group, frame)
             if is_received_here:
                 self._keep_here(frame)
@@ -451,11 +461,19 @@ class PublishedTopic(SendQueue):
 
     def end_tick(self) -> None:
         """Send the pending messages, and deliver them to local agents. This runs once per event loop iteration."""
-        self.flush()
+        if self._record_groups:
+            self.send_pending()
         undelivered = self._undelivered
         self._undelivered = []
         for frame in undelivered:
             self.release(frame.size - self._parts.members.deliver(self.topic, self.origin, frame, self, is_own=True))
+
+    def send_pending(self) -> None:
+        """Like ``flush``, but the frame is queued for local delivery only if an agent may need it."""
+        if self._undelivered or self._parts.members.count(self.topic):
+            self.flush()
+        elif self._send() is not None:
+            self._refill()
 
     def flush(self) -> None:
         """Send everything appended so far as one frame."""
@@ -470,7 +488,7 @@ class PublishedTopic(SendQueue):
         self._refill()
 
     def _refill(self) -> None:
-        credit = self._credit
+        credit = self._credit()
         self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
         # Wake any waiting tasks. ``_ticket`` is 0 if no sender has ever waited, which saves checking ``waiters``.
         if self._receipts.waiting or (self._ticket and self.waiters):
@@ -729,11 +747,10 @@ class PublishedTopic(SendQueue):
             return
         if self._receipts.waiting:
             self._receipts.acknowledge(self.acked)
-        self.update_credit(self._credit)
+        self.update_credit(self._credit())
 
-    @property
     def _credit(self) -> int:
-        """The number of bytes that flow control allows to be sent now.
+        """Return the number of bytes that flow control allows to be sent now.
 
         Urgent messages may exceed a full window by a limited allowance. A result of -1024 means that 1024 urgent bytes
         were sent beyond the window. Ordinary messages never make the result negative, so they cannot use up the
@@ -824,9 +841,8 @@ class BroadcastTopic(PublishedTopic):
         held = self._trees.held_from(position)
         return effects if held is None else (SendRepair(node_id, tuple(held)),)
 
-    @property
     def _credit(self) -> int:
-        return min(super()._credit, self._runtime.window_bytes - self._trees.waiting_bytes)
+        return min(super()._credit(), self._runtime.window_bytes - self._trees.waiting_bytes)
 
 
 class PatternSubscribers:

@@ -130,6 +130,7 @@ class TopicPublisher:
         "held_bytes",
         "next_record",
         "subscribers",
+        "was_published_to",
     )
 
     def __init__(
@@ -148,6 +149,7 @@ class TopicPublisher:
         self._is_listened_to = True  # every subscriber's subscription has arrived, as far as is known
         self.held_bytes = 0
         self.next_record = past.next_record
+        self.was_published_to = False
         self._past = past
 
     @property
@@ -158,10 +160,6 @@ class TopicPublisher:
     @property
     def has_subscribers(self) -> bool:
         return bool(self.subscribers)
-
-    @property
-    def was_published_to(self) -> bool:
-        return self.next_record > self._past.next_record
 
     @property
     def is_settled(self) -> bool:
@@ -228,6 +226,7 @@ class TopicPublisher:
             self._held.append(HeldFrame(self.next_record, count, data, now))
             self.held_bytes += len(data)
         self.next_record += count
+        self.was_published_to = True
         if self._away:
             self.release()
         if not self._is_listened_to:
@@ -454,6 +453,7 @@ class TopicSubscriber(Generic[T]):
         "expected",
         "handlers",
         "held_bytes",
+        "is_report_due",
         "known_end",
     )
 
@@ -471,6 +471,8 @@ class TopicSubscriber(Generic[T]):
         self._repair_wait_s = REPAIR_WAIT.first_s
         self._position_at: float | None = None
         self._unreported_bytes = 0
+        # The last frame has brought so many unreported bytes that the position is due without ``POSITION_DELAY_S``.
+        self.is_report_due = False
 
     def receive(self, now: float, first: int, count: int, size: int, frame: T) -> list[SubscriberEffect[T]]:
         """Process a frame of ``count`` messages, from the publish socket or from a repair."""
@@ -581,11 +583,6 @@ class TopicSubscriber(Generic[T]):
             return [ReportPosition(self.expected, repair=False)]
         return []
 
-    @property
-    def is_report_due(self) -> bool:
-        """Whether so much has arrived that the position must be reported without ``POSITION_DELAY_S``."""
-        return self._unreported_bytes >= self._window // POSITION_WINDOW_DIVISOR
-
     def take_position(self) -> int:
         """The position to report now, ahead of its time, if nothing else is due or held back. Otherwise 0."""
         if self._repair_at is not None or self._position_at is None or self.held_bytes or self.expected is None:
@@ -621,7 +618,8 @@ class TopicSubscriber(Generic[T]):
     def _advance(self, now: float, expected: int, size: int) -> None:
         self.expected = expected
         self._unreported_bytes += size
-        if self._unreported_bytes >= self._window // POSITION_WINDOW_DIVISOR:
+        self.is_report_due = self._unreported_bytes >= self._window // POSITION_WINDOW_DIVISOR
+        if self.is_report_due:
             self._position_at = now
         elif self._position_at is None:
             self._position_at = now + POSITION_DELAY_S

@@ -127,9 +127,10 @@ class FrameHistory:
         self._keep_until = None
 
     def _mark(self, frames: list[HeldFrame]) -> None:
-        marks = list(map(_mark_of, frames))
-        self._marks.extend(marks)
-        self._last_marks.update(zip(map(_group_of, frames), marks, strict=True))
+        # Each new mark frees an old one. A list of all the new marks would trigger garbage collections.
+        self._marks.extend(map(_mark_of, frames))
+        last = dict(zip(map(_group_of, frames), frames, strict=True))
+        self._last_marks.update(zip(last, map(_mark_of, last.values()), strict=True))
         if len(self._last_marks) > MAX_MARKED_GROUPS:
             newest = sorted(self._last_marks.values())[-MAX_MARKED_GROUPS // 2 :]
             self._last_marks = {mark[2]: mark for mark in newest}
