@@ -1,12 +1,13 @@
-"""Measures the startup time of ``zmesh --version``, and of small programs that call a running node.
+"""Measures the startup time of a plain node, of ``zmesh --version``, and of small programs that call a running node.
 
 Run: ``python perf/start.py``.
 
+The case ``node`` runs ``zmesh-node`` alone until it prints its banner, and also measures its resident memory.
 The case ``bare`` is Python alone, ``hello`` joins with an ``AgentNetwork``, and ``connect`` uses ``zmesh.connect()``.
 Each round runs every case once. A time is compared only with other times from the same round.
 
-``--against`` names another checkout of zmesh, and measures ``hello`` with that version too. All nodes use the default
-settings, unless ``ZMESH_*`` variables override them.
+``--against`` names another checkout of zmesh, and measures ``node`` and ``hello`` with that version too. All nodes use
+the default settings, unless ``ZMESH_*`` variables override them.
 """
 
 from __future__ import annotations
@@ -25,7 +26,9 @@ from typing import NamedTuple
 from harness.launcher import SideFailed
 from harness.programs import HERE, first_line, running_node, start_python
 from harness.runner import add_json_option, at_least, checkout, run_script, script_parser, write_json
+from harness.usage import memory_kib
 
+NODE = "import sys; from zmesh.tools.start import zmesh_node; sys.exit(zmesh_node())"
 BARE = "print('python')"
 VERSION = "import sys; from zmesh.tools.start import zmesh; sys.argv[1:] = ['--version']; sys.exit(zmesh())"
 HELLO = """
@@ -52,6 +55,9 @@ def shout(text: str) -> str:
     return text.upper()
 """
 GOALS = (("--version", "bare", 3.0), ("hello", "hello, against", 0.6), ("connect", "hello, against", 0.6))
+NODE_GOALS = {"ready_s": 0.6, "resident_mb": 0.7}
+# A node's memory is read this long after its banner, so that it includes what the node loads in the background.
+SETTLING_S = 1.5
 
 
 class Place(NamedTuple):
@@ -70,6 +76,40 @@ class Times(NamedTuple):
     # This is the time from launch until the process exits.
     end_s: float
     cpu_s: float
+
+
+class NodeStart(NamedTuple):
+    ready_s: float
+    resident_mb: float
+
+
+def _start_node(place: Place) -> NodeStart:
+    began = time.perf_counter()
+    with place.start("-c", NODE) as node:
+        try:
+            if not first_line(node):
+                raise SideFailed(f"the node of {place.checkout} did not start")
+            ready_s = time.perf_counter() - began
+            time.sleep(SETTLING_S)
+            return NodeStart(ready_s, memory_kib(node.pid, "VmRSS") / 1024)
+        finally:
+            node.terminate()
+            node.communicate()
+
+
+def _measure_nodes(checkouts: dict[str, Path], runs: int) -> dict[str, list[NodeStart]]:
+    """Start the checkouts' nodes in turn. The first round, which creates keys and bytecode, is not counted."""
+    with contextlib.ExitStack() as stack:
+        places = [Place(each, Path(stack.enter_context(tempfile.TemporaryDirectory()))) for each in checkouts.values()]
+        rounds = [[_start_node(place) for place in places] for _ in range(1 + runs)]
+    starts = dict(zip(checkouts, map(list, zip(*rounds[1:], strict=True)), strict=True))
+    for field, goal in NODE_GOALS.items():
+        columns = [[getattr(start, field) for start in each] for each in starts.values()]
+        for name, column in zip(starts, columns, strict=True):
+            print(f"{field}, {name}: {_spread(column)}")
+        if len(columns) == 2:
+            _print_ratio(f"{field}, node / node, against", columns[0], columns[1], goal)
+    return starts
 
 
 @contextlib.contextmanager
@@ -95,12 +135,21 @@ def _spread(values: list[float]) -> str:
     return f"{statistics.median(values):.3f} [{min(values):.3f} - {max(values):.3f}]"
 
 
+def _print_ratio(label: str, ours: list[float], theirs: list[float], goal: float) -> None:
+    ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
+    print(f"{label}: {_spread(ratios)}  goal <= {goal:g}: {'met' if statistics.median(ratios) <= goal else 'MISSED'}")
+
+
 def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
     parser.add_argument("--runs", type=at_least(1), default=11, help="default: 11")
     parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="a checkout of another version")
     add_json_option(parser)
     options = parser.parse_args(argv)
+    # No other node may run yet, because it would offer to pair with the measured one.
+    nodes = _measure_nodes(
+        {"node": HERE} | ({"node, against": options.against} if options.against else {}), options.runs
+    )
     times: dict[str, list[Times]] = defaultdict(list)
     with contextlib.ExitStack() as stack:
         here = stack.enter_context(_running_node(HERE, "--agent", "shout"))
@@ -119,10 +168,9 @@ def main(argv: list[str]) -> int:
         print(f"{name:16}" + "    ".join(_spread(list(column)) for column in zip(*runs, strict=True)))
     for name, base, goal in GOALS:
         if base in times:
-            ratios = [ours.answer_s / theirs.answer_s for ours, theirs in zip(times[name], times[base], strict=True)]
-            verdict = "met" if statistics.median(ratios) <= goal else "MISSED"
-            print(f"until first output, {name} / {base}: {_spread(ratios)}  goal <= {goal:g}: {verdict}")
-    write_json(options.json, {name: [run._asdict() for run in runs] for name, runs in times.items()})
+            ours, theirs = ([run.answer_s for run in times[each]] for each in (name, base))
+            _print_ratio(f"until first output, {name} / {base}", ours, theirs, goal)
+    write_json(options.json, {name: [run._asdict() for run in runs] for name, runs in (nodes | times).items()})
     return 0
 
 

@@ -5,7 +5,6 @@ from typing import TYPE_CHECKING
 from zmesh.base.config import NetworkConfig, Timings
 from zmesh.base.function_history import FunctionHistory
 from zmesh.base.incidents import Incident, IncidentKind
-from zmesh.base.lazy import find
 from zmesh.base.model import (
     AgentMessage,
     AgentNode,
@@ -101,6 +100,7 @@ from zmesh.serialization.encoding import pack, unpack
 from zmesh.topics.decorator import subscriber
 from zmesh.topics.topic import Event, Subscription, Topic
 
+# ``zmesh/__init__.py`` imports each of these names on its first use.
 if TYPE_CHECKING:
     from zmesh.client.areas.blocking_state import (
         BlockingCounter,
@@ -143,33 +143,6 @@ if TYPE_CHECKING:
     from zmesh.state.state import State
     from zmesh.state.strong.store import ElectedLeader, Election, StrongMember, StrongStatus
     from zmesh.state.values import Document, Resolution
-else:
-
-    def __getattr__(name: str) -> object:
-        """Import the names for shared state, coordination and jobs on first use. See ``zmesh/state/lazy_start.py``."""
-        if name not in __all__:
-            raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
-        return find(name, _LATE_MODULES)
-
-
-_LATE_MODULES = (
-    "zmesh.state.protocol.kv_store",
-    "zmesh.state.api.shared_state",
-    "zmesh.state.api.locks",
-    "zmesh.state.strong.store",
-    "zmesh.state.values",
-    "zmesh.state.state",
-    "zmesh.state.backup",
-    "zmesh.client.areas.blocking_state",
-    "zmesh.coordinator.singletons",
-    "zmesh.coordinator.keyed.runner",
-    "zmesh.coordinator.keyed.client",
-    "zmesh.coordinator.coordination",
-    "zmesh.functions.jobs.status",
-    "zmesh.functions.jobs.handle",
-    "zmesh.functions.jobs.wrappers.functions",
-    "zmesh.functions.jobs.wrappers.http",
-)
 
 AgentNetworkManager = AgentNetwork
 """Another name for ``AgentNetwork``."""
