@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING
 from zmesh.base.config import NetworkConfig, Timings
 from zmesh.base.function_history import FunctionHistory
 from zmesh.base.incidents import Incident, IncidentKind
+from zmesh.base.lazy import load
 from zmesh.base.model import (
     AgentMessage,
     AgentNode,
@@ -100,7 +101,6 @@ from zmesh.serialization.encoding import pack, unpack
 from zmesh.topics.decorator import subscriber
 from zmesh.topics.topic import Event, Subscription, Topic
 
-# ``zmesh/__init__.py`` imports each of these names on its first use.
 if TYPE_CHECKING:
     from zmesh.client.areas.blocking_state import (
         BlockingCounter,
@@ -143,6 +143,14 @@ if TYPE_CHECKING:
     from zmesh.state.state import State
     from zmesh.state.strong.store import ElectedLeader, Election, StrongMember, StrongStatus
     from zmesh.state.values import Document, Resolution
+else:
+
+    def __getattr__(name: str) -> object:
+        """The package imports the names for shared state, coordination and jobs on first use."""
+        if name not in __all__:
+            raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
+        return getattr(load("zmesh"), name)
+
 
 AgentNetworkManager = AgentNetwork
 """Another name for ``AgentNetwork``."""
