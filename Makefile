@@ -92,7 +92,7 @@ system-packages:
 .PHONY: servers
 servers: $(VENV)/.installed-dev
 	@echo '== unpacking etcd, Consul and Prometheus into build/rivals, unless this machine has them'
-	@$(BIN)/python perf/harness/servers.py >/dev/null
+	@$(BIN)/python -m tests.support.downloads >/dev/null
 
 # Many users have a newer Python than the tests, and one of conda-forge's, which lacks some names of Linux's.
 NEWER := build/newer-python

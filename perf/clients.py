@@ -17,18 +17,26 @@ from __future__ import annotations
 import argparse
 import contextlib
 import subprocess
-import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
-from harness.compare_run import start_nats
 from harness.launcher import SideFailed
-from harness.programs import HERE, Samples, System, first_line, print_values, private_mb, running_node, serving
+from harness.programs import (
+    HERE,
+    Samples,
+    System,
+    first_line,
+    print_values,
+    private_mb,
+    running_node,
+    serving,
+    start_nats,
+)
 from harness.runner import above_zero, add_json_option, at_least, run_script, script_parser, write_json
-from harness.servers import SERVERS
+from harness.servers import SERVERS, temporary_directory
 from harness.usage import cpu_s
 
 from zmesh.base.process.open_files import raise_file_limit
@@ -155,13 +163,13 @@ def main(argv: list[str]) -> int:
     raise_file_limit()
     values: Samples = defaultdict(lambda: defaultdict(list))
     with contextlib.ExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="zmesh-perf-")))
+        directory = stack.enter_context(temporary_directory())
         (directory / "greeter.py").write_text(GREET, encoding="utf-8")
         zmesh = System("zmesh", directory, (HERE, Path(msgspec.__file__).parents[1]), (ZMESH_SCRIPT,))
         stack.enter_context(running_node(zmesh.start, "--name", "worker", "--agent", "greeter"))
         systems = [zmesh]
         if options.rival == "nats":
-            address = start_nats(stack, directory)
+            address = start_nats(stack)
             systems.append(System("nats-py", directory, (SERVERS / "nats-py",), (NATS_SCRIPT, address)))
             stack.enter_context(serving(systems[-1].start("-c", NATS_WORKER, address), "ready"))
         _measure_scripts(systems, options, values)

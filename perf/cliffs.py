@@ -22,7 +22,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from harness.cliff_sides import DEFAULT, OVER_TLS, OWN_LOOP, ROLES, TABLES, TRACED, Use
-from harness.launcher import TLS, UNIX, Group, Job, play_role
+from harness.launcher import TLS, UNIX, Group, Job
 from harness.runner import OURS, Contender, Goal, Results, benchmark_parser, checkout, loop_names, run_script
 
 # Each burst of messages is sized to use about this much CPU time.
@@ -81,8 +81,6 @@ def measure(results: Results, rows: list[tuple[str, Use]], loop: str, options: a
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, ROLES):
-        return 0
     parser = benchmark_parser(__doc__)
     parser.add_argument("--row", action="append", help="only rows whose name has this text; may be repeated")
     parser.add_argument("--quick", action="store_true", help="shorter bursts; without --row, only rows with a goal")
@@ -110,4 +108,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, ROLES)

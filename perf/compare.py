@@ -25,17 +25,14 @@ Two other suites have the same setup. For them, ``--json`` writes the rows of on
 from __future__ import annotations
 
 from harness import baselines, compare_rivals
-from harness.launcher import play_role
 from harness.runner import run_script
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, baselines.ROLES | compare_rivals.ROLES, otherwise="harness.mesh"):
-        return 0
     from harness.compare_run import run
 
     return run(argv, __doc__)
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, baselines.ROLES | compare_rivals.ROLES, otherwise="harness.mesh")

@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from zlib import crc32
 
-from harness.launcher import RUN_S, Channel, Job, SideFailed, play_role, roles_of
+from harness.launcher import RUN_S, Channel, Job, SideFailed, roles_of
 from harness.mesh import side_with
 from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
 from harness.state_nodes import started
@@ -221,8 +221,6 @@ def cases(options: argparse.Namespace) -> dict[str, tuple[Callable[[Job], Measur
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, ROLES):
-        return 0
     options = benchmark_parser(__doc__).parse_args(argv)
     results = Results(GOALS, options)
     for case, (measure, job) in cases(options).items():
@@ -232,4 +230,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, ROLES)

@@ -23,7 +23,6 @@ import gc
 import itertools
 import os
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial
@@ -31,9 +30,9 @@ from pathlib import Path
 
 from harness import mesh
 from harness import rivals as rivals_module
-from harness.launcher import CURVE, STALL_S, TCP, TRANSPORTS, Channel, Job, play_role, roles_of
+from harness.launcher import CURVE, STALL_S, TCP, TRANSPORTS, Channel, Job, roles_of
 from harness.mesh import LISTENING, Tally, announce, ready_agent, side, timed
-from harness.rivals import RIVALS, measure_rival
+from harness.rivals import measure_rival
 from harness.runner import (
     Contender,
     Goal,
@@ -46,7 +45,8 @@ from harness.runner import (
     loop_names,
     run_script,
 )
-from harness.usage import latency_values, profiled
+from harness.servers import binary_of
+from harness.usage import latency_values, profiled, time_awaits, time_calls
 from throughput import run_one_way
 
 import zmesh
@@ -116,28 +116,25 @@ async def send_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> N
 
 
 async def _one_by_one(agent: zmesh.Agent, count: int, size: int) -> list[int]:
-    payload, samples_ns = bytes(size), []
-    for _ in range(count):
-        started = time.monotonic_ns()
+    payload = bytes(size)
+
+    async def deliver() -> None:
         receipt = await agent.send(LISTENING, payload, durable=True)
         await receipt.delivered(STALL_S)
-        samples_ns.append(time.monotonic_ns() - started)
-    return samples_ns
+
+    return await time_awaits(deliver, count)
 
 
 def _fdatasyncs(directory: Path) -> list[int]:
     """Repeatedly append a page to a file and sync it, and return the durations in nanoseconds."""
-    file = os.open(directory / "appended", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-    page, samples_ns = bytes(PAGE_BYTES), []
-    try:
-        for _ in range(SYNCS):
-            started = time.monotonic_ns()
-            os.write(file, page)
-            os.fdatasync(file)
-            samples_ns.append(time.monotonic_ns() - started)
-    finally:
-        os.close(file)
-    return samples_ns
+    page = bytes(PAGE_BYTES)
+
+    def append() -> None:
+        file.write(page)
+        os.fdatasync(file)
+
+    with (directory / "appended").open("ab", buffering=0) as file:
+        return time_calls(append, SYNCS)
 
 
 # -- profiling ---------------------------------------------------------------------------------------------------------
@@ -175,6 +172,12 @@ IN_FLIGHT = 1000
 COUNT = 60_000
 WARMUP = 5_000
 DELIVERED, HANDLED, ONE = "delivered/256", "handled/256", "one-at-a-time/256"
+# This maps each rival to its variant, its messages per run, and the numbers of connections to measure.
+RIVALS = {
+    "redis": ("redis,streams,appendfsync-always", 160_000, (1, 16)),
+    "nats": ("nats,jetstream,sync-always", 20_000, (1,)),
+    "etcd": ("etcd,put", 20_000, (1,)),
+}
 GOALS = (
     Goal(DELIVERED, "messages_per_second", "redis,streams,appendfsync-always,1-", at_least=0.7),
     Goal(DELIVERED, "messages_per_second", "nats", at_least=5),
@@ -221,12 +224,13 @@ def many(
         yield Contender(
             "zmesh", f"durable,{transport},{loop}", partial(measure_many, receiver, sender), loop, transport
         )
-    for rival in (RIVALS[name] for name in rivals):
-        most = max(IN_FLIGHT, int(rival.count * scale))
-        for connections in rival.connections:
-            job = Job(rival.role, most, PAYLOAD_BYTES, IN_FLIGHT, IN_FLIGHT, subscribers=connections)
-            variant = f"{rival.variant},{connections}-connections"
-            yield Contender(rival.name, variant, partial(measure_rival, rival, job), transport=TCP)
+    for name in rivals:
+        variant, rival_count, connection_counts = RIVALS[name]
+        for connections in connection_counts:
+            job = Job("", max(IN_FLIGHT, int(rival_count * scale)), PAYLOAD_BYTES, IN_FLIGHT, IN_FLIGHT, connections)
+            yield Contender(
+                name, f"{variant},{connections}-connections", partial(measure_rival, name, job), transport=TCP
+            )
 
 
 def many_sides(count: int, loop: str, pattern: str, transport: str) -> tuple[Job, Job]:
@@ -272,8 +276,6 @@ def parse(argv: list[str]) -> argparse.Namespace:
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, ROLES | rivals_module.ROLES | mesh.ROLES):
-        return 0
     options = parse(argv)
     loops, transports = loop_names(options.loop), options.transport or TRANSPORTS
     crash_options = ["--seed", str(options.seed), "--loop", loops[0]]
@@ -287,7 +289,7 @@ def main(argv: list[str]) -> int:
         profile(options.scale, loops[0])
         return 0
     for name in options.rival:
-        RIVALS[name].install()
+        binary_of(name)
     results = Results(GOALS, options)
     results.measure(DELIVERED, many(options.scale, loops, transports, options.rival, "delivered"))
     results.measure(HANDLED, many(options.scale, loops, transports, [], UNTIL_HANDLED))
@@ -296,4 +298,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, ROLES | rivals_module.ROLES | mesh.ROLES)

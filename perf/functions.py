@@ -24,17 +24,14 @@ second. All systems use TLS on loopback and the same event loop, validate argume
 from __future__ import annotations
 
 from harness import functions_rivals
-from harness.launcher import play_role
 from harness.runner import run_script
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, functions_rivals.ROLES, otherwise="harness.functions_ours"):
-        return 0
     from harness.functions_run import run
 
     return run(argv, __doc__)
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, functions_rivals.ROLES, otherwise="harness.functions_ours")

@@ -38,7 +38,7 @@ from typing import Final
 import msgspec
 import uvicorn
 import zmq
-from harness.launcher import RUN_S, STALL_S, Channel, Group, Job, play_role, roles_of, run_on_loop
+from harness.launcher import RUN_S, STALL_S, Channel, Group, Job, roles_of, run_on_loop
 from harness.mesh import side_with
 from harness.runner import OURS, Contender, Goal, Measured, Results, at_least, benchmark_parser, loop_names, run_script
 from harness.usage import cpu_s, memory_kib
@@ -478,8 +478,6 @@ async def measure_functions(home: Path, wanted: list[str], results: Results, opt
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, ROLES):
-        return 0
     parser = benchmark_parser(__doc__)
     parser.add_argument(
         "--clients", type=at_least(STALLED_CLIENTS + 1), default=1000, help="connections at a time (default: 1000)"
@@ -498,4 +496,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, ROLES)

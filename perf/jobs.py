@@ -34,17 +34,14 @@ heartbeats or rate limits. Its Redis uses ``appendfsync always``.
 from __future__ import annotations
 
 from harness import jobs_rivals
-from harness.launcher import play_role
 from harness.runner import run_script
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, jobs_rivals.ROLES, otherwise="harness.jobs_ours"):
-        return 0
     from harness.jobs_run import run
 
     return run(argv, __doc__)
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, jobs_rivals.ROLES, otherwise="harness.jobs_ours")

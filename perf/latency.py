@@ -18,7 +18,7 @@ from functools import partial
 from itertools import product
 
 from harness import baselines, mesh, summary, two_machines
-from harness.launcher import CURVE, RUN_S, TRANSPORTS, UNIX, Group, Job, Values, forking, play_role
+from harness.launcher import CURVE, RUN_S, TRANSPORTS, UNIX, Group, Job, Values, forking
 from harness.runner import Contender, Goal, Measured, benchmark_parser, loop_names, run_script
 from harness.summary import Summary, Table, Workload, size_label
 from harness.two_machines import RemoteCase
@@ -116,8 +116,6 @@ def many_in_flight(scale: float, loops: list[str]) -> Iterator[Contender]:
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, baselines.ROLES | mesh.ROLES | two_machines.ROLES):
-        return 0
     parser = benchmark_parser(__doc__, runs=1)
     summary.add_options(parser)
     two_machines.add_options(parser)
@@ -135,4 +133,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, baselines.ROLES | mesh.ROLES | two_machines.ROLES)

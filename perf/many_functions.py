@@ -1,7 +1,5 @@
 """Short for ``python perf/gateway.py --case /functions``."""
 
-from __future__ import annotations
-
 import sys
 
 from harness.runner import forward

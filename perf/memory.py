@@ -16,7 +16,7 @@ import os
 import signal
 from pathlib import Path
 
-from harness.launcher import Channel, Group, Job, Process, play_role, roles_of
+from harness.launcher import Channel, Group, Job, Process, roles_of
 from harness.mesh import announce, side_with
 from harness.runner import above_zero, add_json_option, at_least, run_script, script_parser, write_json
 from harness.usage import memory_kib
@@ -129,8 +129,6 @@ async def _measure(
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, roles_of("memory", receive)):
-        return 0
     parser = script_parser(__doc__)
     parser.add_argument("--seconds", type=above_zero, default=10.0, help="duration of each case (default: 10)")
     parser.add_argument("--payload", type=at_least(1), nargs="+", default=[64, 1024, 65536], help="sizes in bytes")
@@ -146,4 +144,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, roles_of("memory", receive))

@@ -22,7 +22,7 @@ import time
 from functools import partial
 from itertools import product
 
-from harness.launcher import RUN_S, START_S, TLS, UNIX, Channel, Group, Job, play_role
+from harness.launcher import RUN_S, START_S, TLS, UNIX, Channel, Group, Job
 from harness.mesh import LISTENING, announce, side
 from harness.runner import OURS, Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
 from harness.usage import Stopwatch
@@ -140,8 +140,6 @@ def measure(kind: str, transport: str, loop: str, count: int) -> Measured:
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, ROLES):
-        return 0
     parser = benchmark_parser(__doc__)
     parser.add_argument(
         "--transport", "--way", choices=[UNIX, TLS], action="append", help="default: unix; may be repeated"
@@ -158,4 +156,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, ROLES)

@@ -18,7 +18,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from harness.launcher import Channel, Group, Job, Process, play_role, roles_of
+from harness.launcher import Channel, Group, Job, Process, roles_of
 from harness.mesh import side_with
 from harness.runner import at_least, run_script, script_parser
 
@@ -183,9 +183,6 @@ def measure_real(cuts_s: Sequence[float]) -> None:
 
 
 def main(argv: list[str]) -> int:
-    logging.getLogger("zmesh").setLevel(logging.CRITICAL)
-    if play_role(argv, roles_of("partitions", serve)):
-        return 0
     parser = script_parser(__doc__)
     parser.add_argument("--members", type=at_least(2), default=100, help="simulated members (default: 100)")
     parser.add_argument("--seeds", type=at_least(1), default=3, help="runs per shape and duration (default: 3)")
@@ -209,4 +206,5 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    logging.getLogger("zmesh").setLevel(logging.CRITICAL)
+    run_script(main, roles_of("partitions", serve))

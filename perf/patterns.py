@@ -18,7 +18,7 @@ from functools import partial
 
 import zmq
 from harness.baselines import RawSocket, bind, connect, opened
-from harness.launcher import RUN_S, STALL_S, TCP, Channel, Group, Job, Values, play_role, roles_of
+from harness.launcher import RUN_S, STALL_S, TCP, Channel, Group, Job, Values, roles_of
 from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, run_script
 from harness.servers import free_port
 from harness.usage import latency_values
@@ -392,8 +392,6 @@ def contenders(case: str, scale: float) -> Iterator[Contender]:
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, ROLES):
-        return 0
     options = benchmark_parser(__doc__).parse_args(argv)
     results = Results(GOALS, options)
     for case in CASES:
@@ -402,4 +400,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, ROLES)

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, cast
 
 import zmq
 from harness import mesh
-from harness.launcher import Job, play_role, run_on_loop
+from harness.launcher import Job, run_on_loop
 from harness.runner import at_least, loop_names, run_script, script_parser
 from throughput import ONE_WAY, run_one_way
 
@@ -307,8 +307,6 @@ def whole_run(count: int, loop: str) -> Iterator[tuple[str, str, float]]:
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, mesh.ROLES):
-        return 0
     parser = script_parser(__doc__)
     parser.add_argument(
         "--batches", type=at_least(1), default=1000, help=f"batches of {BATCH} messages per stage (default: 1,000)"
@@ -325,4 +323,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, mesh.ROLES)

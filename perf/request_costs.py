@@ -1,7 +1,5 @@
 """Short for ``python perf/cliffs.py --case requests/100``."""
 
-from __future__ import annotations
-
 import sys
 
 from harness.runner import forward

@@ -16,7 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 
-from harness.launcher import Channel, Job, play_role, roles_of
+from harness.launcher import Channel, Job, roles_of
 from harness.mesh import Tally, announce, ready_agent, send_all, side, timed
 from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
 from harness.usage import latency_values
@@ -183,8 +183,6 @@ CASES: dict[str, Callable[[float, str], Iterator[Contender]]] = {
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, ROLES):
-        return 0
     options = benchmark_parser(__doc__).parse_args(argv)
     results = Results(GOALS, options)
     for case, contenders in CASES.items():
@@ -194,4 +192,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, ROLES)

@@ -1,7 +1,5 @@
 """Short for ``python perf/compare.py --suite sizes``."""
 
-from __future__ import annotations
-
 import sys
 
 from harness.runner import forward

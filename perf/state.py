@@ -23,14 +23,10 @@ replicates every 10 ms, and ``synced`` also fsyncs each entry.
 from __future__ import annotations
 
 import argparse
-import contextlib
-import json
 import os
 import signal
-import subprocess
 import sys
 import time
-import urllib.request
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
@@ -40,22 +36,11 @@ from unittest.mock import patch
 
 from harness import rivals as rivals_module
 from harness import state_nodes
-from harness.launcher import RUN_S, START_S, TCP, Channel, Group, Job, play_role, roles_of
-from harness.rivals import RIVALS, Rival, connect, put_all
+from harness.launcher import RUN_S, TCP, Channel, Group, Job, roles_of
+from harness.rivals import etcd_cluster
 from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, checkout, loop_names, run_script
-from harness.servers import SERVERS, ServerMissing, etcd_command, free_port
-from harness.state_nodes import (
-    LEADER,
-    OUTSIDE,
-    PLACES,
-    VOTERS,
-    clients_of,
-    node,
-    run_clients,
-    run_concurrently,
-    started,
-    writing,
-)
+from harness.servers import binary_of, free_port, install, library
+from harness.state_nodes import LEADER, OUTSIDE, PLACES, VOTERS, clients_of, node, run_clients, started, writing
 from harness.usage import Stopwatch, cpu_s, duration_values, latency_values, profiled
 
 import zmesh
@@ -66,77 +51,17 @@ import zmesh
 # has no separate client, so its Raft leader makes the writes itself.
 
 KINDS = DEFAULTS, QUICK, SYNCED = "defaults", "quick", "synced"  # PySyncObj's variants
-PYSYNCOBJ = Rival(
-    "pysyncobj", "pysyncobj", "", ("pysyncobj",), "pysyncobj/__init__.py", lambda home, port: [], 0, is_from_pypi=True
-)
-POLL_S = 0.1
 TICK_S = 0.05  # PySyncObj's default poll timeout
 # These are PySyncObj's poll timeout and replication interval, tuned for the highest write throughput.
 QUICK_TICK_S, QUICK_APPEND_S = 0.001, 0.01
 
 
-# -- etcd --------------------------------------------------------------------------------------------------------------
-
-
 def measure_etcd(job: Job) -> dict[str, Any]:
     """Run the client against a new etcd cluster, and return its report with the CPU time of all processes."""
-    with Group() as group, _etcds(group.home) as (port, pids):
+    with Group() as group, etcd_cluster(VOTERS) as (port, pids):
         before_s = sum(map(cpu_s, pids))
         report = group.launch(replace(job, address=str(port))).ask(RUN_S)
         return {**report, "all_cpu_us": (sum(map(cpu_s, pids)) - before_s) * 1e6 + report["cpu_ns"] / 1000}
-
-
-@contextlib.contextmanager
-def _etcds(home: Path) -> Iterator[tuple[int, list[int]]]:
-    """Run three etcd servers, and yield the leader's client port and all process ids."""
-    binary = RIVALS["etcd"].install()
-    ports = [(free_port(), free_port()) for _ in range(VOTERS)]
-    with contextlib.ExitStack() as stack:
-        log = stack.enter_context((home / "etcd.log").open("wb"))
-        servers = []
-        for number in range(VOTERS):
-            command = etcd_command(binary, home, number, ports)
-            servers.append(stack.enter_context(subprocess.Popen(command, stdout=log, stderr=log)))
-            stack.callback(servers[-1].kill)
-        leader = _etcd_leader([client for client, _ in ports])
-        if leader is None:
-            told = (home / "etcd.log").read_text(errors="replace")[-1000:]
-            raise ServerMissing(f"etcd does not serve; it says: {told}")
-        yield leader, [server.pid for server in servers]
-
-
-def _etcd_leader(ports: list[int]) -> int | None:
-    deadline = time.monotonic() + START_S
-    while time.monotonic() < deadline:
-        for port in ports:
-            status = _etcd_status(port)
-            if status is not None and status.get("leader") == status["header"]["member_id"]:
-                return port
-        time.sleep(POLL_S)
-    return None
-
-
-def _etcd_status(port: int) -> dict[str, Any] | None:
-    request = urllib.request.Request(f"http://127.0.0.1:{port}/v3/maintenance/status", b"{}")
-    try:
-        with urllib.request.urlopen(request, timeout=START_S) as answer:
-            status: dict[str, Any] = json.load(answer)
-            return status
-    except OSError:
-        return None
-
-
-def put_one(channel: Channel, job: Job) -> None:
-    """Time one etcd ``Put`` at a time."""
-    with connect(int(job.address)) as peer:
-        put = put_all(peer, b"log", bytes(job.size), 1)
-        put(job.warmup)
-        watch, samples_ns = Stopwatch(), []
-        for _ in range(job.count):
-            began_ns = time.monotonic_ns()
-            put(1)
-            samples_ns.append(time.monotonic_ns() - began_ns)
-        channel.tell(**latency_values(samples_ns), **watch.values())
 
 
 # -- PySyncObj ---------------------------------------------------------------------------------------------------------
@@ -169,28 +94,24 @@ def pysyncobj(channel: Channel, job: Job) -> None:
 
 
 def _log_of(job: Job) -> Any:
-    sys.path.insert(0, str(SERVERS / "pysyncobj"))
-    library: Any = __import__("pysyncobj")
+    module = library("pysyncobj")
     settings = {} if job.pattern == DEFAULTS else {"appendEntriesPeriod": QUICK_APPEND_S}
     if job.pattern == SYNCED:
-        _sync_each(__import__("pysyncobj.journal").journal.FileJournal)
+        _sync_each(library("pysyncobj", "pysyncobj.journal").FileJournal)
 
-    class Table(library.SyncObj):  # type: ignore[misc]  # PySyncObj is untyped.
+    class Table(module.SyncObj):  # type: ignore[misc]  # PySyncObj is untyped.
         def __init__(self) -> None:
-            own, *others = _rotated(job.address.split(","), job.number)
+            others = job.address.split(",")
+            own = others.pop(job.number)
             journal = os.path.join(job.home, f"journal-{job.number}")
-            super().__init__(own, others, library.SyncObjConf(autoTick=False, journalFile=journal, **settings))
+            super().__init__(own, others, module.SyncObjConf(autoTick=False, journalFile=journal, **settings))
             self.values: dict[str, bytes] = {}
 
-        @library.replicated  # type: ignore[untyped-decorator]  # PySyncObj is untyped.
+        @module.replicated  # type: ignore[untyped-decorator]  # PySyncObj is untyped.
         def put(self, key: str, value: bytes) -> None:
             self.values[key] = value
 
     return Table()
-
-
-def _rotated(addresses: list[str], number: int) -> list[str]:
-    return [addresses[number], *addresses[:number], *addresses[number + 1 :]]
 
 
 def _sync_each(journal: Any) -> None:
@@ -242,7 +163,7 @@ async def write_profiled(network: zmesh.AgentNetwork, channel: Channel, job: Job
     """Profile one node during the write benchmark. The node is either the writing client or a Raft voter."""
     is_asking = await state_nodes.hosts_clients(network, job)
     if is_asking:
-        await run_concurrently(writing(network, job), job, job.warmup)
+        await state_nodes.run_concurrently(writing(network, job), job, job.warmup)
     channel.tell(hosts_clients=is_asking)
     await channel.wait_async()
     member = state_nodes.own_replica()
@@ -250,14 +171,14 @@ async def write_profiled(network: zmesh.AgentNetwork, channel: Channel, job: Job
     elapsed_s = 0.0
     with profiled(name, "write", job.count, uses_cprofile=bool(job.subscribers)):
         if is_asking:
-            _, elapsed_s = await run_concurrently(writing(network, job), job, job.count)
+            _, elapsed_s = await state_nodes.run_concurrently(writing(network, job), job, job.count)
         else:
             await channel.wait_async()
     channel.tell(elapsed_s=elapsed_s)
     await channel.wait_async()
 
 
-ROLES = roles_of("state", put_one, pysyncobj, write_profiled)
+ROLES = roles_of("state", pysyncobj, write_profiled)
 
 
 PAYLOAD_BYTES = 100
@@ -414,7 +335,7 @@ def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator
 def rivals(job: Job, measure: Callable[..., Measured], names: list[str]) -> Iterator[Contender]:
     """Yield a ``Contender`` for each variant of etcd and PySyncObj. ``names`` selects the systems."""
     if "etcd" in names:
-        client = "rival.etcd" if job.in_flight > 1 else "state.put_one"
+        client = "rival.etcd" if job.in_flight > 1 else "rival.etcd_one"
         one = replace(job, role=client, subscribers=1)
         yield Contender("etcd", "etcd,3-servers,tcp", partial(measure, measure_etcd, one), transport=TCP)
     if "pysyncobj" in names and job.in_flight > 1:
@@ -473,8 +394,6 @@ def parse(argv: list[str]) -> argparse.Namespace:
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, ROLES | state_nodes.ROLES | rivals_module.ROLES):
-        return 0
     options = parse(argv)
     loops = loop_names(options.loop)
     if options.profile:
@@ -483,11 +402,11 @@ def main(argv: list[str]) -> int:
         return 0
     results = Results(GOALS, options)
     for name in options.rival:
-        (PYSYNCOBJ if name == "pysyncobj" else RIVALS[name]).install()
+        (install if name == "pysyncobj" else binary_of)(name)
     for case, contenders in cases(options, loops).items():
         results.measure(case, contenders)
     return results.finish()
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, ROLES | state_nodes.ROLES | rivals_module.ROLES)

@@ -1,7 +1,5 @@
 """Short for ``python -m tests.crashes state``."""
 
-from __future__ import annotations
-
 import sys
 
 from harness.runner import forward

@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Iterator
 from functools import partial
 
 from harness import mesh
-from harness.launcher import Channel, Job, play_role, roles_of
+from harness.launcher import Channel, Job, roles_of
 from harness.mesh import LISTENING, announce, ready_agent, side, timed
 from harness.runner import Contender, Measured, Results, benchmark_parser, loop_names, run_script
 from harness.usage import latency_values
@@ -126,8 +126,6 @@ def measure_cancel(producer: Job, consumer: Job) -> Measured:
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, ROLES):
-        return 0
     options = benchmark_parser(__doc__).parse_args(argv)
     results = Results((), options)
     for loop in loop_names(options.loop):
@@ -140,4 +138,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, ROLES)

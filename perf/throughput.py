@@ -21,7 +21,7 @@ from functools import partial
 from itertools import product
 
 from harness import baselines, mesh, summary, two_machines
-from harness.launcher import CURVE, RUN_S, TCP, TRANSPORTS, UNIX, Group, Job, Values, forking, play_role
+from harness.launcher import CURVE, RUN_S, TCP, TRANSPORTS, UNIX, Group, Job, Values, forking
 from harness.runner import Contender, Goal, Measured, at_least, benchmark_parser, loop_names, run_script
 from harness.summary import Summary, Table, Workload, size_label
 from harness.two_machines import RemoteCase
@@ -179,8 +179,6 @@ def workloads(fan_out: int | None, scale: float, loops: list[str]) -> Iterator[W
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, baselines.ROLES | mesh.ROLES | two_machines.ROLES):
-        return 0
     parser = benchmark_parser(__doc__, runs=1)
     parser.add_argument("--fan-out", type=at_least(1), metavar="N", help="broadcast to N subscriber processes instead")
     summary.add_options(parser)
@@ -196,4 +194,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, baselines.ROLES | mesh.ROLES | two_machines.ROLES)

@@ -9,22 +9,21 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import importlib
 import json
 import logging
 import os
 import ssl
-import sys
 import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from harness.launcher import TCP, TLS, UNIX, Channel, Job, Role, roles_of, run_on_loop
-from harness.servers import SERVERS, free_port
-from harness.usage import Stopwatch, latency_values
+from harness.servers import free_port, library
+from harness.usage import Stopwatch, latency_values, time_awaits
 
 # -- the adapter interface ---------------------------------------------------------------------------------------------
 
@@ -35,15 +34,6 @@ REQUEST_TIMEOUT_S = 10.0  # the same as for zmesh and pyzmq
 
 # This callback receives the length of each message, and may be called from any thread.
 Take = Callable[[int], None]
-
-
-def library(package: str, module: str) -> Any:
-    """Import ``module`` from the directory into which ``package`` was downloaded."""
-    directory = str(SERVERS / package)
-    if directory not in sys.path:
-        # Appending lets the project's own version of a shared dependency take precedence.
-        sys.path.append(directory)
-    return importlib.import_module(module)
 
 
 def client_tls_context(identity: str) -> ssl.SSLContext:
@@ -94,17 +84,7 @@ class Adapter(ABC):
 
     async def request_all(self, payload: bytes, count: int) -> int:
         """Send ``count`` requests, ``job.in_flight`` at a time, and return how many were answered."""
-        return sum(await asyncio.gather(*(self._request_some(payload, share) for share in self.job.shares(count))))
-
-    async def _request_some(self, payload: bytes, count: int) -> int:
-        answered = 0
-        for _ in range(count):
-            try:
-                await self.request(payload)
-            except TimeoutError:
-                continue
-            answered += 1
-        return answered
+        return await self.job.repeat(partial(self.request, payload), count, TimeoutError)
 
 
 # -- gRPC: a stream in both directions, and unary calls, with bytes as messages ----------------------------------------
@@ -113,14 +93,18 @@ NO_LIMIT = -1
 OPTIONS = [("grpc.max_receive_message_length", NO_LIMIT), ("grpc.max_send_message_length", NO_LIMIT)]
 
 
+def import_grpc() -> Any:
+    # Keep gRPC from logging every closed connection.
+    os.environ["GRPC_VERBOSITY"] = "ERROR"
+    return library("grpcio", "grpc")
+
+
 class Grpc(Adapter):
     """Sends one-way messages on a stream, and requests as unary calls."""
 
     def __init__(self, job: Job) -> None:
         super().__init__(job)
-        # Keep gRPC from logging every closed connection.
-        os.environ["GRPC_VERBOSITY"] = "ERROR"
-        self._grpc = library("grpcio", "grpc")
+        self._grpc = import_grpc()
         self._identity = Path(job.server_key).read_bytes() if job.server_key else b""
         # A client has one stream. A server has one stream per client.
         self._streams: list[Any] = []
@@ -246,14 +230,18 @@ class GrpcStream(Grpc):
 UNLIMITED = 0
 
 
+async def connect_to_nats(job: Job) -> Any:
+    options: dict[str, Any] = {"tls": client_tls_context(job.server_key)} if job.server_key else {}
+    # Keep uvloop from logging a warning for every closed TLS connection.
+    logging.getLogger("asyncio").setLevel(logging.ERROR)
+    return await library("nats-py", "nats").connect(f"nats://127.0.0.1:{job.address}", **options)
+
+
 class Nats(Adapter):
     """Sends one-way messages with NATS publish/subscribe, and requests with NATS request/reply."""
 
     async def open(self) -> None:
-        options: dict[str, Any] = {"tls": client_tls_context(self.job.server_key)} if self.job.server_key else {}
-        # Keep uvloop from logging a warning for every closed TLS connection.
-        logging.getLogger("asyncio").setLevel(logging.ERROR)
-        self._client = await library("nats-py", "nats").connect(f"nats://127.0.0.1:{self.address}", **options)
+        self._client = await connect_to_nats(self.job)
 
     async def close(self) -> None:
         await self._client.close()
@@ -309,7 +297,7 @@ class Pynng(Adapter):
     def __init__(self, job: Job) -> None:
         super().__init__(job)
         self.address = job.address or new_address(job)
-        self._pynng = library("pynng", "pynng")
+        self._pynng = library("pynng")
 
     async def open(self) -> None:
         kind = "Pair0" if self.job.in_flight > 1 else KINDS[self.job.role.partition(".")[2]]
@@ -569,20 +557,19 @@ Side = Callable[[Adapter, Channel, Job], Coroutine[Any, Any, None]]
 def side(main: Side) -> Role:
     """Turn ``main`` into the entry point of a child process. The wrapper passes an open ``Adapter`` to ``main``."""
 
+    async def opened(channel: Channel, job: Job) -> None:
+        adapter = ADAPTERS[job.pattern](job)
+        await adapter.open()
+        try:
+            await main(adapter, channel, job)
+        finally:
+            await adapter.close()
+
     @functools.wraps(main)
     def play(channel: Channel, job: Job) -> None:
-        run_on_loop(job.loop, _opened(main, channel, job))
+        run_on_loop(job.loop, opened(channel, job))
 
     return play
-
-
-async def _opened(main: Side, channel: Channel, job: Job) -> None:
-    adapter = ADAPTERS[job.pattern](job)
-    await adapter.open()
-    try:
-        await main(adapter, channel, job)
-    finally:
-        await adapter.close()
 
 
 class Count:
@@ -682,20 +669,11 @@ async def echo(adapter: Adapter, channel: Channel, job: Job) -> None:
 @side
 async def request_one(adapter: Adapter, channel: Channel, job: Job) -> None:
     """Measure the latency of one request at a time."""
-    await _round_trips(adapter, job.size, job.warmup)
+    request = partial(adapter.request, bytes(job.size))
+    await time_awaits(request, job.warmup)
     watch = Stopwatch()
-    samples_ns = await _round_trips(adapter, job.size, job.count)
+    samples_ns = await time_awaits(request, job.count)
     channel.tell(**latency_values(samples_ns), **watch.values())
-
-
-async def _round_trips(adapter: Adapter, size: int, count: int) -> list[int]:
-    request, now, payload = adapter.request, time.monotonic_ns, bytes(size)
-    samples_ns = []
-    for _ in range(count):
-        started = now()
-        await request(payload)
-        samples_ns.append(now() - started)
-    return samples_ns
 
 
 @side

@@ -13,11 +13,10 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any
 
 import latency
@@ -27,23 +26,23 @@ from throughput import measure_fan_out, measure_one_way
 import zmesh
 from harness.compare_page import CASES, IN_FLIGHT, SUBSCRIBERS, SYSTEMS, Case, draw, page, put_into
 from harness.launcher import CURVE, TLS, UNIX, Job, SideFailed
-from harness.rivals import RIVALS, Rival, running
-from harness.runner import OURS, Contender, Goal, Measured, Results, Row, benchmark_parser, is_selected, loop_names
-from harness.servers import SERVERS, ServerMissing, fetched, from_debian, from_pypi, versions_in
+from harness.runner import (
+    OURS,
+    Contender,
+    Goal,
+    Measured,
+    Results,
+    Row,
+    benchmark_parser,
+    is_selected,
+    loop_names,
+    write_json,
+)
+from harness.servers import ServerMissing, binary_of, broker, free_port, install, redis_server, temporary_directory
 
-# -- packages, servers and a certificate for the other systems ---------------------------------------------------------
+# -- servers and a certificate for the other systems -------------------------------------------------------------------
 
-# This maps each library to a pair: a file that shows that the library is installed, and the PyPI packages to download.
-# List dependencies too, because they are not downloaded automatically.
-PACKAGES = {
-    "eclipse-zenoh": ("zenoh/__init__.py", ("eclipse-zenoh",)),
-    "grpcio": ("grpc/__init__.py", ("grpcio", "typing-extensions")),
-    "nats-py": ("nats/__init__.py", ("nats-py",)),
-    "pynng": ("pynng/__init__.py", ("pynng", "cffi", "pycparser", "sniffio")),
-    "redis-py": ("redis/__init__.py", ("redis", "hiredis")),
-}
-NOT_NAMED = ("cffi", "pycparser", "sniffio", "typing-extensions")
-SERVER_OF = {"nats-py": "nats", "redis-py": "redis"}
+PACKAGES = sorted({system.package for system in SYSTEMS.values() if system.package})
 IDENTITY = """[req]
 distinguished_name = name
 x509_extensions = extensions
@@ -57,43 +56,12 @@ subjectAltName = DNS:localhost, IP:127.0.0.1
 DAYS = "2"
 
 
-def install(package: str) -> None:
-    """Download a library and its server if necessary. Raises ``ServerMissing``."""
-    binary, packages = PACKAGES[package]
-    fetched(package, binary, from_pypi(*packages))
-    if package in SERVER_OF:
-        RIVALS[SERVER_OF[package]].install()
-
-
-def versions(package: str) -> str:
-    """Return the versions of a library's main packages and of its server, as one string."""
-    named = [name for name in PACKAGES[package][1] if name not in NOT_NAMED]
-    return ", ".join([versions_in(package, *named), *_server_version(package)])
-
-
-def start_nats(stack: ExitStack, directory: Path) -> str:
-    """Download NATS and print its versions. Run its server until the stack closes, and return its URL."""
-    install("nats-py")
-    print(versions("nats-py"))
-    return f"nats://127.0.0.1:{stack.enter_context(running(RIVALS['nats'], directory))}"
-
-
-def _server_version(package: str) -> list[str]:
-    if package == "nats-py":
-        output = subprocess.run([RIVALS["nats"].install(), "--version"], capture_output=True, text=True, check=True)
-        return [output.stdout.strip().replace(":", "").replace(" v", " ")]
-    if package == "redis-py":
-        [archive] = (SERVERS / "redis").glob("redis-server_*.deb")
-        return [f"redis-server {archive.name.split('_')[1].split('%3a')[-1]}"]
-    return []
-
-
 @contextmanager
 def made_identity() -> Iterator[str]:
     """Write a self-signed localhost certificate and its private key to one temporary file, and yield the path."""
-    openssl = shutil.which("openssl") or str(fetched("openssl", "usr/bin/openssl", from_debian("openssl")))
-    with TemporaryDirectory(prefix="zmesh-perf-") as home:
-        config, key, certificate, both = (Path(home) / name for name in ("config", "key", "certificate", "both"))
+    openssl = shutil.which("openssl") or str(binary_of("openssl"))
+    with temporary_directory() as home:
+        config, key, certificate, both = (home / name for name in ("config", "key", "certificate", "both"))
         config.write_text(IDENTITY)
         curve = ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-days", DAYS]
         files = ["-config", str(config), "-keyout", str(key), "-out", str(certificate)]
@@ -104,33 +72,25 @@ def made_identity() -> Iterator[str]:
 
 @contextmanager
 def serving(package: str, job: Job) -> Iterator[str]:
-    """Run the library's server and yield its address, or yield "" if the library needs no server."""
-    if package not in SERVER_OF:
+    """Run the library's server and yield its address, or yield "" if the library needs no server.
+
+    The servers store nothing, and do not disconnect slow consumers.
+    """
+    identity = job.server_key
+    if package == "nats-py":
+        tls = f'tls {{ cert_file: "{identity}", key_file: "{identity}" }}' if identity else ""
+        with broker("nats", f'max_pending: 4GB\nwrite_deadline: "60s"\n{tls}') as port:
+            yield str(port)
+    elif package == "redis-py":
+        port = free_port()
+        arguments = ["--appendonly", "no", "--client-output-buffer-limit", "pubsub", "0", "0", "0"]
+        if identity:
+            arguments += ["--tls-port", str(port), "--tls-auth-clients", "no"]
+            arguments += [word for name in ("cert", "key", "ca-cert") for word in (f"--tls-{name}-file", identity)]
+        with redis_server(0, *arguments) as path:
+            yield path if job.transport == UNIX else str(port)
+    else:
         yield ""
-        return
-    command = {"nats-py": _nats, "redis-py": _redis}[package]
-    rival: Rival = replace(RIVALS[SERVER_OF[package]], command=partial(command, job.server_key))
-    with TemporaryDirectory(prefix="zmesh-perf-") as home, running(rival, Path(home)) as port:
-        yield f"{home}/socket" if job.transport == UNIX else str(port)
-
-
-def _nats(identity: str, home: Path, port: int) -> list[str]:
-    """Return the arguments for a nats-server that does not disconnect slow consumers."""
-    tls = f'tls {{ cert_file: "{identity}", key_file: "{identity}" }}\n' if identity else ""
-    config = home / "nats.conf"
-    config.write_text(f'listen: "127.0.0.1:{port}"\nmax_pending: 4GB\nwrite_deadline: "60s"\n{tls}')
-    return ["-c", str(config)]
-
-
-def _redis(identity: str, home: Path, port: int) -> list[str]:
-    """Return the arguments for a redis-server that stores nothing, and does not disconnect slow consumers."""
-    # The TCP port is only used to detect that the server has started.
-    listens = ["--port", str(port), "--unixsocket", f"{home}/socket"]
-    if identity:
-        files = [word for name in ("cert", "key", "ca-cert") for word in (f"--tls-{name}-file", identity)]
-        listens = ["--port", "0", "--tls-port", str(port), "--tls-auth-clients", "no", *files]
-    patient = ["--client-output-buffer-limit", "pubsub", "0", "0", "0"]
-    return ["--bind", "127.0.0.1", "--dir", str(home), "--save", "", "--appendonly", "no", *patient, *listens]
 
 
 # -- the results file, from which the page and the chart are made ------------------------------------------------------
@@ -163,9 +123,7 @@ class Records:
     def end(self, case: str, rows: Iterable[Row]) -> None:
         """Save the rows of a case."""
         self.report["cases"][case] = {**self._begun, "rows": [asdict(row) for row in rows]}
-        if self._path:
-            self._path.parent.mkdir(parents=True, exist_ok=True)
-            self._path.write_text(json.dumps(self.report, indent=1) + "\n", encoding="utf-8")
+        write_json(self._path, self.report)
 
 
 def _busy_percent() -> int:
@@ -191,12 +149,13 @@ def _machine() -> str:
 
 
 def installed_versions(packages: Iterable[str]) -> dict[str, str]:
+    """Download the libraries if necessary, and return the versions of everything that is measured."""
     ours = {
         "Python": platform.python_version(),
         "zmesh": zmesh.__version__,
         "pyzmq": f"pyzmq {zmq.__version__}, libzmq {zmq.zmq_version()}",
     }
-    return ours | {package: versions(package) for package in packages}
+    return ours | {package: install(package) for package in packages}
 
 
 # -- the contenders of a case ------------------------------------------------------------------------------------------
@@ -355,8 +314,6 @@ def command_of(options: argparse.Namespace, case: str) -> str:
 def measure(options: argparse.Namespace, records: Records) -> None:
     """Run the selected cases, and save each as soon as it finishes."""
     packages = [package for package in options.rival or PACKAGES if package != NO_RIVAL]
-    for package in packages:
-        install(package)
     records.describe(packages)
     with made_identity() if packages else nullcontext("") as identity:
         for case in (case for case in CASES if is_selected(case.name, options.case)):

@@ -146,18 +146,11 @@ async def serve_costs(network: zmesh.AgentNetwork, channel: Channel, job: Job) -
     await channel.until_ended()
 
 
-Burst = Callable[[Job], Awaitable[None]]
+Burst = Callable[[Job], Awaitable[object]]
 
 
 def _in_tasks(one_call: Callable[[], Awaitable[object]]) -> Burst:
-    async def some(count: int) -> None:
-        for _ in range(count):
-            await one_call()
-
-    async def burst(job: Job) -> None:
-        await asyncio.gather(*map(some, job.shares(job.count)))
-
-    return burst
+    return lambda job: job.repeat(one_call, job.count)
 
 
 def _bursts(network: zmesh.AgentNetwork, agent: zmesh.Agent, mesh: zmesh.BlockingClient, job: Job) -> dict[str, Burst]:

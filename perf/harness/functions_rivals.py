@@ -7,10 +7,6 @@ server validates the arguments, and the caller validates the result. Each call h
 from __future__ import annotations
 
 import asyncio
-import importlib
-import logging
-import os
-import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -22,9 +18,9 @@ from typing import Any
 
 import msgspec
 
-from harness.compare_rivals import REQUEST_TIMEOUT_S, client_tls_context, library
+from harness.compare_rivals import REQUEST_TIMEOUT_S, client_tls_context, connect_to_nats, import_grpc
 from harness.launcher import Channel, Job, Role, run_on_loop
-from harness.servers import SERVERS, free_port
+from harness.servers import free_port, library
 
 # These values of ``job.pattern`` select whether the server runs an ``async def`` or a plain ``def``.
 ASYNC, PLAIN = "async-def", "plain-def"
@@ -76,15 +72,8 @@ async def report_rates(calls: list[Call], channel: Channel, job: Job) -> None:
 # -- FastAPI on uvicorn with httptools, called by httpx ----------------------------------------------------------------
 
 
-def _web(module: str) -> Any:
-    """Import a module. The directory into which FastAPI was downloaded is searched first."""
-    if (directory := str(SERVERS / "fastapi")) not in sys.path:
-        sys.path.insert(0, directory)
-    return importlib.import_module(module)
-
-
 def _models() -> tuple[Any, Any]:
-    create = _web("pydantic").create_model
+    create = library("fastapi", "pydantic").create_model
     return create("Arguments", text=(str, ...), max_chars=(int, 50)), create("Summary", text=str, is_cut=bool)
 
 
@@ -94,7 +83,7 @@ async def fastapi_server(job: Job) -> AsyncIterator[str]:
 
     The endpoint declares its result type, so that FastAPI lets pydantic serialize the result directly to JSON.
     """
-    uvicorn, app = _web("uvicorn"), _web("fastapi").FastAPI()
+    uvicorn, app = library("fastapi", "uvicorn"), library("fastapi").FastAPI()
     arguments_model, summary_model = _models()
 
     async def shorten(body: Any) -> Any:
@@ -123,7 +112,11 @@ async def fastapi_server(job: Job) -> AsyncIterator[str]:
 @asynccontextmanager
 async def fastapi_client(job: Job) -> AsyncIterator[list[Call]]:
     """Yield one client per task, because a shared httpx pool scans all its connections on every call."""
-    httpx, trust, url = _web("httpx"), client_tls_context(job.server_key), f"https://127.0.0.1:{job.address}/shorten"
+    httpx, trust, url = (
+        library("fastapi", "httpx"),
+        client_tls_context(job.server_key),
+        f"https://127.0.0.1:{job.address}/shorten",
+    )
     read = _models()[1].model_validate_json
 
     async def call(client: Any, text: str, max_chars: int) -> Any:
@@ -149,16 +142,6 @@ class Arguments(msgspec.Struct):
 
 
 @asynccontextmanager
-async def _nats_connection(job: Job) -> AsyncIterator[Any]:
-    # Keep uvloop from logging a warning for every closed TLS connection.
-    logging.getLogger("asyncio").setLevel(logging.ERROR)
-    tls = client_tls_context(job.server_key)
-    client = await library("nats-py", "nats").connect(f"nats://127.0.0.1:{job.address}", tls=tls)
-    yield client
-    await client.close()
-
-
-@asynccontextmanager
 async def nats_server(job: Job) -> AsyncIterator[str]:
     read, write = msgspec.msgpack.Decoder(Arguments).decode, msgspec.msgpack.Encoder().encode
 
@@ -166,7 +149,7 @@ async def nats_server(job: Job) -> AsyncIterator[str]:
         body = read(request.data)
         await request.respond(write(Summary(body.text[: body.max_chars], len(body.text) > body.max_chars)))
 
-    async with _nats_connection(job) as client:
+    async with await connect_to_nats(job) as client:
         service = await library("nats-py", "nats.micro").add_service(client, name="texts", version="1.0.0")
         await service.add_endpoint(name="shorten", handler=shorten)
         # Wait until the server has registered the endpoint.
@@ -178,7 +161,7 @@ async def nats_server(job: Job) -> AsyncIterator[str]:
 async def nats_client(job: Job) -> AsyncIterator[list[Call]]:
     """Yield a single function that calls the service, so that all tasks share one connection."""
     read, write = msgspec.msgpack.Decoder(Summary).decode, msgspec.msgpack.Encoder().encode
-    async with _nats_connection(job) as client:
+    async with await connect_to_nats(job) as client:
 
         async def call(text: str, max_chars: int) -> Summary:
             reply = await client.request("shorten", write(Arguments(text, max_chars)), timeout=REQUEST_TIMEOUT_S)
@@ -188,12 +171,6 @@ async def nats_client(job: Job) -> AsyncIterator[list[Call]]:
 
 
 # -- gRPC: unary calls with protobuf's messages ------------------------------------------------------------------------
-
-
-def _grpc() -> Any:
-    # Keep gRPC from logging every closed connection.
-    os.environ["GRPC_VERBOSITY"] = "ERROR"
-    return library("grpcio", "grpc")
 
 
 def _messages() -> tuple[Any, Any]:
@@ -215,7 +192,11 @@ def _messages() -> tuple[Any, Any]:
 @asynccontextmanager
 async def grpc_server(job: Job) -> AsyncIterator[str]:
     """Run ``grpc.aio.server`` for the ``async def``, or ``grpc.server`` with a thread pool for the plain ``def``."""
-    grpc, identity, is_async = _grpc(), await asyncio.to_thread(Path(job.server_key).read_bytes), job.pattern == ASYNC
+    grpc, identity, is_async = (
+        import_grpc(),
+        await asyncio.to_thread(Path(job.server_key).read_bytes),
+        job.pattern == ASYNC,
+    )
     arguments_class, summary_class = _messages()
 
     async def shorten(body: Any, _context: Any) -> Any:
@@ -245,7 +226,7 @@ async def grpc_server(job: Job) -> AsyncIterator[str]:
 @asynccontextmanager
 async def grpc_client(job: Job) -> AsyncIterator[list[Call]]:
     """Yield a single function that calls the server, so that all tasks share one channel and one stub."""
-    grpc, identity = _grpc(), await asyncio.to_thread(Path(job.server_key).read_bytes)
+    grpc, identity = import_grpc(), await asyncio.to_thread(Path(job.server_key).read_bytes)
     arguments_class, summary_class = _messages()
     async with grpc.aio.secure_channel(f"127.0.0.1:{job.address}", grpc.ssl_channel_credentials(identity)) as channel:
         await channel.channel_ready()

@@ -8,20 +8,19 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import partial
 
-from harness.compare_run import NO_RIVAL, install, made_identity, serving, versions
+from harness.compare_run import NO_RIVAL, made_identity, serving
 from harness.functions_ours import ACTOR_CASES, BY_ID, BY_NAME_TO_FOUR, COSTS, LARGE, MANY, ONE, READ_ONLY, WITH_ARRAY
 from harness.functions_rivals import ASYNC, IN_FLIGHT, PLAIN
 from harness.launcher import RUN_S, TLS, UNIX, Group, Job, Process
 from harness.runner import OURS, Contender, Goal, Results, benchmark_parser, loop_names, rounds
-from harness.servers import fetched, from_pypi, versions_in
+from harness.servers import install
 
 MAP, MAP_CALLS = "map/24", 24
 # Each throughput measurement has a warm-up phase and a measured phase of these lengths.
 WARMUP_MS, MEASURED_MS = 250, 1000
 # These are the kinds of function that each system supports.
 FORMS = {"fastapi": (ASYNC, PLAIN), "nats": (ASYNC,), "grpc": (ASYNC, PLAIN)}
-# The FastAPI benchmark needs these packages. Without sniffio, httpx would repeat a failing import on every call.
-WEB = ("fastapi", "httpx", "uvicorn", "httptools", "sniffio")
+LIBRARIES_OF = {"fastapi": ("fastapi",), "nats": ("nats-py",), "grpc": ("grpcio", "protobuf")}
 RATES = [f"{form}/{in_flight}" for form in (ASYNC, PLAIN) for in_flight in IN_FLIGHT]
 GOALS = [
     Goal(ONE, "times_by_id", "", at_most=1.15, ours=BY_ID),
@@ -32,19 +31,6 @@ GOALS = [
     Goal(MAP, "times_the_best", "", at_most=1.2),
     *(Goal(case, "requests_per_second", rival, at_least=1) for case in RATES for rival in FORMS),
 ]
-
-
-def fetch(rival: str) -> str:
-    """Install the packages for ``rival`` if necessary, and return their versions as one string."""
-    if rival == "nats":
-        install("nats-py")
-        return versions("nats-py")
-    if rival == "grpc":
-        install("grpcio")
-        fetched("protobuf", "google/protobuf/__init__.py", from_pypi("protobuf"))
-        return f"{versions('grpcio')}, {versions_in('protobuf', 'protobuf')}"
-    fetched("fastapi", "fastapi/__init__.py", from_pypi(*WEB, with_dependencies=True))
-    return versions_in("fastapi", *WEB[:-1], "pydantic")
 
 
 @contextmanager
@@ -92,7 +78,7 @@ def compare(results: Results, options: argparse.Namespace) -> None:
     if not wanted:
         return
     rivals = [rival for rival in dict.fromkeys(options.rival or FORMS) if rival != NO_RIVAL]
-    print("", *map(fetch, rivals), sep="\n")
+    print("", *(", ".join(map(install, LIBRARIES_OF[rival])) for rival in rivals), sep="\n")
     with ExitStack() as stack:
         identity = stack.enter_context(made_identity()) if rivals else ""
         base = Job("", int(MEASURED_MS * options.scale), 0, int(WARMUP_MS * options.scale), server_key=identity)

@@ -20,10 +20,9 @@ from typing import NamedTuple
 
 from harness.jobs_loads import END_TIMES_VARIABLE, JOBS_BY_LOAD, end_times
 from harness.jobs_nodes import Nodes, order
-from harness.jobs_rivals import redis
 from harness.launcher import CURVE, RUN_S, Group, Job, Process, SideFailed
 from harness.runner import OURS, Measured
-from harness.servers import free_port
+from harness.servers import free_port, redis_server
 from harness.usage import cpu_s, loopback_bytes
 
 FEW_WORKERS = 4
@@ -132,7 +131,7 @@ def _start_zmesh(stack: ExitStack, loop: str, workers: int) -> tuple[Process, li
 def _start_celery(stack: ExitStack, workers: int) -> Process:
     """Start Redis, the workers, and a process that spawns jobs. Return that process."""
     port = free_port()
-    stack.enter_context(redis(Path(stack.enter_context(TemporaryDirectory(prefix="zmesh-"))), port))
+    stack.enter_context(redis_server(port))
     group = stack.enter_context(Group(ends_by_kill=True))
     job = Job("celery.work_on_loads", workers, address=f"redis://127.0.0.1:{port}")
     for process in [group.launch(job.numbered(number)) for number in range(workers)]:

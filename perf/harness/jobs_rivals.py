@@ -8,24 +8,19 @@ stored.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import importlib
 import os
-import shutil
-import signal
 import statistics
-import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 from harness.jobs_loads import SLOW_RATE, record_end, spawn_load
-from harness.launcher import START_S, Channel, Job, Role
-from harness.rivals import RIVALS
-from harness.servers import SERVERS, ServerMissing
+from harness.launcher import Channel, Job, Role
+from harness.servers import library
 from harness.usage import latency_values
 
 THREADS = 16  # client threads that submit jobs
@@ -67,57 +62,11 @@ def report_rate_and_latency(spawn: Spawn, channel: Channel, job: Job) -> None:
     channel.tell(p50_us=latency_values(started)["p50_us"], stored_p50_us=statistics.median(stored) / 1000)
 
 
-def _module(name: str) -> Any:
-    """Import DBOS or Celery. Prefer the copy that was downloaded to ``SERVERS`` over an installed copy."""
-    sys.path.insert(0, str(SERVERS / name))
-    return importlib.import_module(name)
-
-
-@contextlib.contextmanager
-def _server(command: list[Any], socket: Path, stop: int, **options: Any) -> Iterator[None]:
-    with subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, **options) as server:
-        try:
-            deadline = time.monotonic() + START_S
-            while not socket.exists():
-                if server.poll() is not None or time.monotonic() > deadline:
-                    raise ServerMissing(f"{command[0]} does not serve")
-                time.sleep(0.05)
-            yield
-        finally:
-            server.send_signal(stop)
-
-
 # -- DBOS on PostgreSQL ------------------------------------------------------------------------------------------------
 
 
-def postgres_programs() -> Path:
-    """Return the directory of PostgreSQL's programs. Raises ``ServerMissing``."""
-    found = shutil.which("initdb") or next(Path("/usr/lib/postgresql").glob("*/bin/initdb"), None)
-    if found is None:
-        raise ServerMissing("DBOS needs PostgreSQL's initdb and postgres (Debian: apt-get install postgresql)")
-    return Path(found).resolve().parent
-
-
-@contextlib.contextmanager
-def postgres(home: Path) -> Iterator[str]:
-    """Run PostgreSQL, and yield its URL.
-
-    The server gets 512 MB of shared buffers, and fsyncs every commit. PostgreSQL refuses to run as root. If the current
-    user is root, the server therefore runs as ``nobody``.
-    """
-    programs, user = postgres_programs(), "nobody" if os.getuid() == 0 else None
-    if user is not None:
-        shutil.chown(home, user)
-    create: list[str | Path] = [programs / "initdb", "--no-sync", "-A", "trust", "-U", "perf", home / "data"]
-    subprocess.run(create, check=True, capture_output=True, user=user, cwd=home)
-    serve = [programs / "postgres", "-D", home / "data", "-k", home, "-h", "", "-c", "shared_buffers=512MB"]
-    with _server(serve, home / ".s.PGSQL.5432", signal.SIGINT, user=user, cwd=home):
-        subprocess.run([programs / "pg_isready", "-q", "-h", home, "-t", "10"], check=False)
-        yield f"postgresql://perf@/postgres?host={home}"
-
-
 def dbos_work(channel: Channel, job: Job) -> None:
-    dbos = _module("dbos").DBOS
+    dbos = library("dbos").DBOS
     dbos(config={"name": "perf", "system_database_url": job.address, "log_level": "ERROR"})
     dbos.workflow(name="began_ns")(began_ns)
     dbos.launch()
@@ -128,7 +77,7 @@ def dbos_work(channel: Channel, job: Job) -> None:
 
 
 def dbos_spawn(channel: Channel, job: Job) -> None:
-    client = _module("dbos").DBOSClient(system_database_url=job.address, system_database_pool_size=THREADS)
+    client = library("dbos").DBOSClient(system_database_url=job.address, system_database_pool_size=THREADS)
 
     def spawn() -> Callable[[], int]:
         handle = client.enqueue({"queue_name": "jobs", "workflow_name": "began_ns"})
@@ -142,21 +91,10 @@ def dbos_spawn(channel: Channel, job: Job) -> None:
 # -- Celery on Redis ---------------------------------------------------------------------------------------------------
 
 
-@contextlib.contextmanager
-def redis(home: Path, port: int = 0) -> Iterator[str]:
-    """Run Redis, and yield the path of its Unix socket. If ``port`` is nonzero, Redis also listens on that TCP port."""
-    options = {"bind": "127.0.0.1", "port": port, "unixsocket": home / "socket", "dir": home}
-    options |= {"appendonly": "yes", "appendfsync": "always"}
-    words = [word for name, value in options.items() for word in (f"--{name}", str(value))]
-    libraries = os.environ | {"LD_LIBRARY_PATH": str(SERVERS / "redis/usr/lib/x86_64-linux-gnu")}
-    with _server([RIVALS["redis"].install(), *words, "--save", ""], home / "socket", signal.SIGTERM, env=libraries):
-        yield str(home / "socket")
-
-
 def _celery(job: Job) -> tuple[Any, Any]:
     """Return the Celery app and its task. The app uses a large prefetch, as Celery recommends for short tasks."""
     url = f"redis+socket://{job.address}"
-    app = _module("celery").Celery(broker=url, backend=url)
+    app = library("celery").Celery(broker=url, backend=url)
     app.conf.update(task_acks_late=True, worker_prefetch_multiplier=128, broker_pool_limit=THREADS)
     app.conf.update(worker_disable_rate_limits=True, worker_enable_remote_control=False)
     return app, app.task(name="began_ns")(began_ns)
@@ -188,7 +126,7 @@ def _celery_for_loads(job: Job) -> Any:
     Celery applies a rate limit to each worker separately, so the rate is divided by the number of workers,
     ``job.count``.
     """
-    app = _module("celery").Celery(broker=job.address, backend=job.address)
+    app = library("celery").Celery(broker=job.address, backend=job.address)
     app.conf.update(task_acks_late=True, worker_enable_remote_control=False)
 
     def task(duration_s: float) -> None:
@@ -203,7 +141,7 @@ def _celery_for_loads(job: Job) -> Any:
 
 def celery_work_on_loads(channel: Channel, job: Job) -> None:
     app = _celery_for_loads(job)
-    importlib.import_module("celery.signals").worker_ready.connect(lambda **_: channel.tell(), weak=False)
+    importlib.importlibrary("celery.signals").worker_ready.connect(lambda **_: channel.tell(), weak=False)
     _run_celery_worker(app, "--pool", "solo", "--hostname", f"worker-{job.number}")
 
 

@@ -5,24 +5,21 @@ from __future__ import annotations
 import argparse
 import os
 import signal
-import subprocess
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 from harness import jobs_capacity
 from harness.jobs_loads import JOBS_BY_LOAD
 from harness.jobs_nodes import Nodes, order
 from harness.jobs_ours import AT_ONCE
-from harness.jobs_rivals import postgres, postgres_programs, redis
 from harness.launcher import RUN_S, Job, Process, SideFailed
 from harness.runner import OURS, Contender, Goal, Measured, Results, benchmark_parser, checkout, loop_names, rounds
-from harness.servers import fetched, from_pypi, versions_in
+from harness.servers import install, postgres_server, redis_server
 
 RATE, START = "rate", "start"
 JOBS, STARTS, STEPS = 3200, 100, 200
@@ -36,7 +33,7 @@ KEYS = 10_000
 DUE = 5000
 IDLE_S = 5.0
 TENFOLD = ("steps", "gather", "jobs")
-PACKAGES = {"dbos": ("dbos",), "celery": ("celery", "redis", "hiredis")}
+RIVALS = ("dbos", "celery")
 # "prefork" is Celery's default pool. "solo" has the least overhead per task.
 POOLS = ("prefork", "solo")
 GOALS = [
@@ -245,8 +242,7 @@ def measure_system(system: str, variant: str, loop: str, scale: float) -> tuple[
             order(nodes.all[-1], "serve began_ns")
             job = nodes.job
         else:
-            home = Path(stack.enter_context(TemporaryDirectory(prefix="zmesh-")))
-            address = stack.enter_context(postgres(home) if system == "dbos" else redis(home))
+            address = stack.enter_context(postgres_server() if system == "dbos" else redis_server(0))
             job = Job(f"{system}.work", pattern=variant, address=address)
             worker = stack.enter_context(Process(job))
             worker.ask()
@@ -263,20 +259,11 @@ def _end_with_children(worker: Process) -> None:
         worker.ask()
 
 
-def fetch(rival: str) -> str:
-    """Download a competing job queue if necessary, and return the versions of its packages as one string."""
-    fetched(rival, f"{rival}/__init__.py", from_pypi(*PACKAGES[rival], with_dependencies=True))
-    versions = [versions_in(rival, *PACKAGES[rival])]
-    if rival == "dbos":
-        versions.append(subprocess.check_output([postgres_programs() / "postgres", "--version"], text=True).strip())
-    return ", ".join(versions)
-
-
 def compare(results: Results, options: argparse.Namespace, loop: str) -> None:
     """Measure the throughput and start latency of each job queue. Each round starts with a different system."""
     wanted = [case for case in (RATE, START) if results.wants(case)]
-    rivals = [rival for rival in PACKAGES if wanted and rival in (options.rival or PACKAGES)]
-    print("", *map(fetch, rivals), sep="\n")
+    rivals = [rival for rival in RIVALS if wanted and rival in (options.rival or RIVALS)]
+    print("", *map(install, rivals), sep="\n")
     systems = [(OURS, "1"), *[("dbos", "queue")] * ("dbos" in rivals), (OURS, "3")]
     systems += [("celery", pool) for pool in POOLS if "celery" in rivals]
     for systems_in_turn in rounds(systems, options.runs if wanted else 0):
@@ -294,8 +281,8 @@ def compare_workers(results: Results, options: argparse.Namespace, loop: str) ->
     if not loads:
         return
     contenders = [Contender(OURS, "zmesh,1-voters", dict)]
-    if "celery" in (options.rival or PACKAGES):
-        print(fetch("celery"))
+    if "celery" in (options.rival or RIVALS):
+        print(install("celery"))
         contenders.append(Contender("celery", "celery,solo", dict))
     for _ in range(options.runs):
         for contender in contenders:
@@ -310,7 +297,7 @@ def compare_workers(results: Results, options: argparse.Namespace, loop: str) ->
 def run(argv: list[str], description: str) -> int:
     """Run the selected cases, and return the exit code. ``description`` is the text for ``--help``."""
     parser = benchmark_parser(description)
-    parser.add_argument("--rival", action="append", choices=[*PACKAGES, "none"], help="default: all; may be repeated")
+    parser.add_argument("--rival", action="append", choices=[*RIVALS, "none"], help="default: all; may be repeated")
     parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="compare steps and jobs with it")
     options = parser.parse_args(argv)
     results, loop = Results(GOALS, options), loop_names(options.loop)[0]

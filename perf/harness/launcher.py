@@ -25,7 +25,7 @@ import sys
 import time
 import traceback
 import weakref
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -103,6 +103,21 @@ class Job:
         each, rest = divmod(count, self.in_flight)
         return [each + (index < rest) for index in range(self.in_flight)]
 
+    async def repeat(self, call: Callable[[], Awaitable[object]], count: int, *failures: type[Exception]) -> int:
+        """Await ``count`` calls in ``in_flight`` tasks, and return how many did not raise one of ``failures``."""
+
+        async def repeat_share(share: int) -> int:
+            succeeded = 0
+            for _ in range(share):
+                try:
+                    await call()
+                except failures:
+                    continue
+                succeeded += 1
+            return succeeded
+
+        return sum(await asyncio.gather(*map(repeat_share, self.shares(count))))
+
     def towards(self, peer: Values) -> Job:
         """Return a copy of these parameters with the address and server key from ``peer``."""
         return replace(self, address=str(peer["address"]), server_key=str(peer.get("server_key", "")))
@@ -155,18 +170,15 @@ def roles_of(prefix: str, *roles: Role) -> dict[str, Role]:
     return {f"{prefix}.{role.__name__}": role for role in roles}
 
 
-def play_role(argv: list[str], roles: Mapping[str, Role], otherwise: str = "") -> bool:
-    """If this is a child process, started with ``--role``, run its function from ``roles`` and return True.
+def play_role(job_json: str, roles: Mapping[str, Role], otherwise: str) -> None:
+    """Run a child process's function from ``roles``.
 
     Other roles come from ``ROLES`` of the module ``otherwise``, which is imported only for them. That keeps zmesh out
     of the rivals' processes, where its many objects would slow down the start and the garbage collection.
     """
-    if argv[:1] != [ROLE_FLAG]:
-        return False
-    job = Job(**json.loads(argv[1]))
+    job = Job(**json.loads(job_json))
     role = roles.get(job.role) or importlib.import_module(otherwise).ROLES[job.role]
     role(Channel(), job)
-    return True
 
 
 async def done_or_stalled(done: asyncio.Event, progress: Callable[[], int]) -> None:

@@ -9,11 +9,12 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 from harness.launcher import SideFailed
+from harness.servers import JETSTREAM, broker, install
 from harness.usage import memory_kib
 
 HERE = Path(__file__).parents[2]
@@ -89,6 +90,12 @@ def running_node(start: Callable[..., subprocess.Popen[str]], *arguments: str, w
     node = start("-m", "zmesh.tools.node", "--json", *arguments, *(["--workers", str(workers)] if workers else []))
     with serving(node, '"banner"', *['"worker_started"'] * workers) as lines:
         yield [node.pid, *(json.loads(line)["pid"] for line in lines if '"worker_started"' in line)]
+
+
+def start_nats(stack: ExitStack) -> str:
+    """Download NATS and print its versions. Run its server until the stack closes, and return its URL."""
+    print(install("nats-py"))
+    return f"nats://127.0.0.1:{stack.enter_context(broker('nats', JETSTREAM))}"
 
 
 def private_mb(pid: int) -> float:

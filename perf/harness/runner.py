@@ -24,13 +24,19 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
-from harness.launcher import ENCRYPTED, SideFailed
+from harness.launcher import ENCRYPTED, ROLE_FLAG, Role, SideFailed, play_role
 from harness.servers import ServerMissing
 
 
-def run_script(main: Callable[[list[str]], int]) -> NoReturn:
-    """Run a script's ``main`` and exit. If a child process fails, exit with a one-line error instead of a traceback."""
+def run_script(main: Callable[[list[str]], int], roles: Mapping[str, Role] = {}, otherwise: str = "") -> NoReturn:
+    """Run a script's ``main`` and exit. In a child process, run its role instead (see ``play_role``).
+
+    If a child process fails, the script exits with a one-line error instead of a traceback.
+    """
     try:
+        if sys.argv[1:2] == [ROLE_FLAG]:
+            play_role(sys.argv[2], roles, otherwise)
+            sys.exit()
         sys.exit(main(sys.argv[1:]))
     except SideFailed as error:
         sys.exit(f"{sys.argv[0]}: {error}")

@@ -19,7 +19,7 @@ from itertools import pairwise
 import zmesh
 from harness.launcher import START_S, Channel, Group, Job, Process, Role, roles_of
 from harness.mesh import Side, config_of, side_with, timed
-from harness.usage import Stopwatch, latency_values, memory_kib
+from harness.usage import Stopwatch, latency_values, memory_kib, time_awaits
 from zmesh.state.strong.replica import RaftReplica
 
 VOTERS = 3
@@ -121,22 +121,10 @@ KEY = "log"
 Operation = Callable[[], Awaitable[object]]
 
 
-async def _repeat(operation: Operation, count: int) -> int:
-    """Run the operation ``count`` times, and return how often it succeeded."""
-    done = 0
-    for _ in range(count):
-        try:
-            await operation()
-        except zmesh.MinorityPartition:
-            continue
-        done += 1
-    return done
-
-
 async def run_concurrently(operation: Operation, job: Job, count: int) -> tuple[int, float]:
     """Run ``count`` operations in ``job.in_flight`` tasks. Return ``(number of successes, elapsed seconds)``."""
     watch = Stopwatch()
-    done = sum(await asyncio.gather(*(_repeat(operation, share) for share in job.shares(count))))
+    done = await job.repeat(operation, count, zmesh.MinorityPartition)
     return done, watch.elapsed_s
 
 
@@ -186,13 +174,9 @@ async def write_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> 
     """Measure the latency of one write at a time."""
     if await _takes_part(network, channel, job):
         put = writing(network, job)
-        await _repeat(put, job.warmup)
-        samples_ns = []
+        await run_concurrently(put, job, job.warmup)
         async with timed(network, job.transport):
-            for _ in range(job.count):
-                began_ns = time.monotonic_ns()
-                await put()
-                samples_ns.append(time.monotonic_ns() - began_ns)
+            samples_ns = await time_awaits(put, job.count)
         channel.tell(**latency_values(samples_ns))
         await channel.wait_async()
 
@@ -256,6 +240,14 @@ async def _until_there(network: zmesh.AgentNetwork, prefix: str, count: int) -> 
                 return
 
 
+async def _write_registers(network: zmesh.AgentNetwork, numbers: range, value_of: Callable[[int], object]) -> None:
+    for number in numbers:
+        await network.state.register(f"{KEYS}{number}").set(value_of(number))
+        if not number % BATCH:
+            await network.state.flushed()
+    await network.state.flushed()
+
+
 async def _until_nodes(network: zmesh.AgentNetwork, count: int) -> None:
     """Wait until exactly ``count`` nodes are active."""
     await until(lambda: len(network.registry.nodes(zmesh.NodeStatus.ACTIVE)) == count)
@@ -316,11 +308,7 @@ async def write_apart(network: zmesh.AgentNetwork, channel: Channel, job: Job) -
     Report this node's byte counters before and after the peer catches up.
     """
     await _until_nodes(network, 2)
-    for number in range(job.count):
-        await network.state.register(f"{KEYS}{number}").set(number)
-        if not number % BATCH:
-            await network.state.flushed()
-    await network.state.flushed()
+    await _write_registers(network, range(job.count), lambda number: number)
     channel.tell(written=1)
     await channel.wait_async()
     await _until_nodes(network, 1)
@@ -368,11 +356,7 @@ async def fill(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
 
 async def _fill_weak(network: zmesh.AgentNetwork, job: Job, first: int, end: int) -> None:
-    for number in range(first, end):
-        await network.state.register(f"{KEYS}{number}").set(os.urandom(job.size))
-        if not number % BATCH:
-            await network.state.flushed()
-    await network.state.flushed()
+    await _write_registers(network, range(first, end), lambda _: os.urandom(job.size))
 
 
 async def _fill_strong(network: zmesh.AgentNetwork, job: Job, first: int, end: int) -> None:

@@ -9,7 +9,7 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 
@@ -32,6 +32,28 @@ class Stopwatch:
         thread_cpu_ns = time.thread_time_ns() - self._thread_started_ns
         percent = 100.0 * cpu_ns / (time.monotonic_ns() - self.started_ns)
         return {"cpu_percent": percent, "cpu_ns": cpu_ns, "thread_cpu_ns": thread_cpu_ns}
+
+
+def time_calls(call: Callable[[], object], count: int) -> list[int]:
+    """Make ``count`` calls, one at a time, and return their durations in nanoseconds."""
+    now = time.monotonic_ns
+    samples_ns = []
+    for _ in range(count):
+        started = now()
+        call()
+        samples_ns.append(now() - started)
+    return samples_ns
+
+
+async def time_awaits(call: Callable[[], Awaitable[object]], count: int) -> list[int]:
+    """Await ``count`` calls, one at a time, and return their durations in nanoseconds."""
+    now = time.monotonic_ns
+    samples_ns = []
+    for _ in range(count):
+        started = now()
+        await call()
+        samples_ns.append(now() - started)
+    return samples_ns
 
 
 def quantile(values: Iterable[float], share: float) -> float:

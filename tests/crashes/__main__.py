@@ -11,7 +11,6 @@ from pathlib import Path
 # Child processes run this file by its path, so they need both directories.
 sys.path.extend([str(Path(__file__).parents[2]), str(Path(__file__).parents[2] / "perf")])
 
-from harness.launcher import play_role
 from harness.runner import above_zero, at_least, loop_names, run_script
 
 from tests.crashes import durable_messages, queue_group, shared_state, state_clients
@@ -41,8 +40,6 @@ def parse(argv: list[str]) -> argparse.Namespace:
 
 
 def main(argv: list[str]) -> int:
-    if play_role(argv, durable_messages.ROLES | queue_group.ROLES | state_clients.ROLES):
-        return 0
     options = parse(argv)
     (loop,) = loop_names(options.loop)
     signal.signal(signal.SIGTERM, signal.default_int_handler)
@@ -55,4 +52,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main)
+    run_script(main, durable_messages.ROLES | queue_group.ROLES | state_clients.ROLES)

@@ -14,8 +14,9 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
 from harness import compare_rivals, compare_run
 from harness.compare_page import BEGIN, CASES, END, SYSTEMS, draw, page, put_into, standings
-from harness.compare_run import PACKAGES, Records
+from harness.compare_run import Records
 from harness.launcher import Job
+from harness.servers import LIBRARIES
 
 
 def rows(variant: str, value: float, delivered_percent: float = 100, **ratios: float) -> list[dict[str, Any]]:
@@ -93,7 +94,7 @@ def test_every_case_explains_its_bottleneck() -> None:
 def test_every_system_has_an_adapter_and_a_package() -> None:
     fetched = {key: system.package for key, system in SYSTEMS.items() if system.package}
     assert set(fetched) == set(compare_rivals.ADAPTERS)
-    assert set(fetched.values()) == set(PACKAGES)
+    assert set(fetched.values()) <= set(LIBRARIES)
 
 
 class RecordingChannel:

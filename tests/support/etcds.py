@@ -16,7 +16,8 @@ import aiohttp
 import msgspec
 import pytest
 
-from perf.harness.servers import ServerMissing, etcd_command, free_port, installed_etcd
+from perf.harness.servers import ServerMissing, etcd_command, free_port
+from tests.support.downloads import installed_etcd
 from tests.support.real_meshes import PATIENCE_S
 from zmesh.base.http.etcd_client import end_of
 

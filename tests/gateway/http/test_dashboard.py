@@ -14,9 +14,10 @@ from typing import Any, Final
 import aiohttp
 import pytest
 
-from perf.harness.servers import ServerMissing, free_port, installed_prometheus
+from perf.harness.servers import ServerMissing, free_port
 from tests.gateway.support.gateways import new_token
 from tests.gateway.support.office import double
+from tests.support.downloads import installed_prometheus
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop
 from zmesh import Agent
 from zmesh.gateway.server import ServerSettings, serving

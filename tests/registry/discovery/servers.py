@@ -18,7 +18,8 @@ from typing import Any, Protocol, Self
 import aiohttp
 import pytest
 
-from perf.harness.servers import ServerMissing, free_port, installed_consul
+from perf.harness.servers import ServerMissing, free_port
+from tests.support.downloads import installed_consul
 from tests.support.etcds import Etcd, need_etcd
 from tests.support.real_meshes import PATIENCE_S
 
