@@ -12,12 +12,12 @@ takes no simulated time.
 from __future__ import annotations
 
 import gc
-import random
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
 
-from harness.runner import Contender, Goal, Measured, Results, at_least, benchmark_parser, run_script, seeded
+from harness import runner
+from harness.runner import Contender, Goal, Measured, Results, run_script, seeded
 
 from zmesh.messaging.protocol.frames import TopicFrame, TopicRecordGroup, encode
 from zmesh.messaging.protocol.plumtree import (
@@ -114,9 +114,8 @@ class TreeNode(Process):
     def _apply(self, now: float, effects: Iterable[TreeEffect]) -> None:
         mesh = self.mesh
         for effect in effects:
-            kind = type(effect)
-            if kind is SendTo:
-                mesh.send(self.host, effect.neighbour, effect.message)  # type: ignore[union-attr]  # it is a SendTo
+            if isinstance(effect, SendTo):
+                mesh.send(self.host, effect.neighbour, effect.message)
             elif isinstance(effect, DeliverBroadcast):
                 frame = effect.frame
                 mesh.delivered(frame.origin, frame.first, self.machine.trees.known(frame.origin, 1))
@@ -125,7 +124,7 @@ class TreeNode(Process):
 
 
 class TreeMesh:
-    """A simulated mesh, with counters for its traffic and deliveries."""
+    """A simulated mesh whose nodes have found each other, with counters for its traffic and deliveries."""
 
     def __init__(self, nodes: int, seed: int) -> None:
         self.world = World(seed, conditions=Conditions(Delay.fixed(0.001)))
@@ -141,12 +140,9 @@ class TreeMesh:
         # For each message, track the number of deliveries and the time of the latest delivery.
         self.deliveries: dict[tuple[str, int], int] = {}
         self.last_at: dict[tuple[str, int], float] = {}
-        self._sizes: dict[int, tuple[Any, int]] = {}
-        self._delays = _random_delays(self.random)
+        delays = [self.random.uniform(*DELAYS_S) for _ in range(DISTINCT_DELAYS)]
+        self._delays = [Conditions(Delay.uniform(0.9 * delay, 1.1 * delay)) for delay in delays]
         self._described: dict[tuple[str, str], None] = {}
-
-    def grow(self, settle_s: float) -> None:
-        """Start all nodes, and let them find each other."""
         for name in self.names:
             self.world.add(name, lambda host: TreeNode(host, self))
         for host in self.world.hosts.values():
@@ -154,12 +150,7 @@ class TreeMesh:
         gc.collect()
         # Exclude the mesh's many long-lived objects from garbage collection.
         gc.freeze()
-        self.world.run_for(settle_s)
-
-    def node(self, name: str) -> TreeNode | None:
-        """Return the named node, or None if it is dead."""
-        process = self.world.hosts[name].process
-        return process if isinstance(process, TreeNode) else None
+        self.world.run_for(3.0)
 
     def publish(self, name: str) -> None:
         """Make the named node publish one message, unless it is dead."""
@@ -169,8 +160,8 @@ class TreeMesh:
 
     def duplicates(self) -> int:
         """Return the number of duplicate messages that the live nodes have dropped."""
-        nodes = (self.node(name) for name in self.names)
-        return sum(node.machine.dropped_duplicates for node in nodes if node is not None)
+        nodes = (host.process for host in self.world.hosts.values())
+        return sum(node.machine.dropped_duplicates for node in nodes if isinstance(node, TreeNode))
 
     # -- called by the nodes -------------------------------------------------------------------------------------------
 
@@ -180,7 +171,7 @@ class TreeMesh:
             self._described[source.name, target] = None
             self.world.network.describe(source.name, target, self.random.choice(self._delays))
         kind = "frames" if type(message) is Gossip else "announcements"
-        size = self._size_of(message)
+        size = len(encode_tree(message))
         self.sent[kind] += 1
         self.sent_bytes[kind] += size
         source.send(target, message, size)
@@ -193,20 +184,6 @@ class TreeMesh:
         self.deliveries[origin, first] += 1
         self.last_at[origin, first] = self.world.now
         self.hops.append(stream.hops)
-
-    def _size_of(self, message: Any) -> int:
-        """Return the message's encoded size, which is cached because a message often has several recipients."""
-        known = self._sizes.get(id(message))
-        if known is None or known[0] is not message:
-            while len(self._sizes) >= DISTINCT_DELAYS:
-                del self._sizes[next(iter(self._sizes))]
-            known = self._sizes[id(message)] = (message, len(encode_tree(message)))
-        return known[1]
-
-
-def _random_delays(rng: random.Random) -> list[Conditions]:
-    delays = [rng.uniform(*DELAYS_S) for _ in range(DISTINCT_DELAYS)]
-    return [Conditions(Delay.uniform(0.9 * delay, 1.1 * delay)) for delay in delays]
 
 
 PUBLISHERS: Final = 3
@@ -227,13 +204,10 @@ GOALS: Final = (
     *(Goal(f"crash/{nodes}", "whole_again_s", "", at_most=10.0) for nodes in HOPS),
 )
 
-Case = Callable[[int, float, int], Measured]
-
 
 def steady(nodes: int, scale: float, seed: int) -> Measured:
     """Measure broadcasts after the broadcast trees have formed."""
     mesh = TreeMesh(nodes, seed)
-    mesh.grow(3.0)
     publishers = mesh.random.sample(mesh.names, PUBLISHERS)
     _publish_in_turn(mesh, publishers, WARM_UP)
     growing_copies = mesh.duplicates()
@@ -276,7 +250,6 @@ def crash(nodes: int, _scale: float, seed: int) -> Measured:
     The dead nodes stay in the membership list, so the survivors must detect the failures themselves.
     """
     mesh = TreeMesh(nodes, seed)
-    mesh.grow(3.0)
     victims = mesh.random.sample(mesh.names, int(CRASH_SHARE * nodes))
     dead = frozenset(victims)
     survivors = [name for name in mesh.names if name not in dead]
@@ -302,15 +275,12 @@ def crash(nodes: int, _scale: float, seed: int) -> Measured:
     }
 
 
-CASES: Mapping[str, Case] = {"steady": steady, "crash": crash}
-
-
 def main(argv: list[str]) -> int:
-    parser = benchmark_parser(__doc__)
-    parser.add_argument("--nodes", type=at_least(15), default=1000, help="default: 1000")
+    parser = runner.benchmark_parser(__doc__)
+    runner.add_number(parser, "--nodes", 1000, "size of the mesh", least=15)
     options = parser.parse_args(argv)
     results = Results(GOALS, options)
-    for name, case in CASES.items():
+    for name, case in (("steady", steady), ("crash", crash)):
         if results.wants(name):
             measure = seeded(partial(case, options.nodes, options.scale))
             results.measure(f"{name}/{options.nodes}", [Contender("zmesh", "simulated", measure)])

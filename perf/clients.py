@@ -29,19 +29,21 @@ from harness.programs import (
     Samples,
     System,
     first_line,
+    number_from,
     print_values,
     private_mb,
     running_node,
     serving,
     start_nats,
 )
-from harness.runner import above_zero, add_json_option, at_least, run_script, script_parser, write_json
+from harness.runner import add_json_option, add_number, run_script, script_parser, write_json
 from harness.servers import SERVERS, temporary_directory
 from harness.usage import cpu_s
 
 from zmesh.base.process.open_files import raise_file_limit
 
 IDLE_CLIENTS = 20
+CALLS_TIMEOUT_S = 3600
 GREET = """
 import zmesh
 
@@ -97,6 +99,7 @@ for _ in range(int(sys.argv[2])):
 assert ("attached" in repr(mesh)) == (not sys.argv[1])
 print(statistics.median(times) * 1e6)
 """
+SCRIPTS = {"zmesh": ZMESH_SCRIPT, "nats-py": NATS_SCRIPT}
 
 
 @contextlib.contextmanager
@@ -104,7 +107,9 @@ def _scripts(system: System, count: int) -> Iterator[tuple[list[subprocess.Popen
     """Start ``count`` scripts at once, and wait for their output. Yield ``(successful scripts, elapsed seconds)``."""
     with contextlib.ExitStack() as stack:
         began = time.perf_counter()
-        scripts = [stack.enter_context(system.start("-c", *system.script)) for _ in range(count)]
+        scripts = [
+            stack.enter_context(system.start("-c", SCRIPTS[system.name], *system.arguments)) for _ in range(count)
+        ]
         for script in scripts:
             assert script.stdin is not None
             stack.callback(script.stdin.close)
@@ -145,18 +150,16 @@ def _measure_calls(zmesh: System, options: argparse.Namespace, values: Samples) 
         for _ in range(options.runs):
             for variant, name in (("attached", ""), ("own node", "own")):
                 with zmesh.start("-c", CALLS_SCRIPT, name, str(options.calls)) as script:
-                    line = first_line(script)
-                if not line:
-                    raise SideFailed(f"the calls of the client ({variant}) have failed")
-                values["call to another node, us"][variant].append(float(line))
+                    median_us = number_from(script, CALLS_TIMEOUT_S, f"the calls of the client ({variant}) have failed")
+                values["call to another node, us"][variant].append(median_us)
 
 
 def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
-    parser.add_argument("--runs", type=at_least(1), default=11, help="default: 11")
-    parser.add_argument("--scripts", type=at_least(1), default=500, help="scripts that start at once; default: 500")
-    parser.add_argument("--calls", type=at_least(1), default=5000, help="calls per run; default: 5000")
-    parser.add_argument("--idle-s", type=above_zero, default=5.0, help="how long idle clients are measured; default: 5")
+    add_number(parser, "--runs", 11, "runs per result")
+    add_number(parser, "--scripts", 500, "scripts that start at once")
+    add_number(parser, "--calls", 5000, "calls per run")
+    add_number(parser, "--idle-s", 5.0, "how long idle clients are measured")
     parser.add_argument("--rival", choices=("nats", "none"), default="nats", help="default: nats, which is fetched")
     add_json_option(parser)
     options = parser.parse_args(argv)
@@ -165,12 +168,12 @@ def main(argv: list[str]) -> int:
     with contextlib.ExitStack() as stack:
         directory = stack.enter_context(temporary_directory())
         (directory / "greeter.py").write_text(GREET, encoding="utf-8")
-        zmesh = System("zmesh", directory, (HERE, Path(msgspec.__file__).parents[1]), (ZMESH_SCRIPT,))
+        zmesh = System("zmesh", directory, (HERE, Path(msgspec.__file__).parents[1]))
         stack.enter_context(running_node(zmesh.start, "--name", "worker", "--agent", "greeter"))
         systems = [zmesh]
         if options.rival == "nats":
             address = start_nats(stack)
-            systems.append(System("nats-py", directory, (SERVERS / "nats-py",), (NATS_SCRIPT, address)))
+            systems.append(System("nats-py", directory, (SERVERS / "nats-py",), (address,)))
             stack.enter_context(serving(systems[-1].start("-c", NATS_WORKER, address), "ready"))
         _measure_scripts(systems, options, values)
         _measure_calls(zmesh, options, values)

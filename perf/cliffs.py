@@ -19,9 +19,10 @@ import argparse
 import importlib.util
 import json
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
-from harness.cliff_sides import DEFAULT, OVER_TLS, OWN_LOOP, ROLES, TABLES, TRACED, Use
+from harness.cliff_sides import DEFAULT, OVER_TLS, OWN_LOOP, TABLES, TRACED, Use
 from harness.launcher import TLS, UNIX, Group, Job
 from harness.runner import OURS, Contender, Goal, Results, benchmark_parser, checkout, loop_names, run_script
 
@@ -41,10 +42,10 @@ class Pair:
     def __init__(self, stack: ExitStack, setup: str, loop: str, scale: float, checkout: Path | None = None) -> None:
         group = stack.enter_context(Group())
         transport, loop = TLS if setup == OVER_TLS else UNIX, "asyncio" if setup == OWN_LOOP else loop
-        receiving, sending = (Job(role, pattern=setup, transport=transport, loop=loop) for role in ROLES)
+        job = partial(Job, pattern=setup, transport=transport, loop=loop)
         inside = ["env", f"PYTHONPATH={checkout}"] if checkout else []
-        group.start(receiving, inside)
-        self._sender = group.start(sending, inside)
+        group.start(job("cliff_sides.receive"), inside)
+        self._sender = group.start(job("cliff_sides.send"), inside)
         self._scale = scale
         self._counts: dict[tuple[str, str], int] = {}
 
@@ -108,4 +109,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, ROLES)
+    run_script(main)

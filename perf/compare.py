@@ -24,7 +24,6 @@ Two other suites have the same setup. For them, ``--json`` writes the rows of on
 
 from __future__ import annotations
 
-from harness import baselines, compare_rivals
 from harness.runner import run_script
 
 
@@ -35,4 +34,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, baselines.ROLES | compare_rivals.ROLES, otherwise="harness.mesh")
+    run_script(main)

@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from zlib import crc32
 
-from harness.launcher import RUN_S, Channel, Job, SideFailed, roles_of
+from harness.launcher import RUN_S, Channel, Job, SideFailed
 from harness.mesh import side_with
 from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
 from harness.state_nodes import started
@@ -178,7 +178,7 @@ def measure_lookup(job: Job) -> Measured:
     """Compare the CPU time of all processes for requests by key and for requests by agent id."""
     used_s = [0.0, 0.0]
     with started(job, SERVERS) as group:
-        client = group.start(replace(job, role="coordinator.look_up", number=SERVERS))
+        client = group.start(replace(job, role="look_up", number=SERVERS))
         client.ask(RUN_S)
         for turn in range(2 * ROUNDS):
             before_s = group.cpu_s()
@@ -190,7 +190,7 @@ def measure_lookup(job: Job) -> Measured:
 def measure_restarts(job: Job) -> Measured:
     """Restart each server in turn while a client sends requests."""
     with started(job, SERVERS) as group:
-        client = group.start(replace(job, role="coordinator.request_until_stopped", number=SERVERS))
+        client = group.start(replace(job, role="request_until_stopped", number=SERVERS))
         for _ in range(job.count):
             for number in range(SERVERS):
                 # The node shuts down gracefully, and hands over its agents.
@@ -201,9 +201,6 @@ def measure_restarts(job: Job) -> Measured:
         return {"lost": report["lost"]} | {f"{name}_s": report[f"{name}_us"] / 1e6 for name in ("p50", "p99", "max")}
 
 
-ROLES = roles_of("coordinator", offer, serve, look_up, request_until_stopped)
-
-
 def cases(options: argparse.Namespace) -> dict[str, tuple[Callable[[Job], Measured], Job]]:
     """Return the measuring function and the parameters of each case."""
 
@@ -211,12 +208,12 @@ def cases(options: argparse.Namespace) -> dict[str, tuple[Callable[[Job], Measur
         return max(least, round(count * options.scale))
 
     return {
-        KILLED: (measure_killed, Job("coordinator.offer", scaled(100), 0, 0)),
+        KILLED: (measure_killed, Job("offer", scaled(100), 0, 0)),
         LOOKED_UP: (
             measure_lookup,
-            Job("coordinator.serve", scaled(100_000, IN_FLIGHT), 100, scaled(KEYS, IN_FLIGHT), IN_FLIGHT),
+            Job("serve", scaled(100_000, IN_FLIGHT), 100, scaled(KEYS, IN_FLIGHT), IN_FLIGHT),
         ),
-        RESTARTED: (measure_restarts, Job("coordinator.serve", scaled(3), 100, scaled(KEYS, IN_FLIGHT))),
+        RESTARTED: (measure_restarts, Job("serve", scaled(3), 100, scaled(KEYS, IN_FLIGHT))),
     }
 
 
@@ -230,4 +227,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, ROLES)
+    run_script(main)

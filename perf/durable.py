@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import dataclasses
 import gc
 import itertools
 import os
@@ -28,23 +27,11 @@ from contextlib import contextmanager, nullcontext
 from functools import partial
 from pathlib import Path
 
-from harness import mesh
-from harness import rivals as rivals_module
-from harness.launcher import CURVE, STALL_S, TCP, TRANSPORTS, Channel, Job, roles_of
+from harness import runner
+from harness.launcher import CURVE, STALL_S, TCP, TRANSPORTS, Channel, Job
 from harness.mesh import LISTENING, Tally, announce, ready_agent, side, timed
 from harness.rivals import measure_rival
-from harness.runner import (
-    Contender,
-    Goal,
-    Measured,
-    Results,
-    above_zero,
-    at_least,
-    benchmark_parser,
-    forward,
-    loop_names,
-    run_script,
-)
+from harness.runner import Contender, Goal, Measured, Results, forward, loop_names, paired, run_script
 from harness.servers import binary_of
 from harness.usage import latency_values, profiled, time_awaits, time_calls
 from throughput import run_one_way
@@ -164,9 +151,6 @@ def _commits() -> int:
     return sum(found.commits for found in gc.get_objects() if isinstance(found, Journal))
 
 
-ROLES = roles_of("durable", send_many, send_one, profiled_receive)
-
-
 PAYLOAD_BYTES = 256
 IN_FLIGHT = 1000
 COUNT = 60_000
@@ -220,10 +204,8 @@ def many(
     """Yield a zmesh contender for each event loop and transport, and then the other systems."""
     count = max(IN_FLIGHT, int(COUNT * scale))
     for loop, transport in itertools.product(loops, transports):
-        receiver, sender = many_sides(count, loop, pattern, transport)
-        yield Contender(
-            "zmesh", f"durable,{transport},{loop}", partial(measure_many, receiver, sender), loop, transport
-        )
+        job = many_job(count, loop, pattern, transport)
+        yield paired(measure_many, f"durable,{transport},{loop}", job, "mesh.receive", "send_many")
     for name in rivals:
         variant, rival_count, connection_counts = RIVALS[name]
         for connections in connection_counts:
@@ -233,42 +215,35 @@ def many(
             )
 
 
-def many_sides(count: int, loop: str, pattern: str, transport: str) -> tuple[Job, Job]:
-    """Return the parameters of the receiver and the sender for a throughput case."""
-    receiver = Job("zmesh.receive", count, PAYLOAD_BYTES, min(count, WARMUP), loop=loop, transport=transport)
-    return receiver, dataclasses.replace(receiver, role="durable.send_many", in_flight=IN_FLIGHT, pattern=pattern)
+def many_job(count: int, loop: str, pattern: str, transport: str) -> Job:
+    return Job("", count, PAYLOAD_BYTES, min(count, WARMUP), IN_FLIGHT, pattern=pattern, transport=transport, loop=loop)
 
 
 def one_at_a_time(scale: float, loops: list[str], transports: Sequence[str]) -> Iterator[Contender]:
     """Yield a zmesh contender for each event loop and transport."""
     for loop, transport in itertools.product(loops, transports):
-        count = max(200, int(5000 * scale))
-        receiver = Job("zmesh.receive", count, PAYLOAD_BYTES, 200, loop=loop, transport=transport)
-        sender = dataclasses.replace(receiver, role="durable.send_one")
-        yield Contender("zmesh", f"durable,{transport},{loop}", partial(measure_one, receiver, sender), loop, transport)
+        job = Job("", max(200, int(5000 * scale)), PAYLOAD_BYTES, 200, loop=loop, transport=transport)
+        yield paired(measure_one, f"durable,{transport},{loop}", job, "mesh.receive", "send_one")
 
 
 def profile(scale: float, loop: str) -> None:
     """Print the CPU time of both processes to standard error, first without cProfile and then with it."""
     count = max(IN_FLIGHT, int(COUNT * scale))
     for pattern in PROFILES:
-        receiver, sender = many_sides(count, loop, pattern, CURVE)
-        receiver = dataclasses.replace(receiver, role="durable.profiled_receive", pattern=pattern)
-        print(f"\n{measure_many(receiver, sender)}", file=sys.stderr)
+        contender = paired(measure_many, "", many_job(count, loop, pattern, CURVE), "profiled_receive", "send_many")
+        print(f"\n{contender.measure()}", file=sys.stderr)
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
-    parser = benchmark_parser(__doc__)
+    parser = runner.benchmark_parser(__doc__)
+    runner.add_choices(parser, "--transport --way", TRANSPORTS, "default: all")
+    runner.add_choices(parser, "--rival", sorted(RIVALS), "also measure this system")
+    parser.add_argument("--soak", type=runner.above_zero, metavar="SECONDS", help="run the crash test for this long")
     parser.add_argument(
-        "--transport", "--way", action="append", choices=TRANSPORTS, help="default: all; may be repeated"
+        "--messages", type=runner.at_least(1), metavar="N", help="run the crash test until N are handled"
     )
     parser.add_argument(
-        "--rival", action="append", default=[], choices=sorted(RIVALS), help="also measure this system; may be repeated"
-    )
-    parser.add_argument("--soak", type=above_zero, metavar="SECONDS", help="run the crash test for this long")
-    parser.add_argument("--messages", type=at_least(1), metavar="N", help="run the crash test until N are handled")
-    parser.add_argument(
-        "--queue", type=at_least(1), metavar="N", help="run the crash test of a queue group with N messages"
+        "--queue", type=runner.at_least(1), metavar="N", help="run the crash test of a queue group with N messages"
     )
     parser.add_argument("--seed", type=int, default=1, help="random seed of the crash tests (default: 1)")
     parser.add_argument("--profile", action="store_true", help="only print a CPU profile of delivered/256")
@@ -298,4 +273,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, ROLES | rivals_module.ROLES | mesh.ROLES)
+    run_script(main)

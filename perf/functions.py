@@ -23,7 +23,6 @@ second. All systems use TLS on loopback and the same event loop, validate argume
 
 from __future__ import annotations
 
-from harness import functions_rivals
 from harness.runner import run_script
 
 
@@ -34,4 +33,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, functions_rivals.ROLES, otherwise="harness.functions_ours")
+    run_script(main)

@@ -38,9 +38,10 @@ from typing import Final
 import msgspec
 import uvicorn
 import zmq
-from harness.launcher import RUN_S, STALL_S, Channel, Group, Job, roles_of, run_on_loop
+from harness import runner
+from harness.launcher import RUN_S, STALL_S, Channel, Group, Job
 from harness.mesh import side_with
-from harness.runner import OURS, Contender, Goal, Measured, Results, at_least, benchmark_parser, loop_names, run_script
+from harness.runner import OURS, Contender, Goal, Measured, Results, loop_names, run_script
 from harness.usage import cpu_s, memory_kib
 from starlette.applications import Starlette
 from starlette.routing import WebSocketRoute
@@ -100,7 +101,7 @@ async def serve_zmesh(network: zmesh.AgentNetwork, channel: Channel, job: Job) -
             await channel.wait_async()
 
 
-def serve_bare(channel: Channel, job: Job) -> None:
+async def serve_bare(channel: Channel, job: Job) -> None:
     """Run the baseline server: plain Starlette on uvicorn, with the same settings and replies as the gateway."""
 
     async def answer_all(client: WebSocket) -> None:
@@ -113,26 +114,23 @@ def serve_bare(channel: Channel, job: Job) -> None:
         except WebSocketDisconnect:
             pass
 
-    async def serve() -> None:
-        application = Starlette(routes=[WebSocketRoute("/v1/socket", answer_all)])
-        with socket.create_server(("127.0.0.1", 0), backlog=1024) as listener, rare_collections(COLLECT_AFTER):
-            config = uvicorn.Config(
-                application,
-                ws="websockets-sansio",
-                ws_per_message_deflate=False,
-                lifespan="off",
-                log_config=None,
-                access_log=False,
-                proxy_headers=False,
-            )
-            server = uvicorn.Server(config)
-            task = asyncio.create_task(server.serve([listener]))
-            channel.tell(address=f"127.0.0.1:{listener.getsockname()[1]}")
-            await channel.wait_async()
-            server.should_exit = True
-            await task
-
-    run_on_loop(job.loop, serve())
+    application = Starlette(routes=[WebSocketRoute("/v1/socket", answer_all)])
+    with socket.create_server(("127.0.0.1", 0), backlog=1024) as listener, rare_collections(COLLECT_AFTER):
+        config = uvicorn.Config(
+            application,
+            ws="websockets-sansio",
+            ws_per_message_deflate=False,
+            lifespan="off",
+            log_config=None,
+            access_log=False,
+            proxy_headers=False,
+        )
+        server = uvicorn.Server(config)
+        task = asyncio.create_task(server.serve([listener]))
+        channel.tell(address=f"127.0.0.1:{listener.getsockname()[1]}")
+        await channel.wait_async()
+        server.should_exit = True
+        await task
 
 
 # -- clients -----------------------------------------------------------------------------------------------------------
@@ -337,9 +335,6 @@ def _poll(clients: Iterable[Client]) -> select.epoll:
     return poll
 
 
-ROLES = roles_of("gateway", serve_zmesh, serve_bare, ask, call_over_websocket, call_over_zeromq, subscribe, idle)
-
-
 # -- measurements ------------------------------------------------------------------------------------------------------
 
 
@@ -379,18 +374,16 @@ def cases(clients: int, scale: float, loop: str) -> Iterator[tuple[str, list[Con
     """Yield each benchmark case as a pair: its name, and the implementations to compare."""
     job = partial(Job, size=64, in_flight=clients, loop=loop)
     requests = partial(job, count=max(1000, int(60_000 * scale)), warmup=clients * 3)
-    gateway = partial(measure_requests, requests("gateway.serve_zmesh"), requests("gateway.ask"))
-    bare = partial(measure_requests, requests("gateway.serve_bare"), requests("gateway.ask"))
+    gateway = partial(measure_requests, requests("serve_zmesh"), requests("ask"))
+    bare = partial(measure_requests, requests("serve_bare"), requests("ask"))
     yield (
         f"requests/{clients}",
         [Contender("zmesh", f"gateway,{loop}", gateway, loop), Contender("uvicorn", f"bare,{loop}", bare, loop)],
     )
     for in_flight in 1, 64:
         calls = partial(job, count=max(500, int(20_000 * scale)), warmup=200, in_flight=in_flight)
-        over_zeromq = partial(
-            measure_requests, calls("gateway.serve_zmesh", pattern=ZEROMQ), calls("gateway.call_over_zeromq")
-        )
-        over_websocket = partial(measure_requests, calls("gateway.serve_zmesh"), calls("gateway.call_over_websocket"))
+        over_zeromq = partial(measure_requests, calls("serve_zmesh", pattern=ZEROMQ), calls("call_over_zeromq"))
+        over_websocket = partial(measure_requests, calls("serve_zmesh"), calls("call_over_websocket"))
         yield (
             f"calls/{in_flight}",
             [
@@ -399,13 +392,13 @@ def cases(clients: int, scale: float, loop: str) -> Iterator[tuple[str, list[Con
             ],
         )
     group = partial(job, count=max(20, int(400 * scale)), warmup=0, pattern=GROUP, size=4000)
-    measure = partial(measure_group, group("gateway.serve_zmesh"), group("gateway.subscribe"))
+    measure = partial(measure_group, group("serve_zmesh"), group("subscribe"))
     yield f"group/{clients}", [Contender("zmesh", f"gateway,{loop}", measure, loop)]
-    node = job("gateway.serve_zmesh")
+    node = job("serve_zmesh")
     idle_sides = {
         "no gateway": (replace(node, pattern=NO_GATEWAY), None),
         "no clients": (node, None),
-        f"{clients} clients": (node, job("gateway.idle")),
+        f"{clients} clients": (node, job("idle")),
     }
     measures = {variant: partial(measure_idle, *sides) for variant, sides in idle_sides.items()}
     yield f"idle/{clients}", [Contender("zmesh", f"{variant},{loop}", each) for variant, each in measures.items()]
@@ -478,12 +471,10 @@ async def measure_functions(home: Path, wanted: list[str], results: Results, opt
 
 
 def main(argv: list[str]) -> int:
-    parser = benchmark_parser(__doc__)
-    parser.add_argument(
-        "--clients", type=at_least(STALLED_CLIENTS + 1), default=1000, help="connections at a time (default: 1000)"
-    )
-    parser.add_argument("--functions", type=at_least(10), default=1000, help="most extra functions (default: 1000)")
-    parser.add_argument("--requests", type=at_least(1), default=50, help="HTTP requests per run (default: 50)")
+    parser = runner.benchmark_parser(__doc__)
+    runner.add_number(parser, "--clients", 1000, "connections at a time", least=STALLED_CLIENTS + 1)
+    runner.add_number(parser, "--functions", 1000, "most extra functions", least=10)
+    runner.add_number(parser, "--requests", 50, "HTTP requests per run")
     options = parser.parse_args(argv)
     results = Results(GOALS, options)
     for loop in loop_names(options.loop):
@@ -496,4 +487,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, ROLES)
+    run_script(main)

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from harness.programs import HERE, running_node, start_python
-from harness.runner import above_zero, add_json_option, at_least, run_script, script_parser, write_json
+from harness.runner import add_json_option, add_number, at_least, run_script, script_parser, write_json
 from harness.usage import cpu_s
 
 PLAIN = """
@@ -111,8 +111,8 @@ def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
     parser.add_argument("--workers", type=at_least(0), nargs="+", default=[0, 20, 64], help="default: 0 20 64")
     parser.add_argument("--functions", choices=list(MODULES), nargs="+", default=list(MODULES), help="default: both")
-    parser.add_argument("--settle", type=above_zero, default=15.0, help="seconds before the measurement (default: 15)")
-    parser.add_argument("--seconds", type=above_zero, default=20.0, help="seconds to measure (default: 20)")
+    add_number(parser, "--settle", 15.0, "seconds before the measurement")
+    add_number(parser, "--seconds", 20.0, "seconds to measure")
     parser.add_argument("--mdns", action="store_true", help="use the default addresses and mDNS, on the real network")
     add_json_option(parser)
     options = parser.parse_args(argv)

@@ -33,7 +33,6 @@ heartbeats or rate limits. Its Redis uses ``appendfsync always``.
 
 from __future__ import annotations
 
-from harness import jobs_rivals
 from harness.runner import run_script
 
 
@@ -44,4 +43,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, jobs_rivals.ROLES, otherwise="harness.jobs_ours")
+    run_script(main)

@@ -17,9 +17,9 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import product
 
-from harness import baselines, mesh, summary, two_machines
+from harness import mesh, summary, two_machines
 from harness.launcher import CURVE, RUN_S, TRANSPORTS, UNIX, Group, Job, Values, forking
-from harness.runner import Contender, Goal, Measured, benchmark_parser, loop_names, run_script
+from harness.runner import Contender, Goal, Measured, benchmark_parser, loop_names, paired, run_script
 from harness.summary import Summary, Table, Workload, size_label
 from harness.two_machines import RemoteCase
 
@@ -30,6 +30,8 @@ DURATION_S = 0.7
 ONE_AT_A_TIME = "request-reply/1"
 MANY_IN_FLIGHT = f"request-reply/{IN_FLIGHT}"
 PYZMQ_TRANSPORTS = (UNIX, CURVE)
+BLOCKING = "baselines.echo_blocking"
+ON_LOOP = "baselines.echo_add_reader"
 ROUND_TRIP_TABLE = Table("Round trip of one request at a time", ("p50_us", "p99_us"), lower_is_better=True)
 RATE_TABLE = Table(f"{IN_FLIGHT:,} concurrent requests", ("requests_per_second",))
 REMOTE_CASES = (
@@ -78,41 +80,33 @@ def rate_of(report: Values) -> Measured:
 def one_at_a_time(scale: float, loops: list[str]) -> Iterator[Contender]:
     """Yield the zmesh and pyzmq variants to benchmark with one request at a time."""
     count = max(100, int(20_000 * scale))
-    job = partial(Job, count=count, size=PAYLOAD_BYTES, warmup=min(count, 1_000), duration_s=DURATION_S * scale)
+    job = partial(Job, "", count, PAYLOAD_BYTES, min(count, 1_000), duration_s=DURATION_S * scale)
     for loop, transport in product(loops, TRANSPORTS):
-        ours = partial(job, loop=loop, transport=transport)
-        sides = (ours("zmesh.echo"), ours("zmesh.request_one"))
-        yield Contender("zmesh", f"{transport},acked,{loop}", partial(measure, *sides), loop, transport)
+        ours = job(loop=loop, transport=transport)
+        yield paired(measure, f"{transport},acked,{loop}", ours, "mesh.echo", "mesh.request_one")
     for transport in PYZMQ_TRANSPORTS:
-        sides = (job("pyzmq.echo_blocking", transport=transport), job("pyzmq.request_blocking", transport=transport))
-        yield Contender("pyzmq", f"dealer-router,{transport},blocking", partial(measure, *sides), transport=transport)
+        variant = f"dealer-router,{transport}"
+        yield paired(measure, f"{variant},blocking", job(transport=transport), BLOCKING, "baselines.request_blocking")
         for loop in loops:
-            raw = partial(job, loop=loop, transport=transport)
-            sides = (raw("pyzmq.echo_add_reader"), raw("pyzmq.request_on_loop"))
-            yield Contender(
-                "pyzmq", f"add-reader,dealer-router,{transport},{loop}", partial(measure, *sides), loop, transport
-            )
+            raw = job(loop=loop, transport=transport)
+            yield paired(measure, f"add-reader,{variant},{loop}", raw, ON_LOOP, "baselines.request_on_loop")
 
 
 def many_in_flight(scale: float, loops: list[str]) -> Iterator[Contender]:
     """Yield the zmesh and pyzmq variants to benchmark with concurrent requests."""
     count = max(IN_FLIGHT, int(600_000 * scale))
-    job = partial(
-        Job, count=count, size=PAYLOAD_BYTES, warmup=5_000, in_flight=IN_FLIGHT, duration_s=DURATION_S * scale
-    )
+    job = partial(Job, "", count, PAYLOAD_BYTES, 5_000, IN_FLIGHT, duration_s=DURATION_S * scale)
     for loop in loops:
         for transport in TRANSPORTS:
-            ours = partial(job, loop=loop, transport=transport)
-            sides = (ours("zmesh.echo"), ours("zmesh.request_many"))
-            yield Contender("zmesh", f"{transport},acked,{loop}", partial(measure, *sides), loop, transport)
+            ours = job(loop=loop, transport=transport)
+            yield paired(measure, f"{transport},acked,{loop}", ours, "mesh.echo", "mesh.request_many")
         for transport, kind in product(PYZMQ_TRANSPORTS, ("futures", "window")):
-            raw = partial(job, loop=loop, transport=transport)
-            sides = (raw("pyzmq.echo_add_reader"), raw(f"pyzmq.request_{kind}"))
+            raw = job(loop=loop, transport=transport, pattern=kind)
             variant = f"dealer-router,{transport},{kind},{loop}"
-            yield Contender("pyzmq", variant, partial(measure, *sides), loop, transport, is_detail=kind == "window")
+            yield paired(measure, variant, raw, ON_LOOP, "baselines.request_many", is_detail=kind == "window")
     for transport in PYZMQ_TRANSPORTS:
-        sides = (job("pyzmq.echo_blocking", transport=transport), job("pyzmq.request_pipelined", transport=transport))
-        yield Contender("pyzmq", f"dealer-router,{transport},blocking", partial(measure, *sides), transport=transport)
+        raw = job(transport=transport)
+        yield paired(measure, f"dealer-router,{transport},blocking", raw, BLOCKING, "baselines.request_pipelined")
 
 
 def main(argv: list[str]) -> int:
@@ -128,9 +122,9 @@ def main(argv: list[str]) -> int:
         Workload(ONE_AT_A_TIME, label, ROUND_TRIP_TABLE, list(one_at_a_time(options.scale, loops))),
         Workload(MANY_IN_FLIGHT, label, RATE_TABLE, list(many_in_flight(options.scale, loops))),
     ]
-    with forking(baselines.ROLES | mesh.ROLES, mesh.NODE_MODULES):
+    with forking("harness.baselines", *mesh.NODE_MODULES):
         return Summary(GOALS, options).run(workloads)
 
 
 if __name__ == "__main__":
-    run_script(main, baselines.ROLES | mesh.ROLES | two_machines.ROLES)
+    run_script(main)

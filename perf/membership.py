@@ -23,8 +23,7 @@ from __future__ import annotations
 
 import gc
 import time
-from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -88,7 +87,6 @@ class Sizes:
     def __init__(self) -> None:
         self._heartbeat = ZMTP_CURVE_BYTES + len(encode_membership(Heartbeat(1_700_000_000_000, 100_000, 1 << 63)))
         self._known: dict[int, tuple[MembershipMessage, int]] = {}
-        self.by_kind: Counter[str] = Counter()
 
     def __call__(self, message: Any) -> int:
         if type(message) is Heartbeat:
@@ -98,7 +96,6 @@ class Sizes:
             while len(self._known) >= SIZE_CACHE_ENTRIES:
                 del self._known[next(iter(self._known))]
             known = self._known[id(message)] = (message, ZMTP_CURVE_BYTES + len(encode_membership(message)))
-        self.by_kind[type(message).__name__] += known[1]
         return known[1]
 
 
@@ -106,30 +103,26 @@ class SimulatedMesh:
     def __init__(
         self,
         seed: int,
-        settings: MembershipSettings | None = None,
-        *,
+        settings: MembershipSettings,
         conditions: Conditions = LAN,
         machine_class: type[Membership] = GossipOnly,
     ) -> None:
         self.world = World(seed, conditions=conditions)
         self.random = self.world.random("swarm")
-        self.mesh = MembershipMesh(
-            self.world, settings or MembershipSettings(), machine_class=machine_class, is_observed=False
-        )
+        self.mesh = MembershipMesh(self.world, settings, machine_class=machine_class, is_observed=False)
         self.mesh.certificate = CERTIFICATE
         self.mesh.record_of = lambda node_id: RECORD
-        self.sizes = Sizes()
-        self.mesh.size_of = self.sizes
+        self.mesh.size_of = Sizes()
 
     @classmethod
-    def joined(cls, nodes: int, seed: int, *, settle_s: float = 5.0, **options: Any) -> SimulatedMesh:
-        """Create a mesh whose nodes already know each other, and run it for ``settle_s``."""
+    def joined(cls, nodes: int, seed: int, **options: Any) -> SimulatedMesh:
+        """Create a mesh whose nodes already know each other, and let it settle."""
         simulation = cls(seed, **options)
         simulation.mesh.start_joined([f"node-{number:05}" for number in range(nodes)])
         gc.collect()
         # Exclude the mesh's many long-lived objects from garbage collection.
         gc.freeze()
-        simulation.world.run_for(settle_s)
+        simulation.world.run_for(5.0)
         return simulation
 
     @property
@@ -139,11 +132,6 @@ class SimulatedMesh:
     def some(self, count: int) -> list[str]:
         """Return the names of ``count`` random hosts."""
         return self.random.sample(self.names, count)
-
-    def power_off(self, name: str) -> None:
-        """Simulate a power failure: the host goes silent without closing its connections."""
-        self.world.hosts[name].power_off()
-        self.mesh.dark.add(name)
 
     def deaths_since(self, when: float) -> dict[str, list[float]]:
         """Return ``{node name: detection times}`` for the nodes that were declared dead since ``when``.
@@ -156,9 +144,9 @@ class SimulatedMesh:
                 deaths.setdefault(told.alive.node_id, []).append(at - when)
         return deaths
 
-    def bytes_sent(self, names: Sequence[str] | None = None) -> dict[str, int]:
+    def bytes_sent(self) -> dict[str, int]:
         """Return how many bytes each host has sent since the simulation started."""
-        return {name: self.world.hosts[name].sent_bytes for name in names or self.names}
+        return {name: host.sent_bytes for name, host in self.world.hosts.items()}
 
     def frames_sent(self) -> int:
         return sum(host.sent for host in self.world.hosts.values())
@@ -191,11 +179,6 @@ class PlainSwim(GossipOnly):
     watching_type = _PlainDetector
 
 
-def plain_settings(settings: MembershipSettings) -> MembershipSettings:
-    """Return a copy of ``settings`` in which one peer's accusation is enough to remove a node."""
-    return replace(settings, quorum=1, agreement=0.0)
-
-
 # -- the simulated cases -----------------------------------------------------------------------------------------------
 
 FAULTY_NODES = 10
@@ -207,24 +190,17 @@ POISSON_95 = 2.996
 Case = Callable[[int, int, float, MembershipSettings], Measured]
 
 
-def silent_death(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> Measured:
-    """Measure how long the other nodes take to detect that a host has lost power."""
-    return _death(SimulatedMesh.joined(nodes, seed, settings=settings), is_kill=False)
-
-
-def kill(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> Measured:
-    """Measure how long the other nodes take to detect a killed process on a host that stays up."""
-    return _death(SimulatedMesh.joined(nodes, seed, settings=settings), is_kill=True)
-
-
-def _death(simulation: SimulatedMesh, *, is_kill: bool) -> Measured:
+def death(nodes: int, seed: int, _scale: float, settings: MembershipSettings, *, is_kill: bool = False) -> Measured:
+    """Measure how long the other nodes take to detect a power failure, or a killed process on a host that stays up."""
+    simulation = SimulatedMesh.joined(nodes, seed, settings=settings)
     simulation.world.run_for(simulation.random.random())
     name = simulation.some(1)[0]
     since = simulation.world.now
     if is_kill:
         simulation.world.hosts[name].kill()
     else:
-        simulation.power_off(name)
+        simulation.world.hosts[name].power_off()
+        simulation.mesh.dark.add(name)
     simulation.world.run_for(10.0 * simulation.mesh.settings.wide.interval_s)
     deaths = simulation.deaths_since(since)
     told = deaths.pop(name, [])
@@ -271,7 +247,7 @@ def slow(
     These processes pause for 1 to 5 s, every 6 to 30 s. With ``is_frozen``, their kernels pause too, as in a suspended
     virtual machine. With ``is_plain``, the nodes use plain SWIM instead of zmesh's failure detector.
     """
-    in_force = plain_settings(settings) if is_plain else settings
+    in_force = replace(settings, quorum=1, agreement=0.0) if is_plain else settings
     machine_class = PlainSwim if is_plain else GossipOnly
     simulation = SimulatedMesh.joined(nodes, seed, settings=in_force, machine_class=machine_class)
     pausing = simulation.some(nodes // 10)
@@ -420,8 +396,8 @@ def speed(nodes: int, seed: int, scale: float, settings: MembershipSettings) -> 
 
 
 CASES: Mapping[str, tuple[Case, int]] = {
-    "silent-death": (silent_death, 1000),
-    "kill": (kill, 1000),
+    "silent-death": (death, 1000),
+    "kill": (partial(death, is_kill=True), 1000),
     "steady": (steady, 1000),
     "loss": (loss, 1000),
     "slow": (slow, 1000),

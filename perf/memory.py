@@ -16,9 +16,9 @@ import os
 import signal
 from pathlib import Path
 
-from harness.launcher import Channel, Group, Job, Process, roles_of
+from harness.launcher import Channel, Group, Job, Process
 from harness.mesh import announce, side_with
-from harness.runner import above_zero, add_json_option, at_least, run_script, script_parser, write_json
+from harness.runner import add_json_option, add_number, at_least, run_script, script_parser, write_json
 from harness.usage import memory_kib
 
 import zmesh
@@ -76,7 +76,7 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 async def measure(case: str, size: int, seconds: float) -> dict[str, float | str]:
     """Run one case for ``seconds``, and return its row of results. The sender runs in the script's own process."""
     with Group(ends_by_kill=True) as group:
-        receiver = group.start(Job("memory.receive", warmup=warmup(size), pattern=case, loop="asyncio"))
+        receiver = group.start(Job("receive", warmup=warmup(size), pattern=case, loop="asyncio"))
         async with zmesh.AgentNetwork(config(receiver.job.towards(group.peer))) as network:
             await network.registry.wait_for_agent(9, TIMEOUT_S)
             return await _measure(network, receiver, case, size, seconds)
@@ -130,7 +130,7 @@ async def _measure(
 
 def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
-    parser.add_argument("--seconds", type=above_zero, default=10.0, help="duration of each case (default: 10)")
+    add_number(parser, "--seconds", 10.0, "duration of each case")
     parser.add_argument("--payload", type=at_least(1), nargs="+", default=[64, 1024, 65536], help="sizes in bytes")
     add_json_option(parser)
     options = parser.parse_args(argv)
@@ -144,4 +144,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, roles_of("memory", receive))
+    run_script(main)

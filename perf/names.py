@@ -17,7 +17,7 @@ import time
 from collections import defaultdict
 from pathlib import Path
 
-from harness.runner import add_json_option, at_least, run_script, script_parser, write_json
+from harness.runner import add_json_option, add_number, run_script, script_parser, write_json
 
 import zmesh
 from zmesh.base.wildcards import WildcardIndex
@@ -73,8 +73,8 @@ def _lookup_us(patterns: int) -> float:
 
 def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
-    parser.add_argument("--messages", type=at_least(1), default=50_000, help="messages per run (default: 50,000)")
-    parser.add_argument("--runs", type=at_least(1), default=3, help="default: 3")
+    add_number(parser, "--messages", 50_000, "messages per run")
+    add_number(parser, "--runs", 3, "runs per result")
     add_json_option(parser)
     options = parser.parse_args(argv)
     rates: dict[tuple[int, str], list[float]] = defaultdict(list)

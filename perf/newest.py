@@ -22,9 +22,10 @@ import time
 from functools import partial
 from itertools import product
 
+from harness import runner
 from harness.launcher import RUN_S, START_S, TLS, UNIX, Channel, Group, Job
 from harness.mesh import LISTENING, announce, side
-from harness.runner import OURS, Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
+from harness.runner import OURS, Contender, Goal, Measured, Results, loop_names, run_script
 from harness.usage import Stopwatch
 
 import zmesh
@@ -106,9 +107,6 @@ async def view(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
         reading.cancel()
 
 
-ROLES = {"film": film, "view": view}
-
-
 def measure(kind: str, transport: str, loop: str, count: int) -> Measured:
     """Run the camera and its three viewers once. ``kind`` is the behaviour of the slow viewer."""
     with Group() as group:
@@ -140,10 +138,8 @@ def measure(kind: str, transport: str, loop: str, count: int) -> Measured:
 
 
 def main(argv: list[str]) -> int:
-    parser = benchmark_parser(__doc__)
-    parser.add_argument(
-        "--transport", "--way", choices=[UNIX, TLS], action="append", help="default: unix; may be repeated"
-    )
+    parser = runner.benchmark_parser(__doc__)
+    runner.add_choices(parser, "--transport --way", [UNIX, TLS], "default: unix")
     options = parser.parse_args(argv)
     results, count = Results(GOALS, options), max(3, int(PICTURES * options.scale))
     for case, kind in CASES.items():
@@ -156,4 +152,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, ROLES)
+    run_script(main)

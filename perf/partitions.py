@@ -18,9 +18,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from harness.launcher import Channel, Group, Job, Process, roles_of
+from harness.launcher import Channel, Group, Job, Process
 from harness.mesh import side_with
-from harness.runner import at_least, run_script, script_parser
+from harness.runner import add_number, at_least, run_script, script_parser
 
 import zmesh
 from tests.registry.protocol.membership.mesh import NEAR, Mesh
@@ -156,7 +156,7 @@ def measure_real(cuts_s: Sequence[float]) -> None:
     with ExitStack() as stack:
         machines = make_machines(stack, REAL_NODES, ipv6=False)
         group = stack.enter_context(Group(ends_by_kill=True))
-        job = Job("partitions.serve", loop="asyncio")
+        job = Job("serve", loop="asyncio")
         for number, join in enumerate(group.launch(job, machines[0].inside([])).ask()["joins"], 1):
             group.start(replace(job, number=number, server_key=join), machines[number].inside([]))
         nodes = group.processes
@@ -184,8 +184,8 @@ def measure_real(cuts_s: Sequence[float]) -> None:
 
 def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
-    parser.add_argument("--members", type=at_least(2), default=100, help="simulated members (default: 100)")
-    parser.add_argument("--seeds", type=at_least(1), default=3, help="runs per shape and duration (default: 3)")
+    add_number(parser, "--members", 100, "simulated members", least=2)
+    add_number(parser, "--seeds", 3, "runs per shape and duration")
     parser.add_argument(
         "--cuts",
         type=at_least(1),
@@ -207,4 +207,4 @@ def main(argv: list[str]) -> int:
 
 if __name__ == "__main__":
     logging.getLogger("zmesh").setLevel(logging.CRITICAL)
-    run_script(main, roles_of("partitions", serve))
+    run_script(main)

@@ -17,11 +17,11 @@ from dataclasses import replace
 from functools import partial
 
 import zmq
-from harness.baselines import RawSocket, bind, connect, opened
-from harness.launcher import RUN_S, STALL_S, TCP, Channel, Group, Job, Values, roles_of
+from harness.baselines import RawSocket, bind, connect, connected, opened
+from harness.launcher import RUN_S, STALL_S, TCP, Channel, Group, Job, Role
 from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, run_script
 from harness.servers import free_port
-from harness.usage import latency_values
+from harness.usage import latency_values, throughput_values, time_calls
 
 from zmesh import patterns
 
@@ -30,15 +30,9 @@ from zmesh import patterns
 
 def measure_requests(channel: Channel, job: Job, request: Callable[[bytes], object]) -> None:
     """Time one request at a time, and report the percentiles."""
-    payload, now = bytes(job.size), time.monotonic_ns
-    for _ in range(job.warmup):
-        request(payload)
-    samples_ns = []
-    for _ in range(job.count):
-        started = now()
-        request(payload)
-        samples_ns.append(now() - started)
-    channel.tell(**latency_values(samples_ns), elapsed_s=sum(samples_ns) / 1e9, received=job.count)
+    call = partial(request, bytes(job.size))
+    time_calls(call, job.warmup)
+    channel.tell(**latency_values(time_calls(call, job.count)))
 
 
 def send_flow(
@@ -132,8 +126,7 @@ def publish(channel: Channel, job: Job) -> None:
 
 
 def subscribe(channel: Channel, job: Job) -> None:
-    with opened(zmq.SUB) as socket:
-        connect(socket, job)
+    with connected(zmq.SUB, job) as socket:
         socket.subscribe(b"")
         measure_flow(channel, job, lambda: _receive(socket))
 
@@ -193,11 +186,14 @@ def push(channel: Channel, job: Job) -> None:
 # -- the blocking classes of zmesh.patterns ----------------------------------------------------------------------------
 
 ANYWHERE = "tcp://127.0.0.1:*"
-NOBODY = "tcp://127.0.0.1:1"
 SERVICE = "echo"
 # This option removes the limit on the send queue, as in the baselines. The queue cannot grow forever, because each run
 # sends a fixed number of messages.
 UNBOUNDED = {int(zmq.SNDHWM): 0}
+
+
+def _nobody() -> str:
+    return f"tcp://127.0.0.1:{free_port()}"
 
 
 def _same(frames: list[bytes]) -> list[bytes]:
@@ -223,13 +219,13 @@ def freelance(channel: Channel, job: Job) -> None:
 
 def binary_star_server(channel: Channel, job: Job) -> None:
     """Run a primary server without a backup."""
-    with patterns.BinaryStarServer(job.listen, ANYWHERE, NOBODY, is_primary=True) as server:
+    with patterns.BinaryStarServer(job.listen, ANYWHERE, _nobody(), is_primary=True) as server:
         channel.tell(address=job.listen)
         server.serve(lambda frames, _: frames)
 
 
 def binary_star(channel: Channel, job: Job) -> None:
-    with patterns.BinaryStarClient([job.address, NOBODY]) as client:
+    with patterns.BinaryStarClient([job.address, _nobody()]) as client:
         measure_requests(channel, job, client.request)
 
 
@@ -317,35 +313,23 @@ def transfer(channel: Channel, job: Job) -> None:
         measure_flow(channel, job, lambda: next(chunks, b""))
 
 
-BARE_SIDES = (echo, request, queue, work, publish, subscribe, proxy, share, pull, push)
-ZMESH_SIDES = (
-    *(lazy_pirate, freelance_server, freelance, binary_star_server, binary_star, paranoid_queue, paranoid_worker),
-    *(majordomo_broker, majordomo_worker, majordomo, snail_publisher, snail, numbered_publisher, numbered),
-    *(espresso, black_box, transfer_server, transfer),
-)
-ROLES = roles_of("bare", *BARE_SIDES) | roles_of("zmesh", *ZMESH_SIDES)
-
 BARE = "bare"
 REQUESTS, WARMUP, MESSAGES, CHUNKS = 10_000, 500, 100_000, 5_000
-PAIR = ("bare.echo", "bare.request")
-BROKERED = ("bare.queue", "bare.work", "bare.request")
-PUBLISHED = ("bare.publish", "bare.subscribe")
-# This maps each case to (processes for zmesh, processes for the baseline). Each process is named by its key in
-# ``ROLES``. The last process in each list takes the measurement.
-CASES: dict[str, tuple[Sequence[str], Sequence[str]]] = {
-    "lazy-pirate/1": (("bare.echo", "zmesh.lazy_pirate"), PAIR),
-    "freelance/1": (("zmesh.freelance_server", "zmesh.freelance"), PAIR),
-    "binary-star/1": (("zmesh.binary_star_server", "zmesh.binary_star"), PAIR),
-    "paranoid-pirate/1": (("zmesh.paranoid_queue", "zmesh.paranoid_worker", "zmesh.lazy_pirate"), BROKERED),
-    "majordomo/1": (("zmesh.majordomo_broker", "zmesh.majordomo_worker", "zmesh.majordomo"), BROKERED),
-    "suicidal-snail/64": (("zmesh.snail_publisher", "zmesh.snail"), PUBLISHED),
-    "gap-detection/64": (("zmesh.numbered_publisher", "zmesh.numbered"), PUBLISHED),
-    "espresso/64": (
-        ("bare.publish", "zmesh.espresso", "bare.subscribe"),
-        ("bare.publish", "bare.proxy", "bare.subscribe"),
-    ),
-    "black-box/64": (("bare.publish", "zmesh.black_box", "bare.pull"), ("bare.publish", "bare.share", "bare.pull")),
-    "transfer/65536": (("zmesh.transfer_server", "zmesh.transfer"), ("bare.push", "bare.pull")),
+PAIR = (echo, request)
+BROKERED = (queue, work, request)
+PUBLISHED = (publish, subscribe)
+# This maps each case to (processes for zmesh, processes for the baseline). The last of each list measures.
+CASES: dict[str, tuple[Sequence[Role], Sequence[Role]]] = {
+    "lazy-pirate/1": ((echo, lazy_pirate), PAIR),
+    "freelance/1": ((freelance_server, freelance), PAIR),
+    "binary-star/1": ((binary_star_server, binary_star), PAIR),
+    "paranoid-pirate/1": ((paranoid_queue, paranoid_worker, lazy_pirate), BROKERED),
+    "majordomo/1": ((majordomo_broker, majordomo_worker, majordomo), BROKERED),
+    "suicidal-snail/64": ((snail_publisher, snail), PUBLISHED),
+    "gap-detection/64": ((numbered_publisher, numbered), PUBLISHED),
+    "espresso/64": ((publish, espresso, subscribe), (publish, proxy, subscribe)),
+    "black-box/64": ((publish, black_box, pull), (publish, share, pull)),
+    "transfer/65536": ((transfer_server, transfer), (push, pull)),
 }
 HIGHER_GOALS = {"gap-detection/64": 0.9, "transfer/65536": 0.9}
 GOALS = [
@@ -368,18 +352,9 @@ def measure(jobs: Sequence[Job]) -> Measured:
         if "warm" in report:
             group.processes[0].tell()
             report = measuring.ask(RUN_S)
-    return _metrics(report, jobs[-1])
-
-
-def _metrics(report: Values, job: Job) -> Measured:
     if "p50_us" in report:
-        return {name: float(report[name]) for name in ("p50_us", "p99_us")}
-    rate = float(report["received"]) / float(report["elapsed_s"])
-    return {
-        "messages_per_second": rate,
-        "megabytes_per_second": rate * job.size / 1e6,
-        "lost": job.count - float(report["received"]),
-    }
+        return {name: report[name] for name in ("p50_us", "p99_us")}
+    return throughput_values(jobs[-1].count, report["received"], jobs[-1].size, report["elapsed_s"])
 
 
 def contenders(case: str, scale: float) -> Iterator[Contender]:
@@ -388,7 +363,7 @@ def contenders(case: str, scale: float) -> Iterator[Contender]:
     count = REQUESTS if size == 1 else MESSAGES if size == 64 else CHUNKS
     for system, variant, roles in zip(("zmesh", "pyzmq"), ("pattern", BARE), CASES[case], strict=True):
         job = partial(Job, count=max(100, int(count * scale)), size=max(size, 64), warmup=WARMUP, transport=TCP)
-        yield Contender(system, variant, partial(measure, [job(role) for role in roles]))
+        yield Contender(system, variant, partial(measure, [job(role.__name__) for role in roles]))
 
 
 def main(argv: list[str]) -> int:
@@ -400,4 +375,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, ROLES)
+    run_script(main)

@@ -14,15 +14,15 @@ import asyncio
 import gc
 import time
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import contextmanager
 from time import monotonic
 from types import SimpleNamespace
-from typing import Any, NamedTuple, cast
+from typing import Any, cast
 
 import zmq
-from harness import mesh
-from harness.launcher import Job, run_on_loop
-from harness.runner import at_least, loop_names, run_script, script_parser
+from harness.baselines import connect, opened
+from harness.launcher import CURVE, Job, run_on_loop
+from harness.runner import add_number, loop_names, run_script, script_parser
+from harness.usage import time_calls
 from throughput import ONE_WAY, run_one_way
 
 from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
@@ -37,7 +37,7 @@ from zmesh.messaging.mailboxes.batches import Batch
 from zmesh.messaging.mailboxes.handlers import EagerStarter
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox, RunningHandlers
 from zmesh.messaging.outbox import Origin, Outbox, Route, received_messages
-from zmesh.messaging.protocol.frames import ControlMessage, Frame, Kind, RecordGroup, decode_frame, encode
+from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, decode_frame, encode
 from zmesh.messaging.protocol.session import ReceiveSession, SendSession
 from zmesh.messaging.tracing import Tracing
 
@@ -54,49 +54,9 @@ class DiscardingOutbox(Outbox):
         self.take_record_groups()
         self.refill(WINDOW_BYTES)
 
-    def send_answer(self, route: Route, payload: bytes, correlation: int, priority: int) -> None:
-        raise AssertionError("the profile sends only small one-way messages")
 
-    def is_acknowledged(self, number: int) -> bool:
-        return True
-
-    async def acknowledged(self, number: int) -> None:
-        return None
-
-    def is_sent(self, number: int) -> bool:
-        return True
-
-    async def sent(self, number: int) -> None:
-        return None
-
-    def send_control(self, note: ControlMessage) -> None:
-        return None
-
-    def request_outcome(self, number: int) -> None:
-        return None
-
-    async def handled(self, number: int) -> None:
-        return None
-
-    @property
-    def unacknowledged(self) -> int:
-        return 0
-
-    @property
-    def received_below(self) -> int:
-        return 1
-
-    async def send_large(
-        self, route: Route, payload: bytes, label: tuple[str, int] | None = None, correlation: int | None = None
-    ) -> int:
-        raise AssertionError("the profile sends only small one-way messages")
-
-    def credit_wanted(self) -> None:
-        return None
-
-    def release(self, size: int) -> None:
-        return None
-
+# Small one-way messages need none of the other abstract methods.
+DiscardingOutbox.__abstractmethods__ = frozenset()
 
 PAYLOAD = bytes(64)
 BATCH = FRAME_BYTES // (len(PAYLOAD) + RECORD_OVERHEAD_BYTES) + 1  # messages in a full frame
@@ -105,28 +65,16 @@ WINDOW_BYTES = 1 << 40
 SENDER, RECEIVER = 2, 1  # agent ids
 
 
-class Stage(NamedTuple):
-    """A piece of work done once per batch."""
-
-    side: str
-    name: str
-    run: Callable[[], object]
-
-
 def new_frame(runs: list[RecordGroup]) -> Frame:
     """Build a frame from record groups, as a link does."""
     return Frame(WIRE_VERSION, 1, 1, 1, 1, WINDOW_BYTES, now_ms(), 0, runs)
-
-
-def new_record_group() -> RecordGroup:
-    return RecordGroup(Kind.MESSAGE, RECEIVER, SENDER, 1, 1, 0, [PAYLOAD] * BATCH)
 
 
 class HotPath:
     """The zmesh objects whose send and receive steps are timed."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.outbox = DiscardingOutbox(loop, WINDOW_BYTES, Origin("peer", "peer:1:me:"), "me:1:peer:")
+        self.outbox = DiscardingOutbox(loop, WINDOW_BYTES, Origin("peer", "peer:1:me:"), "me:1:peer:")  # type: ignore[abstract]
         self.starter = EagerStarter(loop)
         handlers = RunningHandlers(self.starter, {}, monotonic, Timers(asyncio.get_running_loop(), monotonic, print))
         statistics = Counters()
@@ -150,7 +98,7 @@ class HotPath:
         usual = MessageType.COMMAND, MessagePriority.NORMAL, 0
         self.agent._routes.remember(Route(self.outbox, Kind.MESSAGE, RECEIVER, SENDER, *usual))
         self.sending, self.receiving = SendSession(WINDOW_BYTES), ReceiveSession(4 * 1024 * 1024)
-        self.run = new_record_group()
+        self.run = RecordGroup(Kind.MESSAGE, RECEIVER, SENDER, 1, 1, 0, [PAYLOAD] * BATCH)
         self.data = encode(new_frame([self.run]))
 
     def count(self, message: AgentMessage) -> None:
@@ -210,33 +158,6 @@ def drive(coroutine: Coroutine[Any, Any, None]) -> None:
     raise RuntimeError("the hot path waited")
 
 
-@contextmanager
-def curve_pair() -> Iterator[tuple[zmq.Socket[bytes], zmq.Socket[bytes]]]:
-    """A DEALER connected to a ROUTER with CURVE, in this process."""
-    context = zmq.Context()
-    dealer, router = context.socket(zmq.DEALER), context.socket(zmq.ROUTER)
-    dealer.sndhwm = router.rcvhwm = 0
-    router.curve_server = True
-    server_key, router.curve_secretkey = zmq.curve_keypair()
-    dealer.curve_publickey, dealer.curve_secretkey = zmq.curve_keypair()
-    dealer.curve_serverkey = server_key
-    dealer.connect(f"tcp://127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}")
-    try:
-        yield dealer, router
-    finally:
-        context.destroy(linger=0)
-
-
-def nanoseconds_per_message(work: Callable[[], object], batches: int) -> float:
-    """Time ``work``, which processes one batch, and return its cost per message."""
-    samples_ns = []
-    for _ in range(batches):
-        started = time.perf_counter_ns()
-        work()
-        samples_ns.append(time.perf_counter_ns() - started)
-    return undisturbed(samples_ns)
-
-
 def undisturbed(samples_ns: list[int]) -> float:
     """Return the time per message, from the 5th percentile of the batch times.
 
@@ -246,15 +167,19 @@ def undisturbed(samples_ns: list[int]) -> float:
 
 
 async def measured_in_callback(work: Callable[[], object], batches: int) -> float:
-    """Run ``nanoseconds_per_message`` in a loop callback, because the library also does this work outside a task."""
-    result: asyncio.Future[float] = asyncio.get_running_loop().create_future()
-    asyncio.get_running_loop().call_soon(lambda: result.set_result(nanoseconds_per_message(work, batches)))
-    return await result
+    """Time ``work``, which processes one batch, in a loop callback. The library also does this work outside a task."""
+    result: asyncio.Future[list[int]] = asyncio.get_running_loop().create_future()
+    asyncio.get_running_loop().call_soon(lambda: result.set_result(time_calls(work, batches)))
+    return undisturbed(await result)
 
 
 def socket_stages(data: bytes, batches: int) -> Iterator[tuple[str, str, float]]:
     """Time the ZeroMQ calls that send and receive one frame, excluding ZeroMQ's I/O thread."""
-    with curve_pair() as (dealer, router):
+    with opened(zmq.ROUTER) as router, opened(zmq.DEALER) as dealer:
+        router.curve_server = True
+        server_key, router.curve_secretkey = zmq.curve_keypair()
+        address = f"tcp://127.0.0.1:{router.bind_to_random_port('tcp://127.0.0.1')}"
+        connect(dealer, Job("", transport=CURVE, address=address, server_key=server_key.decode()))
         sending_ns: list[int] = []
         receiving_ns: list[int] = []
         for _ in range(batches):
@@ -277,18 +202,18 @@ def socket_stages(data: bytes, batches: int) -> Iterator[tuple[str, str, float]]
 async def measure_stages(batches: int) -> list[tuple[str, str, float]]:
     """Time each stage in isolation."""
     path = HotPath(asyncio.get_running_loop())
-    stages = (
-        Stage("sender", "await agent.send", path.send),
-        Stage("sender", "encode", path.encode),
-        Stage("sender", "session: number, hold, acknowledged", path.commit),
-        Stage("receiver", "decode and check", path.decode),
-        Stage("receiver", "session: number, credit, ack", path.accept),
-        Stage("receiver", "make messages", path.make_messages),
-        Stage("receiver", "make messages, call plain handler", lambda: path.deliver(path.plain)),
-        Stage("receiver", "make messages, call coroutine handler", lambda: path.deliver(path.coroutine)),
+    stages: tuple[tuple[str, str, Callable[[], object]], ...] = (
+        ("sender", "await agent.send", path.send),
+        ("sender", "encode", path.encode),
+        ("sender", "session: number, hold, acknowledged", path.commit),
+        ("receiver", "decode and check", path.decode),
+        ("receiver", "session: number, credit, ack", path.accept),
+        ("receiver", "make messages", path.make_messages),
+        ("receiver", "make messages, call plain handler", lambda: path.deliver(path.plain)),
+        ("receiver", "make messages, call coroutine handler", lambda: path.deliver(path.coroutine)),
     )
     gc.collect()
-    rows = [(stage.side, stage.name, await measured_in_callback(stage.run, batches)) for stage in stages]
+    rows = [(side, name, await measured_in_callback(work, batches)) for side, name, work in stages]
     rows += socket_stages(path.data, batches)
     await path.starter.close(None)
     return rows
@@ -297,7 +222,7 @@ async def measure_stages(batches: int) -> list[tuple[str, str, float]]:
 def whole_run(count: int, loop: str) -> Iterator[tuple[str, str, float]]:
     """Run the ``one-way/64`` benchmark, and yield the sender's and the receiver's CPU time per message."""
     load = ONE_WAY[0]
-    sides = (Job(f"zmesh.{role}", count, load.size, load.warmup, loop=loop) for role in ("receive", "send"))
+    sides = (Job(f"mesh.{role}", count, load.size, load.warmup, loop=loop) for role in ("receive", "send"))
     sent, received = run_one_way(*sides)
     for side, report in (("sender", sent), ("receiver", received)):
         yield side, "whole: event loop's thread", float(report["thread_cpu_ns"]) / count
@@ -308,12 +233,8 @@ def whole_run(count: int, loop: str) -> Iterator[tuple[str, str, float]]:
 
 def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
-    parser.add_argument(
-        "--batches", type=at_least(1), default=1000, help=f"batches of {BATCH} messages per stage (default: 1,000)"
-    )
-    parser.add_argument(
-        "--count", type=at_least(1), default=1_000_000, help="messages of the whole run (default: 1,000,000)"
-    )
+    add_number(parser, "--batches", 1000, f"batches of {BATCH} messages per stage")
+    add_number(parser, "--count", 1_000_000, "messages of the whole run")
     options = parser.parse_args(argv)
     loop = loop_names(None)[0]
     print(f"{BATCH} messages of {len(PAYLOAD)} bytes a frame, {loop}; ns per message")
@@ -323,4 +244,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, mesh.ROLES)
+    run_script(main)

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from harness.runner import at_least, run_script, script_parser
+from harness.runner import add_number, at_least, run_script, script_parser
 from harness.usage import duration_values
 
 import zmesh
@@ -121,8 +121,8 @@ def show(case: str, times: list[float]) -> None:
 
 def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
-    parser.add_argument("--machines", type=at_least(2), default=8, help="number of real nodes (default: 8)")
-    parser.add_argument("--rounds", type=at_least(1), default=20, help="number of revocations (default: 20)")
+    add_number(parser, "--machines", 8, "number of real nodes", least=2)
+    add_number(parser, "--rounds", 20, "number of revocations")
     parser.add_argument("--simulated", type=at_least(2), help="simulate this many nodes instead")
     arguments = parser.parse_args(argv)
     # Silence the log, in which every node would report every revocation.

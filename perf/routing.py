@@ -16,7 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 
-from harness.launcher import Channel, Job, roles_of
+from harness.launcher import Channel, Job
 from harness.mesh import Tally, announce, ready_agent, send_all, side, timed
 from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
 from harness.usage import latency_values
@@ -119,9 +119,6 @@ async def _ask_some(agent: zmesh.Agent, job: Job, count: int) -> list[int]:
     return samples_ns
 
 
-ROLES = roles_of("routing", receive, send, serve, ask)
-
-
 SENDS, BY_STRATEGY, REQUESTS, TAIL = "sends/64", "sends-by-strategy/64", "requests/1000", "tail/16"
 STRATEGIES = (
     "least-outstanding",
@@ -147,7 +144,7 @@ def sends(scale: float, loop: str, strategies: Sequence[str] = ("least-outstandi
     """Yield the contenders that measure one-way throughput."""
     job = partial(Job, count=max(2, int(400_000 * scale)), size=64, warmup=2_000, loop=loop)
     for pattern in (*strategies, BY_ID):
-        sides = (job("routing.receive", pattern=pattern), job("routing.send", pattern=pattern))
+        sides = (job("receive", pattern=pattern), job("send", pattern=pattern))
         yield contender(pattern, loop, partial(measure_one_way, *sides))
 
 
@@ -155,7 +152,7 @@ def requests(scale: float, loop: str) -> Iterator[Contender]:
     """Yield the contenders that measure request throughput."""
     job = partial(Job, count=max(1000, int(100_000 * scale)), size=64, warmup=5_000, in_flight=1000, loop=loop)
     for pattern in (*STRATEGIES, BY_ID):
-        sides = (job("routing.serve", pattern=pattern), job("routing.ask", pattern=pattern))
+        sides = (job("serve", pattern=pattern), job("ask", pattern=pattern))
         yield contender(pattern, loop, partial(measure_requests, *sides, ("requests_per_second", "lost")))
 
 
@@ -163,7 +160,7 @@ def tail(scale: float, loop: str) -> Iterator[Contender]:
     """Yield the contenders that measure tail latency with one slow agent."""
     job = partial(Job, count=max(320, int(3_000 * scale)), size=64, warmup=200, in_flight=16, number=1, loop=loop)
     for pattern in ("round-robin", HEDGED, "power-of-two", "least-outstanding"):
-        sides = (job("routing.serve", pattern=pattern), job("routing.ask", pattern=pattern))
+        sides = (job("serve", pattern=pattern), job("ask", pattern=pattern))
         metrics = ("p50_us", "p99_us", "p999_us", "requests_per_second", "lost")
         yield contender(pattern, loop, partial(measure_requests, *sides, metrics))
 
@@ -192,4 +189,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, ROLES)
+    run_script(main)

@@ -8,7 +8,6 @@ Run: ``python perf/simulator.py``.
 
 from __future__ import annotations
 
-import argparse
 import cProfile
 import gc
 import pstats
@@ -90,15 +89,8 @@ def cases(scale: float) -> Iterator[tuple[str, Callable[[], Measured]]]:
         yield f"seeds/{subject}", partial(measure_seeds, subject, max(1, int(SEEDS * scale)))
 
 
-def show_profile(measure: Callable[[], Measured]) -> None:
-    """Run a case under cProfile, and print the most expensive functions."""
-    profile = cProfile.Profile()
-    profile.runcall(measure)
-    pstats.Stats(profile).sort_stats("tottime").print_stats(20)
-
-
 def main(argv: list[str]) -> int:
-    parser: argparse.ArgumentParser = benchmark_parser(__doc__)
+    parser = benchmark_parser(__doc__)
     parser.add_argument(
         "--profile",
         metavar="CASE",
@@ -107,7 +99,9 @@ def main(argv: list[str]) -> int:
     )
     arguments = parser.parse_args(argv)
     if arguments.profile:
-        show_profile(dict(cases(arguments.scale))[arguments.profile])
+        with cProfile.Profile() as profile:
+            dict(cases(arguments.scale))[arguments.profile]()
+        pstats.Stats(profile).sort_stats("tottime").print_stats(20)
         return 0
     results = Results((), arguments)
     for case, measure in cases(arguments.scale):

@@ -30,15 +30,12 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
-from harness import rivals as rivals_module
-from harness import state_nodes
-from harness.launcher import RUN_S, TCP, Channel, Group, Job, roles_of
+from harness import runner, state_nodes
+from harness.launcher import RUN_S, TCP, Channel, Group, Job
 from harness.rivals import etcd_cluster
-from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, checkout, loop_names, run_script
+from harness.runner import Contender, Goal, Measured, Results, loop_names, measure_against, run_script
 from harness.servers import binary_of, free_port, install, library
 from harness.state_nodes import LEADER, OUTSIDE, PLACES, VOTERS, clients_of, node, run_clients, started, writing
 from harness.usage import Stopwatch, cpu_s, duration_values, latency_values, profiled
@@ -178,9 +175,6 @@ async def write_profiled(network: zmesh.AgentNetwork, channel: Channel, job: Job
     await channel.wait_async()
 
 
-ROLES = roles_of("state", pysyncobj, write_profiled)
-
-
 PAYLOAD_BYTES = 100
 IN_FLIGHT = 64
 WRITES, READS, ONE = "strong-writes/64", "strong-reads/64", "strong-write/1"
@@ -222,14 +216,6 @@ def measure_many(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
     return measured
 
 
-def measure_against(other: Path, run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
-    """Like ``measure_many``, with the ratio of the CPU time to that of the zmesh in ``other``."""
-    ours = measure_many(run, job)
-    with patch.dict(os.environ, PYTHONPATH=str(other)):
-        theirs = measure_many(run, job)
-    return {**ours, "times_the_other": ours["cpu_us_per_request"] / theirs["cpu_us_per_request"]}
-
-
 def measure_one(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
     """Measure the latency of one operation at a time."""
     report = run(job)
@@ -240,7 +226,7 @@ def measure_killed(job: Job) -> Measured:
     """Repeatedly kill the Raft leader while a separate client process writes, and measure each outage."""
     outages_s = []
     with started(job) as group:
-        client = group.start(replace(job, role="state.write_continuously", number=VOTERS))
+        client = group.start(replace(job, role="state_nodes.write_continuously", number=VOTERS))
         for _ in range(job.count):
             leader = _leader(group)
             # The client reports its longest gap between writes since its previous report. Discard one report now, so
@@ -289,7 +275,7 @@ def _with_merged(seen_ns: list[int]) -> list[int]:
 def measure_apart(job: Job) -> Measured:
     """Suspend a node until it is declared dead, write more keys, resume it, and measure how it catches up."""
     with started(job, 1) as group:
-        writer, other = group.processes[0], group.start(replace(job, role="state.be_apart", number=1))
+        writer, other = group.processes[0], group.start(replace(job, role="state_nodes.be_apart", number=1))
         writer.ask(RUN_S)
         other.ask(RUN_S)
         other.signal(signal.SIGSTOP)
@@ -317,12 +303,12 @@ def measure_memory(job: Job) -> Measured:
 def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator[Contender]:
     """Yield the configurations to compare in a Raft benchmark: first those of zmesh, then etcd and PySyncObj."""
     role, count, in_flight, measure = {
-        WRITES: ("state.write", 20_000, IN_FLIGHT, measure_many),
-        READS: ("state.read", 50_000, IN_FLIGHT, measure_many),
-        ONE: ("state.write_one", 1000, 1, measure_one),
+        WRITES: ("state_nodes.write", 20_000, IN_FLIGHT, measure_many),
+        READS: ("state_nodes.read", 50_000, IN_FLIGHT, measure_many),
+        ONE: ("state_nodes.write_one", 1000, 1, measure_one),
     }[case]
     job = scaled(Job(role, count, PAYLOAD_BYTES, count // 10, in_flight), options.scale)
-    own_measure = partial(measure_against, options.against) if options.against and case == WRITES else measure
+    own_measure = partial(measure_against, options.against if case == WRITES else None, "cpu_us_per_request", measure)
     for loop in loops:
         for place in options.clients or ([LEADER, OUTSIDE] if "etcd" in options.rival else [LEADER]):
             ours = replace(job, loop=loop, pattern=place)
@@ -335,13 +321,13 @@ def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator
 def rivals(job: Job, measure: Callable[..., Measured], names: list[str]) -> Iterator[Contender]:
     """Yield a ``Contender`` for each variant of etcd and PySyncObj. ``names`` selects the systems."""
     if "etcd" in names:
-        client = "rival.etcd" if job.in_flight > 1 else "rival.etcd_one"
+        client = "rivals.etcd" if job.in_flight > 1 else "rivals.etcd_one"
         one = replace(job, role=client, subscribers=1)
         yield Contender("etcd", "etcd,3-servers,tcp", partial(measure, measure_etcd, one), transport=TCP)
     if "pysyncobj" in names and job.in_flight > 1:
         for kind in KINDS:
             # PySyncObj is slow, so it gets a fifth of the writes.
-            one = scaled(replace(job, role="state.pysyncobj", pattern=kind), 0.2)
+            one = scaled(replace(job, role="pysyncobj", pattern=kind), 0.2)
             run = partial(measure, measure_pysyncobj, one)
             yield Contender("pysyncobj", f"pysyncobj,{kind},tcp", run, transport=TCP)
 
@@ -362,33 +348,29 @@ def scaled(job: Job, scale: float) -> Job:
 def cases(options: argparse.Namespace, loops: list[str]) -> dict[str, Iterator[Contender]]:
     """Map the name of each case to its contenders."""
     weak: dict[str, tuple[Measure, Job]] = {
-        KILLED: (measure_killed, Job("state.report_leadership", 200, PAYLOAD_BYTES, 0)),
-        COUNTER: (partial(measure_many, group_result), Job("state.count", 1_000_000, 0, 100_000)),
-        CHANGE: (measure_change, Job("state.spread", 1000, 0, 0)),
-        APART: (measure_apart, Job("state.write_apart", 100_000, 0, 0)),
-        f"{MEMORY}/weak": (measure_memory, Job("state.fill", 100_000, PAYLOAD_BYTES, 0, pattern="weak")),
-        f"{MEMORY}/strong": (measure_memory, Job("state.fill", 100_000, PAYLOAD_BYTES, 0, pattern="strong")),
+        KILLED: (measure_killed, Job("state_nodes.report_leadership", 200, PAYLOAD_BYTES, 0)),
+        COUNTER: (partial(measure_many, group_result), Job("state_nodes.count", 1_000_000, 0, 100_000)),
+        CHANGE: (measure_change, Job("state_nodes.spread", 1000, 0, 0)),
+        APART: (measure_apart, Job("state_nodes.write_apart", 100_000, 0, 0)),
+        f"{MEMORY}/weak": (measure_memory, Job("state_nodes.fill", 100_000, PAYLOAD_BYTES, 0, pattern="weak")),
+        f"{MEMORY}/strong": (measure_memory, Job("state_nodes.fill", 100_000, PAYLOAD_BYTES, 0, pattern="strong")),
     }
     found = {case: strong(case, options, loops) for case in (WRITES, READS, ONE)}
     return found | {case: zmesh_only(*what, options, loops) for case, what in weak.items()}
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
-    parser = benchmark_parser(__doc__)
-    parser.add_argument(
-        "--rival",
-        action="append",
-        default=[],
-        choices=["etcd", "pysyncobj"],
-        help="also measure this system; may be repeated",
-    )
-    parser.add_argument(
+    parser = runner.benchmark_parser(__doc__)
+    runner.add_choices(parser, "--rival", ["etcd", "pysyncobj"], "also measure this system")
+    runner.add_choices(
+        parser,
         "--clients",
-        action="append",
-        choices=PLACES,
-        help="where the Raft store's clients run (default: leader, and also outside with --rival etcd)",
+        PLACES,
+        "where the Raft store's clients run (default: leader, and also outside with --rival etcd)",
     )
-    parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="compare Raft writes with this checkout")
+    parser.add_argument(
+        "--against", type=runner.checkout, metavar="DIRECTORY", help="compare Raft writes with this checkout"
+    )
     parser.add_argument("--profile", action="store_true", help="only print a CPU profile of Raft writes")
     return parser.parse_args(argv)
 
@@ -397,7 +379,7 @@ def main(argv: list[str]) -> int:
     options = parse(argv)
     loops = loop_names(options.loop)
     if options.profile:
-        job = scaled(Job("state.write_profiled", 20_000, PAYLOAD_BYTES, 2000, IN_FLIGHT, loop=loops[0]), options.scale)
+        job = scaled(Job("write_profiled", 20_000, PAYLOAD_BYTES, 2000, IN_FLIGHT, loop=loops[0]), options.scale)
         profile_writes(job)
         return 0
     results = Results(GOALS, options)
@@ -409,4 +391,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, ROLES | state_nodes.ROLES | rivals_module.ROLES)
+    run_script(main)

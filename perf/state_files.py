@@ -19,7 +19,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from harness.runner import at_least, run_script, script_parser
+from harness.runner import add_number, run_script, script_parser
 
 from zmesh.base.sqlite.files import PAGE_BYTES
 from zmesh.base.sqlite.journal import Journal
@@ -95,9 +95,9 @@ def reading(path: Path) -> dict[str, float]:
 
 def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
-    parser.add_argument("--at-a-time", type=at_least(1), default=64, help="entries per transaction (default: 64)")
-    parser.add_argument("--payload", type=at_least(1), default=200, help="bytes per entry (default: 200)")
-    parser.add_argument("--turns", type=at_least(1), default=500, help="transactions of each kind (default: 500)")
+    add_number(parser, "--at-a-time", 64, "entries per transaction")
+    add_number(parser, "--payload", 200, "bytes per entry")
+    add_number(parser, "--turns", 500, "transactions of each kind")
     parser.add_argument("--directory", type=Path, help="a directory on the disk to measure (default: TMPDIR)")
     options = parser.parse_args(argv)
     with tempfile.TemporaryDirectory(dir=options.directory) as directory:

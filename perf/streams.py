@@ -13,11 +13,10 @@ import time
 from collections.abc import AsyncIterator, Iterator
 from functools import partial
 
-from harness import mesh
-from harness.launcher import Channel, Job, roles_of
+from harness.launcher import Channel, Job
 from harness.mesh import LISTENING, announce, ready_agent, side, timed
 from harness.runner import Contender, Measured, Results, benchmark_parser, loop_names, run_script
-from harness.usage import latency_values
+from harness.usage import latency_values, throughput_values
 from latency import run_requests
 from throughput import measure_one_way
 
@@ -88,9 +87,6 @@ async def _cancellation_ns(agent: zmesh.Agent, waiting: int) -> int:
     return stopped_ns - cancelled_ns
 
 
-ROLES = roles_of("streams", produce, take, cancel) | mesh.ROLES
-
-
 SIZES = {64: 300_000, 1024: 100_000, 65_536: 5_000}
 CANCEL = "cancel/1"
 
@@ -98,26 +94,20 @@ CANCEL = "cancel/1"
 def streams(size: int, scale: float, loop: str) -> Iterator[Contender]:
     """Yield two contenders. One uses ``agent.stream``, and the other uses ``agent.send``."""
     job = partial(Job, count=max(100, int(SIZES[size] * scale)), size=size, warmup=200, loop=loop)
-    measure = partial(measure_stream, job("streams.produce"), job("streams.take"))
+    measure = partial(measure_stream, job("produce"), job("take"))
     yield Contender("zmesh", f"stream,{loop}", measure, loop)
-    sides = (job("zmesh.receive"), job("zmesh.send"))
+    sides = (job("mesh.receive"), job("mesh.send"))
     yield Contender("sends", f"sends,{loop}", partial(measure_sends, *sides), loop)
 
 
 def measure_stream(producer: Job, consumer: Job) -> Measured:
     report = run_requests(producer, consumer)
-    rate = float(report["received"]) / float(report["elapsed_s"])
-    return {
-        "messages_per_second": rate,
-        "megabytes_per_second": rate * consumer.size / 1e6,
-        "lost": consumer.count - float(report["received"]),
-    }
+    return throughput_values(consumer.count, float(report["received"]), consumer.size, float(report["elapsed_s"]))
 
 
 def measure_sends(receiver: Job, sender: Job) -> Measured:
     measured = measure_one_way(receiver, sender)
-    rate = measured["messages_per_second"]
-    return {"messages_per_second": rate, "megabytes_per_second": rate * sender.size / 1e6, "lost": measured["lost"]}
+    return {name: measured[name] for name in ("messages_per_second", "megabytes_per_second", "lost")}
 
 
 def measure_cancel(producer: Job, consumer: Job) -> Measured:
@@ -132,10 +122,10 @@ def main(argv: list[str]) -> int:
         for size in SIZES:
             results.measure(f"stream/{size}", streams(size, options.scale, loop))
         job = partial(Job, count=max(20, int(1000 * options.scale)), size=64, loop=loop)
-        measure = partial(measure_cancel, job("streams.produce"), job("streams.cancel"))
+        measure = partial(measure_cancel, job("produce"), job("cancel"))
         results.measure(CANCEL, [Contender("zmesh", f"cancel,{loop}", measure, loop)])
     return results.finish()
 
 
 if __name__ == "__main__":
-    run_script(main, ROLES)
+    run_script(main)

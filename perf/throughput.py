@@ -15,25 +15,25 @@ at the first received message instead.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import product
+from typing import NamedTuple
 
-from harness import baselines, mesh, summary, two_machines
+from harness import mesh, summary, two_machines
 from harness.launcher import CURVE, RUN_S, TCP, TRANSPORTS, UNIX, Group, Job, Values, forking
-from harness.runner import Contender, Goal, Measured, at_least, benchmark_parser, loop_names, run_script
+from harness.runner import Contender, Goal, Measured, at_least, benchmark_parser, loop_names, paired, run_script
 from harness.summary import Summary, Table, Workload, size_label
 from harness.two_machines import RemoteCase
 
 
-@dataclass(frozen=True, slots=True)
-class Load:
-    """The messages to send in one benchmark case. A run stops after ``DURATION_S`` or ``count`` messages."""
+class Load(NamedTuple):
+    """The messages to send in one benchmark case. A run stops after ``DURATION_S`` or all ``messages``."""
 
     case: str
     size: int
-    count: int
+    messages: int
     warmup: int
 
 
@@ -115,25 +115,27 @@ def throughput_of(job: Job, sent: Values, received: Sequence[Values]) -> Measure
 
 
 def _jobs(load: Load, scale: float) -> partial[Job]:
-    count = max(2, int(load.count * scale))
+    count = max(2, int(load.messages * scale))
     return partial(Job, count=count, size=load.size, warmup=load.warmup, duration_s=DURATION_S * scale)
 
 
 def one_way_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
     """Yield the one-way contenders: zmesh, blocking pyzmq, and pyzmq on each event loop."""
+    job = partial(_jobs(load, scale), "")
     for loop, transport in product(loops, TRANSPORTS):
-        job = partial(_jobs(load, scale), loop=loop, transport=transport)
-        measure = partial(measure_one_way, job("zmesh.receive"), job("zmesh.send"))
-        yield Contender("zmesh", f"{transport},acked,{loop}", measure, loop, transport)
+        ours = job(loop=loop, transport=transport)
+        yield paired(measure_one_way, f"{transport},acked,{loop}", ours, "mesh.receive", "mesh.send")
     for pattern, transport in BASELINES:
-        job = partial(_jobs(load, scale), pattern=pattern, transport=transport)
-        sender = job("pyzmq.send_one_way")
-        is_detail = transport == TCP
-        measure = partial(measure_one_way, job("pyzmq.receive_one_way"), sender)
-        yield Contender("pyzmq", f"{pattern},{transport}", measure, transport=transport, is_detail=is_detail)
-        for loop in [] if is_detail else loops:
-            measure = partial(measure_one_way, job("pyzmq.receive_on_loop", loop=loop), sender)
-            yield Contender("pyzmq", f"add-reader,{pattern},{transport},{loop}", measure, loop, transport)
+        raw = job(pattern=pattern, transport=transport)
+        yield from _baselines(measure_one_way, raw, loops, "baselines.receive_one_way", "baselines.send_one_way")
+
+
+def _baselines(measure: Callable[[Job, Job], Measured], job: Job, loops: list[str], *roles: str) -> Iterator[Contender]:
+    """Yield pyzmq with blocking calls, and on each event loop. Unencrypted TCP is only a detail."""
+    variant = f"{job.pattern},{job.transport}"
+    yield paired(measure, variant, job, *roles, is_detail=job.transport == TCP)
+    for loop in [] if job.transport == TCP else loops:
+        yield paired(measure, f"add-reader,{variant},{loop}", replace(job, loop=loop), *roles)
 
 
 def policy_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
@@ -141,24 +143,19 @@ def policy_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Co
     job = _jobs(load, scale)
     for system, variant, rules in (("zmesh", f"{RULES} rules", RULES), ("unrestricted", "no policy", 0)):
         for loop in loops:
-            sides = (job(role, rules=rules, loop=loop) for role in ("zmesh.receive", "zmesh.send"))
+            sides = (job(role, rules=rules, loop=loop) for role in ("mesh.receive", "mesh.send"))
             yield Contender(system, f"{variant},{loop}", partial(measure_one_way, *sides), loop)
 
 
 def fan_out_contenders(load: Load, subscribers: int, scale: float, loops: list[str]) -> Iterator[Contender]:
     """Yield the fan-out contenders: zmesh, blocking PUB/SUB, and PUB/SUB on each event loop."""
-    job = partial(_jobs(load, scale), subscribers=subscribers)
+    job = partial(_jobs(load, scale), "", subscribers=subscribers)
     for loop, transport in product(loops, FAN_OUT_TRANSPORTS):
-        ours = partial(job, loop=loop, transport=transport)
-        measure = partial(measure_fan_out, ours("zmesh.publish"), ours("zmesh.subscribe"))
-        yield Contender("zmesh", f"{transport},acked,{loop}", measure, loop, transport)
+        ours = job(loop=loop, transport=transport)
+        yield paired(measure_fan_out, f"{transport},acked,{loop}", ours, "mesh.publish", "mesh.subscribe")
     for transport in (UNIX, TCP, CURVE):
-        raw = partial(job, transport=transport)
-        measure = partial(measure_fan_out, raw("pyzmq.publish"), raw("pyzmq.subscribe"))
-        yield Contender("pyzmq", f"pub-sub,{transport}", measure, transport=transport, is_detail=transport == TCP)
-        for loop in [] if transport == TCP else loops:
-            measure = partial(measure_fan_out, raw("pyzmq.publish"), raw("pyzmq.subscribe_on_loop", loop=loop))
-            yield Contender("pyzmq", f"add-reader,pub-sub,{transport},{loop}", measure, loop, transport)
+        raw = job(pattern="pub-sub", transport=transport)
+        yield from _baselines(measure_fan_out, raw, loops, "baselines.publish", "baselines.subscribe")
 
 
 def fan_out_case(subscribers: int) -> RemoteCase:
@@ -189,9 +186,9 @@ def main(argv: list[str]) -> int:
             return two_machines.run(options, [fan_out_case(options.fan_out)], options.fan_out)
         cases = [RemoteCase(load.case, load.size, ONE_WAY_TABLE, two_machines.one_way) for load in ONE_WAY]
         return two_machines.run(options, cases)
-    with forking(baselines.ROLES | mesh.ROLES, mesh.NODE_MODULES):
+    with forking("harness.baselines", *mesh.NODE_MODULES):
         return Summary(GOALS, options).run(list(workloads(options.fan_out, options.scale, loop_names(options.loop))))
 
 
 if __name__ == "__main__":
-    run_script(main, baselines.ROLES | mesh.ROLES | two_machines.ROLES)
+    run_script(main)

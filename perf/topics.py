@@ -15,17 +15,25 @@ The benchmark reads /proc, so it needs Linux. It measures:
 from __future__ import annotations
 
 import contextlib
-import subprocess
 import time
 from collections import defaultdict
-from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 from harness.durable_events import measure_durable
 from harness.launcher import SideFailed
-from harness.programs import HERE, Samples, System, first_line, print_values, private_mb, running_node, start_nats
-from harness.runner import add_json_option, at_least, run_script, script_parser, write_json
+from harness.programs import (
+    HERE,
+    Samples,
+    System,
+    first_line,
+    number_from,
+    print_values,
+    private_mb,
+    running_node,
+    start_nats,
+)
+from harness.runner import add_json_option, add_number, run_script, script_parser, write_json
 from harness.servers import SERVERS, broker, install, temporary_directory
 
 # If a subscriber has not received all events within this time, the run fails.
@@ -160,57 +168,31 @@ async def main():
 asyncio.run(main())
 """
 
-
-@contextlib.contextmanager
-def _started(system: System, program: str, count: int) -> Iterator[subprocess.Popen[str]]:
-    """Run the Python source ``program`` in a subprocess, and kill the subprocess when the ``with`` block ends.
-
-    The first two items of ``system.script`` are the publisher's and the subscriber's source code. Any further items are
-    passed to the program as arguments.
-    """
-    with system.start("-c", program, str(count), *system.script[2:]) as process:
-        try:
-            yield process
-        finally:
-            process.kill()
+PUBLISHERS = {"zmesh": ZMESH_PUBLISHER, "nats-py": NATS_PUBLISHER}
+SUBSCRIBERS = {"zmesh": ZMESH_SUBSCRIBER, "nats-py": NATS_SUBSCRIBER}
 
 
-def _exchange(system: System, value: str, publishers: int, each: int) -> tuple[float, float]:
+def _exchange(system: System, value: str, publishers: int, each: int, publisher: str = "") -> tuple[float, float]:
     """Run one subscriber, and several publishers that send ``each`` events apiece.
 
     ``value`` is source code that defines the event. Returns the publishers' run time in seconds, and the events
     received per second.
     """
     total = publishers * each
+    program = value + (publisher or PUBLISHERS[system.name])
     with contextlib.ExitStack() as stack:
-        subscriber = stack.enter_context(_started(system, value + system.script[1], total))
+        subscriber = stack.enter_context(system.running(value + SUBSCRIBERS[system.name], total))
         first_line(subscriber)
         began = time.perf_counter()
-        scripts = [stack.enter_context(_started(system, value + system.script[0], each)) for _ in range(publishers)]
+        scripts = [stack.enter_context(system.running(program, each)) for _ in range(publishers)]
         if any(script.wait() for script in scripts):
             raise SideFailed(f"a publisher of {system.name} has failed")
         seconds = time.perf_counter() - began
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            subscriber.wait(TIMEOUT_S)
-        if subscriber.returncode != 0:
-            raise SideFailed(f"the subscriber of {system.name} has not received all {total} events")
-        return seconds, (total - 1) / float(first_line(subscriber))
-
-
-def _start_mosquitto(stack: contextlib.ExitStack, directory: Path) -> System:
-    install("paho-mqtt")
-    port = stack.enter_context(broker("mosquitto", MOSQUITTO_SETTINGS))
-    packages = (SERVERS / "paho-mqtt", Path(msgspec.__file__).parent.parent)
-    return System("paho-mqtt", directory, packages, ("", MQTT_LATE_SUBSCRIBER, str(port)))
-
-
-def _late_subscriber_s(system: System, count: int) -> float:
-    with _started(system, READING + system.script[1], count) as script:
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            script.wait(TIMEOUT_S)
-        if script.returncode != 0:
-            raise SideFailed(f"the late subscriber of {system.name} has not received all {count} retained values")
-        return float(first_line(script))
+        failure = f"the subscriber of {system.name} has not received all {total} events"
+        rate = (total - 1) / number_from(subscriber, TIMEOUT_S, failure)
+        # Let the subscriber leave, or the next publisher would wait for it.
+        subscriber.wait(TIMEOUT_S)
+        return seconds, rate
 
 
 def _measure_frames(zmesh: System, node_pid: int, count: int, values: Samples) -> None:
@@ -219,9 +201,9 @@ def _measure_frames(zmesh: System, node_pid: int, count: int, values: Samples) -
     Peak memory is measured separately for each half of the run, to reveal leaks.
     """
     samples = []
-    with _started(zmesh, FRAME + ZMESH_SUBSCRIBER, count) as subscriber:
+    with zmesh.running(FRAME + ZMESH_SUBSCRIBER, count) as subscriber:
         first_line(subscriber)
-        with _started(zmesh, FRAME + ZMESH_PUBLISHER, count) as publisher:
+        with zmesh.running(FRAME + ZMESH_PUBLISHER, count) as publisher:
             while publisher.poll() is None:
                 with contextlib.suppress(OSError, KeyError):  # A process has just exited.
                     samples.append(sum(map(private_mb, (node_pid, publisher.pid, subscriber.pid))))
@@ -236,12 +218,12 @@ def _measure_frames(zmesh: System, node_pid: int, count: int, values: Samples) -
 
 def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
-    parser.add_argument("--runs", type=at_least(1), default=3, help="default: 3")
-    parser.add_argument("--scripts", type=at_least(1), default=50, help="scripts that start at once; default: 50")
-    parser.add_argument("--events", type=at_least(2), default=300_000, help="events per run; default: 300000")
-    parser.add_argument("--durable", type=at_least(2), default=10_000, help="durable events per run; default: 10000")
-    parser.add_argument("--frames", type=at_least(2), default=600, help="720p arrays; default: 600")
-    parser.add_argument("--retained", type=at_least(1), default=10_000, help="retained topics; default: 10000")
+    add_number(parser, "--runs", 3, "runs per result")
+    add_number(parser, "--scripts", 50, "scripts that start at once")
+    add_number(parser, "--events", 300_000, "events per run", least=2)
+    add_number(parser, "--durable", 10_000, "durable events per run", least=2)
+    add_number(parser, "--frames", 600, "720p arrays", least=2)
+    add_number(parser, "--retained", 10_000, "retained topics")
     parser.add_argument("--rival", choices=("all", "nats", "mosquitto", "none"), default="all", help="default: all")
     add_json_option(parser)
     options = parser.parse_args(argv)
@@ -249,7 +231,7 @@ def main(argv: list[str]) -> int:
     with contextlib.ExitStack() as stack:
         directory = stack.enter_context(temporary_directory())
         msgspec_package = Path(msgspec.__file__).parent
-        zmesh = System("zmesh", directory, (HERE, msgspec_package.parent), (ZMESH_PUBLISHER, ZMESH_SUBSCRIBER))
+        zmesh = System("zmesh", directory, (HERE, msgspec_package.parent))
         (node_pid,) = stack.enter_context(running_node(zmesh.start))
         systems = [zmesh]
         if options.rival in ("all", "nats"):
@@ -257,7 +239,7 @@ def main(argv: list[str]) -> int:
             (directory / "packages").mkdir()
             (directory / "packages/msgspec").symlink_to(msgspec_package)
             packages = (SERVERS / "nats-py", directory / "packages")
-            systems.append(System("nats-py", directory, packages, (NATS_PUBLISHER, NATS_SUBSCRIBER, address)))
+            systems.append(System("nats-py", directory, packages, (address,)))
         for system in systems:
             # Run once beforehand, so that compiling the modules to bytecode is not measured.
             _exchange(system, READING, 1, 100)
@@ -268,17 +250,21 @@ def main(argv: list[str]) -> int:
             values[f"{options.scripts} scripts at once, s"][system.name].append(seconds)
             values["64-byte events per second"][system.name].append(_exchange(system, READING, 1, options.events)[1])
             if system is zmesh:
-                retaining = zmesh._replace(script=(ZMESH_RETAINING_PUBLISHER, ZMESH_SUBSCRIBER))
-                _, rate = _exchange(retaining, READING, 1, options.events)
+                _, rate = _exchange(zmesh, READING, 1, options.events, ZMESH_RETAINING_PUBLISHER)
                 values["64-byte events per second"]["zmesh, retained"].append(rate)
         measure_durable(systems, READING, options.durable, options.runs, values)
         _exchange(zmesh, FRAME, 1, 2)
         _measure_frames(zmesh, node_pid, options.frames, values)
-        late = [zmesh._replace(script=("", ZMESH_LATE_SUBSCRIBER))]
+        late = [(zmesh, ZMESH_LATE_SUBSCRIBER)]
         if options.rival in ("all", "mosquitto"):
-            late.append(_start_mosquitto(stack, directory))
-        for system in late * options.runs:
-            seconds = _late_subscriber_s(system, options.retained)
+            install("paho-mqtt")
+            port = stack.enter_context(broker("mosquitto", MOSQUITTO_SETTINGS))
+            packages = (SERVERS / "paho-mqtt", msgspec_package.parent)
+            late.append((System("paho-mqtt", directory, packages, (str(port),)), MQTT_LATE_SUBSCRIBER))
+        for system, program in late * options.runs:
+            with system.running(READING + program, options.retained) as script:
+                seconds = number_from(script, TIMEOUT_S, f"{system.name} has not received all retained values")
+                script.wait(TIMEOUT_S)
             values[f"a late subscriber gets {options.retained} retained values, s"][system.name].append(seconds)
     print_values(values)
     write_json(options.json, values)

@@ -71,14 +71,6 @@ def _joined(mesh: WholeMesh) -> dict[str, float]:
     }
 
 
-def _at_rest(mesh: WholeMesh) -> dict[str, float]:
-    time.sleep(SETTLE_S)
-    before, began = mesh.cpu_ms(), time.monotonic()
-    time.sleep(REST_S)
-    used, took_s = _used_since(mesh, before), time.monotonic() - began
-    return {"cpu_ms_per_second_per_node": used["all"] / took_s, "pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
-
-
 def run_phases(mesh: WholeMesh) -> dict[str, float]:
     """Measure the duration of each phase, what was lost, and the descriptors that the topics need."""
     measured = {"lost": 0.0}
@@ -106,34 +98,32 @@ def use(mesh: WholeMesh) -> dict[str, float]:
     return times | {"healthy_removed": len(set().union(*mesh.ask(Host.dead_nodes)) - {f"node-{mesh.nodes - 1}"})}
 
 
-def rest(nodes: int, per_process: int, settings: Settings) -> Measured:
+def rest(mesh: WholeMesh) -> Measured:
+    _joined(mesh)
+    time.sleep(SETTLE_S)
+    before, began = mesh.cpu_ms(), time.monotonic()
+    time.sleep(REST_S)
+    used, took_s = _used_since(mesh, before), time.monotonic() - began
+    return {"cpu_ms_per_second_per_node": used["all"] / took_s, "pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
+
+
+def fleet(mesh: WholeMesh) -> Measured:
+    return _joined(mesh) | run_phases(mesh) | use(mesh) | {"pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
+
+
+def measure(case: Callable[[WholeMesh], Measured], nodes: int, per_process: int, settings: Settings) -> Measured:
     with enrolled(nodes, per_process, settings) as mesh:
-        _joined(mesh)
-        return _at_rest(mesh)
-
-
-def join(nodes: int, per_process: int, settings: Settings) -> Measured:
-    with enrolled(nodes, per_process, settings) as mesh:
-        return _joined(mesh)
-
-
-def fleet(nodes: int, per_process: int, settings: Settings) -> Measured:
-    with enrolled(nodes, per_process, settings) as mesh:
-        return _joined(mesh) | run_phases(mesh) | use(mesh) | {"pss_mb_per_node": mesh.pss_mb() / mesh.nodes}
-
-
-def thousand(nodes: int, per_process: int, settings: Settings) -> Measured:
-    return fleet(nodes, per_process, {**settings, "timings": SLOW})
+        return case(mesh)
 
 
 # This maps each case to (benchmark function, number of nodes, nodes per process).
-CASES: Final = {
+CASES: Final[dict[str, tuple[Callable[[WholeMesh], Measured], int, int]]] = {
     "rest/60": (rest, 60, 1),
-    "join/60": (join, 60, 1),
-    "join/200": (join, 200, 50),
+    "join/60": (_joined, 60, 1),
+    "join/200": (_joined, 200, 50),
     "fleet/40": (fleet, 40, 10),
     "fleet/400": (fleet, 400, 25),
-    "thousand": (thousand, 1000, 50),
+    "thousand": (fleet, 1000, 50),
 }
 
 
@@ -151,10 +141,11 @@ def main(argv: list[str]) -> int:
             print("This system offers no network namespace, so all nodes have the same machine id.")
         settings = {"listen": f"tcp://{address or '127.0.0.1'}:0", "unix_sockets": False}
     results = Results(() if options.nodes else GOALS, options)
-    for case, (measure, nodes, per_process) in CASES.items():
+    for case, (function, nodes, per_process) in CASES.items():
         count, sharing = options.nodes or nodes, options.per_process or per_process
         variant = f"{count} nodes, {sharing} a process"
-        results.measure(case, [Contender(OURS, variant, partial(measure, count, sharing, settings))])
+        in_force = {**settings, "timings": SLOW} if case == "thousand" else settings
+        results.measure(case, [Contender(OURS, variant, partial(measure, function, count, sharing, in_force))])
     return results.finish()
 
 

@@ -10,25 +10,13 @@ import asyncio
 import math
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial
-from typing import NamedTuple
 
 import zmq
 
-from harness.launcher import (
-    BATCH_REQUESTS,
-    CURVE,
-    STALL_S,
-    UNIX,
-    Channel,
-    Job,
-    done_or_stalled,
-    roles_of,
-    run_on_loop,
-    runner_for,
-)
-from harness.usage import Stopwatch, latency_values
+from harness.launcher import BATCH_REQUESTS, CURVE, STALL_S, UNIX, Channel, Job, done_or_stalled, runner_for
+from harness.usage import Stopwatch, latency_values, time_awaits
 
 RawSocket = zmq.Socket[bytes]
 
@@ -42,18 +30,8 @@ QUEUED_BYTES = 32 * 1024 * 1024
 END = b""
 
 
-class Pattern(NamedTuple):
-    """The socket types of a pattern, and whether the receiver gets a routing id before each message."""
-
-    sending: int
-    receiving: int
-    routed: bool
-
-
-PATTERNS = {
-    "push-pull": Pattern(zmq.PUSH, zmq.PULL, routed=False),
-    "dealer-router": Pattern(zmq.DEALER, zmq.ROUTER, routed=True),
-}
+# This maps each pattern to the socket types of its sender and its receiver.
+PATTERNS = {"push-pull": (zmq.PUSH, zmq.PULL), "dealer-router": (zmq.DEALER, zmq.ROUTER)}
 
 
 @contextmanager
@@ -89,12 +67,19 @@ def connect(socket: RawSocket, job: Job) -> None:
     socket.connect(job.address)
 
 
+@contextmanager
+def connected(kind: int, job: Job) -> Iterator[RawSocket]:
+    with opened(kind) as socket:
+        connect(socket, job)
+        yield socket
+
+
 # --- one way -----------------------------------------------------------------------------------------------------
 
 
 def send_one_way(channel: Channel, job: Job) -> None:
     """Send up to ``job.count`` messages as fast as possible, with one ``send`` call each."""
-    with opened(PATTERNS[job.pattern].sending) as socket:
+    with opened(PATTERNS[job.pattern][0]) as socket:
         _limit_queue(socket, job)
         connect(socket, job)
         if job.size >= LARGE_BYTES:
@@ -127,39 +112,27 @@ def _send_all(socket: RawSocket, job: Job) -> int:
     return sent
 
 
-def receive_one_way(channel: Channel, job: Job, runner: asyncio.Runner | None = None) -> None:
+def receive_one_way(channel: Channel, job: Job) -> None:
     """Count messages, and measure the time from the first to the last."""
-    pattern = PATTERNS[job.pattern]
-    with opened(pattern.receiving) as socket:
+    with opened(PATTERNS[job.pattern][1]) as socket:
         bind(socket, job, channel)
-        _receive_counted(socket, job, channel, routed=pattern.routed, runner=runner)
+        _receive_counted(socket, job, channel)
 
 
-def receive_on_loop(channel: Channel, job: Job) -> None:
-    """Count the messages from ``send_one_way`` in an ``add_reader`` callback."""
-    with runner_for(job.loop) as runner:
-        receive_one_way(channel, job, runner)
-
-
-def _receive_counted(
-    socket: RawSocket, job: Job, channel: Channel, *, routed: bool, runner: asyncio.Runner | None = None
-) -> None:
-    """Count the messages of a run: with blocking calls, or on the event loop of ``runner``."""
-    warmed = 0
-    # Warm-up messages are one byte shorter than ``job.size``. The first full-size message starts the clock.
-    while len(_receive_one(socket, routed)) != job.size:
-        warmed += 1
-        if warmed == job.warmup:
-            channel.tell(warm=1)
-    watch = Stopwatch()
-    drain = partial(_drain_routed if routed else _drain, socket, job.size < LARGE_BYTES)
-    received = 1 + (runner.run(_drain_on_loop(socket, drain)) if runner else drain(0)[0])
-    channel.tell(
-        received=received,
-        first_ns=watch.started_ns,
-        last_ns=time.monotonic_ns(),
-        **watch.values(),
-    )
+def _receive_counted(socket: RawSocket, job: Job, channel: Channel) -> None:
+    """Count the messages of a run: in an ``add_reader`` callback if ``job.loop`` is set, or with blocking calls."""
+    with runner_for(job.loop) if job.loop else nullcontext() as runner:
+        routed = socket.type == zmq.ROUTER  # A ROUTER receives a routing id before each message.
+        warmed = 0
+        # Warm-up messages are one byte shorter than ``job.size``. The first full-size message starts the clock.
+        while len(_receive_one(socket, routed)) != job.size:
+            warmed += 1
+            if warmed == job.warmup:
+                channel.tell(warm=1)
+        watch = Stopwatch()
+        drain = partial(_drain_routed if routed else _drain, socket, job.size < LARGE_BYTES)
+        received = 1 + (runner.run(_drain_on_loop(socket, drain)) if runner else drain(0)[0])
+        channel.tell(received=received, first_ns=watch.started_ns, last_ns=time.monotonic_ns(), **watch.values())
 
 
 def _receive_one(socket: RawSocket, routed: bool) -> bytes:
@@ -226,18 +199,12 @@ def publish(channel: Channel, job: Job) -> None:
         channel.tell(sent=sent, first_ns=watch.started_ns, **watch.values())
 
 
-def subscribe(channel: Channel, job: Job, runner: asyncio.Runner | None = None) -> None:
+def subscribe(channel: Channel, job: Job) -> None:
     """Subscribe to everything, and count the messages."""
-    with opened(zmq.SUB) as socket:
-        connect(socket, job)
+    with connected(zmq.SUB, job) as socket:
         socket.subscribe(b"")
-        _receive_counted(socket, job, channel, routed=False, runner=runner)
+        _receive_counted(socket, job, channel)
         channel.wait()
-
-
-def subscribe_on_loop(channel: Channel, job: Job) -> None:
-    with runner_for(job.loop) as runner:
-        subscribe(channel, job, runner)
 
 
 # -- request and reply -------------------------------------------------------------------------------------------------
@@ -273,8 +240,7 @@ def echo_blocking(channel: Channel, job: Job) -> None:
 
 def request_blocking(channel: Channel, job: Job) -> None:
     """Measure the latency of sequential requests, using a blocking DEALER."""
-    with opened(zmq.DEALER) as socket:
-        connect(socket, job)
+    with connected(zmq.DEALER, job) as socket:
         _round_trips(socket, job, job.warmup)
         watch = Stopwatch()
         samples_ns = _round_trips(socket, job, job.count)
@@ -302,8 +268,7 @@ def _round_trips(socket: RawSocket, job: Job, count: int) -> list[int]:
 
 def request_pipelined(channel: Channel, job: Job) -> None:
     """Keep ``job.in_flight`` requests open on a blocking DEALER, and count the replies."""
-    with opened(zmq.DEALER) as socket:
-        connect(socket, job)
+    with connected(zmq.DEALER, job) as socket:
         _pipeline(socket, job, job.warmup)
         watch = Stopwatch()
         answered = _pipeline(socket, job, job.count)
@@ -331,77 +296,50 @@ def _pipeline(socket: RawSocket, job: Job, count: int) -> int:
 # --- request and reply, many in flight, on an event loop ---------------------------------------------------------
 
 
-def echo_add_reader(channel: Channel, job: Job) -> None:
+async def echo_add_reader(channel: Channel, job: Job) -> None:
     """Run a ROUTER that echoes each request from an ``add_reader`` callback."""
     with opened(zmq.ROUTER) as socket:
         bind(socket, job, channel)
-        run_on_loop(job.loop, _serve_echo(socket, channel))
+        recv, send = socket.recv, socket.send
+
+        def on_readable() -> None:
+            try:
+                while True:
+                    peer = recv(NOBLOCK)
+                    body = recv(NOBLOCK)
+                    send(peer, SNDMORE)
+                    send(body)
+            except zmq.Again:
+                return
+
+        asyncio.get_running_loop().add_reader(socket.fileno(), on_readable)
+        on_readable()
+        await channel.wait_async()
 
 
-async def _serve_echo(socket: RawSocket, channel: Channel) -> None:
-    recv, send = socket.recv, socket.send
-
-    def on_readable() -> None:
-        try:
-            # Read until ``Again``, because the descriptor is edge-triggered.
-            while True:
-                peer = recv(NOBLOCK)
-                body = recv(NOBLOCK)
-                send(peer, SNDMORE)
-                send(body)
-        except zmq.Again:
-            return
-
-    asyncio.get_running_loop().add_reader(socket.fileno(), on_readable)
-    on_readable()
-    await channel.wait_async()
-
-
-def request_window(channel: Channel, job: Job) -> None:
-    """Measure throughput with ``job.in_flight`` concurrent requests, using a callback instead of futures."""
-    with opened(zmq.DEALER) as socket:
-        connect(socket, job)
-        run_on_loop(job.loop, _measure_requests(_WindowClient(socket, job), channel, job))
-
-
-def request_futures(channel: Channel, job: Job) -> None:
-    """Send requests from ``job.in_flight`` tasks, with a future and a deadline per request, as zmesh does."""
-    with opened(zmq.DEALER) as socket:
-        connect(socket, job)
-        run_on_loop(job.loop, _measure_requests(_FutureClient(socket, job), channel, job))
-
-
-def request_on_loop(channel: Channel, job: Job) -> None:
+async def request_on_loop(channel: Channel, job: Job) -> None:
     """Measure the latency of sequential requests, using a DEALER on an event loop."""
-
-    async def round_trips(client: _FutureClient) -> None:
-        client.listen()
+    with connected(zmq.DEALER, job) as socket:
+        client = _FutureClient(socket, job)
         await client.run(job.warmup)
-        now = time.monotonic_ns
-        samples_ns = []
         watch = Stopwatch()
-        for batch in job.batches(job.count, BATCH_REQUESTS):
-            for _ in range(batch):
-                started = now()
-                await client.request()
-                samples_ns.append(now() - started)
+        batches = job.batches(job.count, BATCH_REQUESTS)
+        samples_ns = [sample for batch in batches for sample in await time_awaits(client.request, batch)]
         channel.tell(**latency_values(samples_ns), **watch.values())
 
-    with opened(zmq.DEALER) as socket:
-        connect(socket, job)
-        run_on_loop(job.loop, round_trips(_FutureClient(socket, job)))
 
-
-async def _measure_requests(client: _WindowClient | _FutureClient, channel: Channel, job: Job) -> None:
-    client.listen()
-    await client.run(job.warmup)
-    watch = Stopwatch()
-    sent, answered = await client.run(job.count)
-    channel.tell(sent=sent, received=answered, elapsed_s=watch.elapsed_s, **watch.values())
+async def request_many(channel: Channel, job: Job) -> None:
+    """Measure the throughput of concurrent requests. ``job.pattern`` is "window" or "futures"."""
+    with connected(zmq.DEALER, job) as socket:
+        client = _WindowClient(socket, job) if job.pattern == "window" else _FutureClient(socket, job)
+        await client.run(job.warmup)
+        watch = Stopwatch()
+        sent, answered = await client.run(job.count)
+        channel.tell(sent=sent, received=answered, elapsed_s=watch.elapsed_s, **watch.values())
 
 
 class _WindowClient:
-    """A client that counts replies, and sends a new request for each of them."""
+    """A client that counts replies in a callback, without futures, and sends a new request for each of them."""
 
     def __init__(self, socket: RawSocket, job: Job) -> None:
         self._socket = socket
@@ -413,9 +351,6 @@ class _WindowClient:
         self._answered = 0
         self._wanted = 0
         self._done = asyncio.Event()
-
-    def listen(self) -> None:
-        """Start reading replies on the running event loop."""
         asyncio.get_running_loop().add_reader(self._socket.fileno(), self._on_readable)
 
     async def run(self, count: int) -> tuple[int, int]:
@@ -449,7 +384,7 @@ class _WindowClient:
 
 
 class _FutureClient:
-    """A client that matches each reply to a future by its request id.
+    """A client that matches each reply to a future by its request id, and gives it a deadline, as zmesh does.
 
     One task checks for timed-out requests every second. Wrapping each request in ``asyncio.timeout`` instead would cost
     a third of the throughput. All requests have the same timeout, so the check can stop at the first unexpired one.
@@ -462,9 +397,6 @@ class _FutureClient:
         self._last_id = 0
         self._waiting: dict[bytes, tuple[float, asyncio.Future[bytes]]] = {}
         self._look_scheduled = False
-
-    def listen(self) -> None:
-        """Start reading replies on the running event loop."""
         self._loop = asyncio.get_running_loop()
         self._loop.add_reader(self._socket.fileno(), self._on_readable)
 
@@ -520,8 +452,3 @@ class _FutureClient:
                     future.set_result(answer)
         except zmq.Again:
             return
-
-
-ROLES = roles_of("pyzmq", send_one_way, receive_one_way, receive_on_loop, publish, subscribe, subscribe_on_loop)
-ROLES |= roles_of("pyzmq", echo_blocking, request_blocking, request_pipelined)
-ROLES |= roles_of("pyzmq", echo_add_reader, request_on_loop, request_window, request_futures)

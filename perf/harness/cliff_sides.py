@@ -107,6 +107,22 @@ class Counting:
         return b"%d" % time.process_time_ns()
 
 
+def node(main: Side) -> Role:
+    """Like ``side``, but first install the OpenTelemetry SDK if the setup needs it."""
+
+    def play(channel: Channel, job: Job) -> Any:
+        if job.pattern in (UNSAMPLED, SAMPLED):
+            from opentelemetry import trace
+            from opentelemetry.sdk.trace import TracerProvider, sampling
+
+            sampler = sampling.ALWAYS_ON if job.pattern == SAMPLED else sampling.DEFAULT_OFF
+            trace.set_tracer_provider(TracerProvider(sampler))
+        return side(main)(channel, job)
+
+    return play
+
+
+@node
 async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Run one agent for each kind of handler and subscription."""
     counting, register = Counting(), network.register_agent
@@ -408,6 +424,7 @@ TABLES = {
 # -- the sender --------------------------------------------------------------------------------------------------------
 
 
+@node
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Run the sender process. For each command from ``cliffs.py``, send a burst and report its CPU cost."""
     sender = Sender(network, await network.register_agent(SENDER))
@@ -459,16 +476,3 @@ async def _prepare(sender: Sender, setup: str) -> None:
     elif setup == OVER_TLS:
         async with timed(network, TLS):
             await sender.agent.request(METER, b"0")
-
-
-def _play(main: Side, channel: Channel, job: Job) -> None:
-    if job.pattern in (UNSAMPLED, SAMPLED):
-        from opentelemetry import trace
-        from opentelemetry.sdk.trace import TracerProvider, sampling
-
-        sampler = sampling.ALWAYS_ON if job.pattern == SAMPLED else sampling.DEFAULT_OFF
-        trace.set_tracer_provider(TracerProvider(sampler))
-    side(main)(channel, job)
-
-
-ROLES: dict[str, Role] = {"cliffs.receive": partial(_play, receive), "cliffs.send": partial(_play, send)}

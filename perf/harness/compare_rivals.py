@@ -21,7 +21,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from harness.launcher import TCP, TLS, UNIX, Channel, Job, Role, roles_of, run_on_loop
+from harness.launcher import TCP, TLS, UNIX, Channel, Job, Role
 from harness.servers import free_port, library
 from harness.usage import Stopwatch, latency_values, time_awaits
 
@@ -557,6 +557,7 @@ Side = Callable[[Adapter, Channel, Job], Coroutine[Any, Any, None]]
 def side(main: Side) -> Role:
     """Turn ``main`` into the entry point of a child process. The wrapper passes an open ``Adapter`` to ``main``."""
 
+    @functools.wraps(main)
     async def opened(channel: Channel, job: Job) -> None:
         adapter = ADAPTERS[job.pattern](job)
         await adapter.open()
@@ -565,11 +566,7 @@ def side(main: Side) -> Role:
         finally:
             await adapter.close()
 
-    @functools.wraps(main)
-    def play(channel: Channel, job: Job) -> None:
-        run_on_loop(job.loop, opened(channel, job))
-
-    return play
+    return opened
 
 
 class Count:
@@ -611,17 +608,12 @@ class Count:
         )
 
 
-def announce(adapter: Adapter, channel: Channel, job: Job) -> None:
-    """Report the address that the other process should connect to."""
-    channel.tell(address=adapter.address, server_key=job.server_key)
-
-
 @side
 async def receive(adapter: Adapter, channel: Channel, job: Job) -> None:
     """Count one-way messages."""
     count = Count(channel, job)
     await adapter.listen(count.take)
-    announce(adapter, channel, job)
+    channel.tell(address=adapter.address, server_key=job.server_key)
     await count.report()
 
 
@@ -637,17 +629,12 @@ async def subscribe(adapter: Adapter, channel: Channel, job: Job) -> None:
 @side
 async def publish(adapter: Adapter, channel: Channel, job: Job) -> None:
     """Announce the publisher's address, and send the messages of a fan-out."""
-    announce(adapter, channel, job)
-    await _send(adapter, channel, job)
-
-
-@side
-async def send(adapter: Adapter, channel: Channel, job: Job) -> None:
-    """Send one-way messages as fast as possible."""
+    channel.tell(address=adapter.address, server_key=job.server_key)
     await _send(adapter, channel, job)
 
 
 async def _send(adapter: Adapter, channel: Channel, job: Job) -> None:
+    """Warm up, and then send the measured messages as fast as possible."""
     go = asyncio.ensure_future(channel.wait_async())
     # Repeat the warm-up, because messages that are published before the subscription takes effect are lost.
     while not go.done():
@@ -659,10 +646,13 @@ async def _send(adapter: Adapter, channel: Channel, job: Job) -> None:
     channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
 
 
+send = side(_send)
+
+
 @side
 async def echo(adapter: Adapter, channel: Channel, job: Job) -> None:
     await adapter.echo()
-    announce(adapter, channel, job)
+    channel.tell(address=adapter.address, server_key=job.server_key)
     await channel.wait_async()
 
 
@@ -683,6 +673,3 @@ async def request_many(adapter: Adapter, channel: Channel, job: Job) -> None:
     watch = Stopwatch()
     answered = await adapter.request_all(bytes(job.size), job.count)
     channel.tell(sent=job.count, received=answered, elapsed_s=watch.elapsed_s, **watch.values())
-
-
-ROLES = roles_of("rival", receive, send, publish, subscribe, echo, request_one, request_many)

@@ -24,20 +24,10 @@ import zmq
 from throughput import measure_fan_out, measure_one_way
 
 import zmesh
+from harness import runner
 from harness.compare_page import CASES, IN_FLIGHT, SUBSCRIBERS, SYSTEMS, Case, draw, page, put_into
 from harness.launcher import CURVE, TLS, UNIX, Job, SideFailed
-from harness.runner import (
-    OURS,
-    Contender,
-    Goal,
-    Measured,
-    Results,
-    Row,
-    benchmark_parser,
-    is_selected,
-    loop_names,
-    write_json,
-)
+from harness.runner import OURS, Contender, Goal, Measured, Results, Row, is_selected, loop_names, write_json
 from harness.servers import ServerMissing, binary_of, broker, free_port, install, redis_server, temporary_directory
 
 # -- servers and a certificate for the other systems -------------------------------------------------------------------
@@ -170,9 +160,8 @@ PYZMQ = {
     "one-way": ("receive_one_way", "send_one_way"),
     "fan-out": ("publish", "subscribe"),
     "request-reply": ("echo_blocking", "request_blocking"),
-    "requests": ("echo_add_reader", "request_futures"),
+    "requests": ("echo_add_reader", "request_many"),
 }
-COUNTED = ("echo_add_reader", "request_window")
 MIN_COUNT = 20
 # zmesh and Zenoh pass large messages through shared memory when they use a Unix socket. Their other transports are much
 # slower. To keep those runs short, the message count is divided by ``SLOWER``.
@@ -201,8 +190,11 @@ def _contender(kind: str, key: str, job: Job, transport: str, identity: str) -> 
 
 def _job(case: Case, key: str, count: int, loop: str) -> Job:
     """Return the benchmark parameters that the sender and the receiver share."""
-    pattern = "push-pull" if key.startswith("pyzmq") else key
-    job = Job("", count, case.size, case.warmup, loop=loop, pattern=pattern)
+    job = Job("", count, case.size, case.warmup, loop=loop, pattern=key)
+    if key.startswith("pyzmq") and case.kind != "requests":
+        job = replace(job, pattern="push-pull", loop="")
+    elif key == "pyzmq-counted":
+        job = replace(job, pattern="window")
     if case.kind == "requests":
         return replace(job, in_flight=IN_FLIGHT)
     return replace(job, subscribers=SUBSCRIBERS) if case.kind == "fan-out" else job
@@ -219,9 +211,9 @@ def _measure(kind: str, key: str, job: Job) -> Measured:
 
 def _measure_once(kind: str, key: str, job: Job) -> Measured:
     measure, *roles = KINDS[kind]
-    whose = OURS if key == OURS else "rival"
+    whose = "mesh" if key == OURS else "compare_rivals"
     if key.startswith("pyzmq"):
-        whose, roles = "pyzmq", list(COUNTED if key == "pyzmq-counted" else PYZMQ[kind])
+        whose, roles = "baselines", list(PYZMQ[kind])
     with serving(SYSTEMS[key].package, job) as address:
         first, second = (replace(job, role=f"{whose}.{role}", address=address) for role in roles)
         measured = measure(first, second)
@@ -288,10 +280,8 @@ NO_RIVAL = "none"
 
 
 def parse(argv: list[str], description: str) -> argparse.Namespace:
-    parser = benchmark_parser(description, least_runs=0)
-    parser.add_argument(
-        "--rival", action="append", choices=[*PACKAGES, NO_RIVAL], help="libraries besides pyzmq (default: all)"
-    )
+    parser = runner.benchmark_parser(description, least_runs=0)
+    runner.add_choices(parser, "--rival", [*PACKAGES, NO_RIVAL], "libraries besides pyzmq (default: all)")
     parser.add_argument("--write", type=Path, metavar="FILE", help="put the tables into the page FILE")
     parser.add_argument("--draw", type=Path, metavar="STEM", help="draw the chart to STEM.svg")
     parser.add_argument("--suite", choices=["sizes", "transports"], help="run these cases instead of the comparison")

@@ -10,13 +10,10 @@ zmesh is measured in two arrangements. As *nodes*, the publisher and a decorated
 from __future__ import annotations
 
 import contextlib
-import subprocess
 import tempfile
-import threading
 from pathlib import Path
 
-from harness.launcher import SideFailed
-from harness.programs import Samples, System, first_line, running_node
+from harness.programs import Samples, System, first_line, number_from, running_node
 
 TIMEOUT_S = 300
 IN_FLIGHT = (1, 100)  # how many tasks publish at a time, each of which waits for its event to be stored
@@ -117,10 +114,8 @@ def measure_durable(systems: list[System], value: str, count: int, runs: int, va
     """Add the runs of each case to ``values``. ``systems`` has zmesh, and perhaps NATS. ``value`` defines the event."""
     zmesh, *rivals = systems
     for in_flight in IN_FLIGHT * runs:
-        arguments = str(count), str(in_flight)
         theirs = {
-            rival.name: _rate(rival, value, (NATS_PUBLISHER, NATS_SUBSCRIBER), *arguments, *rival.script[2:])
-            for rival in rivals
+            rival.name: _rate(rival, value, (NATS_PUBLISHER, NATS_SUBSCRIBER), count, in_flight) for rival in rivals
         }
         for arrangement, programs in (("nodes", AS_NODES), ("clients", AS_CLIENTS)):
             with contextlib.ExitStack() as stack:
@@ -130,26 +125,15 @@ def measure_durable(systems: list[System], value: str, count: int, runs: int, va
                 system = zmesh._replace(directory=directory)
                 if programs is AS_CLIENTS:
                     stack.enter_context(running_node(system.start))
-                rates = {zmesh.name: _rate(system, value, programs, *arguments), **theirs}
+                rates = {zmesh.name: _rate(system, value, programs, count, in_flight), **theirs}
             for name, rate in rates.items():
                 values[f"zmesh as {arrangement}, {in_flight} in flight: durable events per second"][name].append(rate)
 
 
-def _rate(system: System, value: str, programs: tuple[str, str], count: str, *arguments: str) -> float:
-    with contextlib.ExitStack() as stack:
-
-        def start(program: str) -> subprocess.Popen[str]:
-            process = stack.enter_context(system.start("-c", value + COMMON + program, count, *arguments))
-            stack.callback(process.kill)
-            return process
-
-        subscriber = start(programs[1])
-        first_line(subscriber)
-        start(programs[0])
-        watchdog = threading.Timer(TIMEOUT_S, subscriber.kill)
-        watchdog.start()
-        stack.callback(watchdog.cancel)
-        seconds = first_line(subscriber)
-    if not seconds:
-        raise SideFailed(f"the subscriber of {system.name} has not handled all {count} durable events")
-    return (int(count) - 1) / float(seconds)
+def _rate(system: System, value: str, programs: tuple[str, str], count: int, in_flight: int) -> float:
+    publisher, subscriber = (system.running(value + COMMON + program, count, in_flight) for program in programs)
+    with subscriber as process:
+        first_line(process)
+        with publisher:
+            failure = f"the subscriber of {system.name} has not handled all {count} durable events"
+            return (count - 1) / number_from(process, TIMEOUT_S, failure)

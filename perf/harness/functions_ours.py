@@ -14,7 +14,7 @@ from numpy.typing import NDArray
 
 import zmesh
 from harness.functions_rivals import ASYNC, MAX_CHARS, TEXT, Summary, calls_per_second, report_rates
-from harness.launcher import START_S, Channel, Job, roles_of
+from harness.launcher import START_S, Channel, Job
 from harness.mesh import announce, config_of, side, timed
 
 # -- the comparison with other systems ---------------------------------------------------------------------------------
@@ -29,7 +29,7 @@ def shorten_plainly(text: str, max_chars: int = 50) -> Summary:
 
 
 @side
-async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+async def zmesh_server(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Serve the ``async def`` or the plain ``def``, as ``job.pattern`` selects."""
     await network.serve(shorten if job.pattern == ASYNC else shorten_plainly, name="shorten")
     announce(network, channel)
@@ -37,7 +37,7 @@ async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None
 
 
 @side
-async def call(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+async def zmesh_client(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Call ``shorten`` by name with the default options, and report the calls per second."""
     await network.registry.wait_for_capability("shorten", timeout_s=START_S)
     remote = network.remote(shorten)
@@ -254,6 +254,3 @@ async def call_map(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> N
     fast_s, slow_s = WORK_S
     best_s = min(max(slow * slow_s, (job.count - slow) * fast_s) for slow in range(job.count + 1))
     channel.tell(took_s=took_s, times_the_best=took_s / best_s)
-
-
-ROLES = roles_of("zmesh", serve, call, serve_costs, call_costs, work, call_map)

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack
 from functools import partial
 from itertools import cycle, islice
 from pathlib import Path
@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from harness.compare_rivals import REQUEST_TIMEOUT_S, client_tls_context, connect_to_nats, import_grpc
-from harness.launcher import Channel, Job, Role, run_on_loop
+from harness.launcher import Channel, Job
 from harness.servers import free_port, library
 
 # These values of ``job.pattern`` select whether the server runs an ``async def`` or a plain ``def``.
@@ -69,6 +69,11 @@ async def report_rates(calls: list[Call], channel: Channel, job: Job) -> None:
         channel.tell(requests_per_second=await calls_per_second(calls, in_flight, job.count))
 
 
+async def _serve_until_ended(address: str, channel: Channel, job: Job) -> None:
+    channel.tell(address=address, server_key=job.server_key)
+    await channel.until_ended()
+
+
 # -- FastAPI on uvicorn with httptools, called by httpx ----------------------------------------------------------------
 
 
@@ -77,9 +82,8 @@ def _models() -> tuple[Any, Any]:
     return create("Arguments", text=(str, ...), max_chars=(int, 50)), create("Summary", text=str, is_cut=bool)
 
 
-@asynccontextmanager
-async def fastapi_server(job: Job) -> AsyncIterator[str]:
-    """Run FastAPI without an access log or optional headers, and yield its port.
+async def fastapi_server(channel: Channel, job: Job) -> None:
+    """Run FastAPI without an access log or optional headers.
 
     The endpoint declares its result type, so that FastAPI lets pydantic serialize the result directly to JSON.
     """
@@ -104,14 +108,13 @@ async def fastapi_server(job: Job) -> AsyncIterator[str]:
     serving = asyncio.create_task(server.serve())
     while not (server.started or serving.done()):  # noqa: ASYNC110  # uvicorn has no event to await.
         await asyncio.sleep(POLL_S)
-    yield str(config.port)
+    await _serve_until_ended(str(config.port), channel, job)
     server.should_exit = True
     await serving
 
 
-@asynccontextmanager
-async def fastapi_client(job: Job) -> AsyncIterator[list[Call]]:
-    """Yield one client per task, because a shared httpx pool scans all its connections on every call."""
+async def fastapi_client(channel: Channel, job: Job) -> None:
+    """Use one client per task, because a shared httpx pool scans all its connections on every call."""
     httpx, trust, url = (
         library("fastapi", "httpx"),
         client_tls_context(job.server_key),
@@ -126,7 +129,8 @@ async def fastapi_client(job: Job) -> AsyncIterator[list[Call]]:
     limits = httpx.Limits(keepalive_expiry=None)
     made = partial(httpx.AsyncClient, verify=trust, timeout=REQUEST_TIMEOUT_S, limits=limits, trust_env=False)
     async with AsyncExitStack() as stack:
-        yield [partial(call, await stack.enter_async_context(made())) for _ in range(max(IN_FLIGHT))]
+        calls: list[Call] = [partial(call, await stack.enter_async_context(made())) for _ in range(max(IN_FLIGHT))]
+        await report_rates(calls, channel, job)
 
 
 # -- a service of nats-py's micro, through a nats-server ---------------------------------------------------------------
@@ -141,8 +145,7 @@ class Arguments(msgspec.Struct):
     max_chars: int = 50
 
 
-@asynccontextmanager
-async def nats_server(job: Job) -> AsyncIterator[str]:
+async def nats_server(channel: Channel, job: Job) -> None:
     read, write = msgspec.msgpack.Decoder(Arguments).decode, msgspec.msgpack.Encoder().encode
 
     async def shorten(request: Any) -> None:
@@ -154,12 +157,11 @@ async def nats_server(job: Job) -> AsyncIterator[str]:
         await service.add_endpoint(name="shorten", handler=shorten)
         # Wait until the server has registered the endpoint.
         await client.flush()
-        yield job.address
+        await _serve_until_ended(job.address, channel, job)
 
 
-@asynccontextmanager
-async def nats_client(job: Job) -> AsyncIterator[list[Call]]:
-    """Yield a single function that calls the service, so that all tasks share one connection."""
+async def nats_client(channel: Channel, job: Job) -> None:
+    """All tasks share one connection."""
     read, write = msgspec.msgpack.Decoder(Summary).decode, msgspec.msgpack.Encoder().encode
     async with await connect_to_nats(job) as client:
 
@@ -167,7 +169,7 @@ async def nats_client(job: Job) -> AsyncIterator[list[Call]]:
             reply = await client.request("shorten", write(Arguments(text, max_chars)), timeout=REQUEST_TIMEOUT_S)
             return read(reply.data)
 
-        yield [call]
+        await report_rates([call], channel, job)
 
 
 # -- gRPC: unary calls with protobuf's messages ------------------------------------------------------------------------
@@ -189,8 +191,7 @@ def _messages() -> tuple[Any, Any]:
     return classes["Arguments"], classes["Summary"]
 
 
-@asynccontextmanager
-async def grpc_server(job: Job) -> AsyncIterator[str]:
+async def grpc_server(channel: Channel, job: Job) -> None:
     """Run ``grpc.aio.server`` for the ``async def``, or ``grpc.server`` with a thread pool for the plain ``def``."""
     grpc, identity, is_async = (
         import_grpc(),
@@ -215,52 +216,25 @@ async def grpc_server(job: Job) -> AsyncIterator[str]:
     address = str(server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(identity, identity)])))
     if is_async:
         await server.start()
-        yield address
+        await _serve_until_ended(address, channel, job)
         await server.stop(None)
     else:
         server.start()
-        yield address
+        await _serve_until_ended(address, channel, job)
         server.stop(None)
 
 
-@asynccontextmanager
-async def grpc_client(job: Job) -> AsyncIterator[list[Call]]:
-    """Yield a single function that calls the server, so that all tasks share one channel and one stub."""
+async def grpc_client(channel: Channel, job: Job) -> None:
+    """All tasks share one gRPC channel and one stub."""
     grpc, identity = import_grpc(), await asyncio.to_thread(Path(job.server_key).read_bytes)
     arguments_class, summary_class = _messages()
-    async with grpc.aio.secure_channel(f"127.0.0.1:{job.address}", grpc.ssl_channel_credentials(identity)) as channel:
-        await channel.channel_ready()
-        stub = channel.unary_unary(
+    async with grpc.aio.secure_channel(f"127.0.0.1:{job.address}", grpc.ssl_channel_credentials(identity)) as link:
+        await link.channel_ready()
+        stub = link.unary_unary(
             "/Texts/Shorten", arguments_class.SerializeToString, summary_class.FromString, _registered_method=True
         )
-        yield [lambda text, max_chars: stub(arguments_class(text=text, max_chars=max_chars), timeout=REQUEST_TIMEOUT_S)]
 
+        def call(text: str, max_chars: int) -> Any:
+            return stub(arguments_class(text=text, max_chars=max_chars), timeout=REQUEST_TIMEOUT_S)
 
-# -- the sides ---------------------------------------------------------------------------------------------------------
-
-
-def _serve(server: Callable[[Job], AbstractAsyncContextManager[str]], channel: Channel, job: Job) -> None:
-    async def main() -> None:
-        async with server(job) as address:
-            channel.tell(address=address, server_key=job.server_key)
-            await channel.until_ended()
-
-    run_on_loop(job.loop, main())
-
-
-def _call(client: Callable[[Job], AbstractAsyncContextManager[list[Call]]], channel: Channel, job: Job) -> None:
-    async def main() -> None:
-        async with client(job) as calls:
-            await report_rates(calls, channel, job)
-
-    run_on_loop(job.loop, main())
-
-
-ROLES: dict[str, Role] = {
-    "fastapi.serve": partial(_serve, fastapi_server),
-    "fastapi.call": partial(_call, fastapi_client),
-    "nats.serve": partial(_serve, nats_server),
-    "nats.call": partial(_call, nats_client),
-    "grpc.serve": partial(_serve, grpc_server),
-    "grpc.call": partial(_call, grpc_client),
-}
+        await report_rates([call], channel, job)

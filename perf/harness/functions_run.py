@@ -12,7 +12,7 @@ from harness.compare_run import NO_RIVAL, made_identity, serving
 from harness.functions_ours import ACTOR_CASES, BY_ID, BY_NAME_TO_FOUR, COSTS, LARGE, MANY, ONE, READ_ONLY, WITH_ARRAY
 from harness.functions_rivals import ASYNC, IN_FLIGHT, PLAIN
 from harness.launcher import RUN_S, TLS, UNIX, Group, Job, Process
-from harness.runner import OURS, Contender, Goal, Results, benchmark_parser, loop_names, rounds
+from harness.runner import OURS, Contender, Goal, Results, add_choices, benchmark_parser, loop_names, rounds
 from harness.servers import install
 
 MAP, MAP_CALLS = "map/24", 24
@@ -46,7 +46,7 @@ def measure_costs(results: Results, case: str, scale: float, loop: str) -> None:
     """Measure each kind of call that ``COSTS[case]`` lists, with one server process and one calling process."""
     in_flight, count, kinds = COSTS[case]
     job = partial(Job, count=max(in_flight, int(count * scale)), pattern=case, loop=loop)
-    with _calling(job("zmesh.serve_costs"), job("zmesh.call_costs", in_flight=in_flight)) as calling:
+    with _calling(job("functions_ours.serve_costs"), job("functions_ours.call_costs", in_flight=in_flight)) as calling:
         for kind in kinds:
             results.add(case, Contender(OURS, f"{kind}, {loop}", dict, loop), calling.ask(RUN_S))
 
@@ -54,7 +54,9 @@ def measure_costs(results: Results, case: str, scale: float, loop: str) -> None:
 def measure_map(results: Results, case: str, scale: float, loop: str) -> None:
     """Measure one call of ``map``. The caller and the two workers each run in their own process."""
     job = partial(Job, count=max(2, int(MAP_CALLS * scale)), loop=loop)
-    with _calling(job("zmesh.work"), job("zmesh.work", number=1), job("zmesh.call_map", number=2)) as calling:
+    with _calling(
+        job("functions_ours.work"), job("functions_ours.work", number=1), job("functions_ours.call_map", number=2)
+    ) as calling:
         results.add(case, Contender(OURS, loop, dict, loop), calling.ask(RUN_S))
 
 
@@ -63,7 +65,8 @@ def measure_rates(results: Results, system: str, job: Job) -> None:
     contender = Contender(system, f"{system},{job.transport},{job.loop}", dict, job.loop, job.transport)
     with ExitStack() as stack:
         job = replace(job, address=stack.enter_context(serving("nats-py", job)) if system == "nats" else "")
-        calling = stack.enter_context(_calling(*(replace(job, role=f"{system}.{role}") for role in ("serve", "call"))))
+        prefix = f"functions_{'ours' if system == OURS else 'rivals'}.{system}"
+        calling = stack.enter_context(_calling(*(replace(job, role=prefix + end) for end in ("_server", "_client"))))
         for in_flight in IN_FLIGHT:
             results.add(f"{job.pattern}/{in_flight}", contender, calling.ask(RUN_S))
         if system == OURS:
@@ -96,7 +99,7 @@ def compare(results: Results, options: argparse.Namespace) -> None:
 def run(argv: list[str], description: str) -> int:
     """Run the selected cases, and return the exit code. ``description`` is the text for ``--help``."""
     parser = benchmark_parser(description)
-    parser.add_argument("--rival", action="append", choices=[*FORMS, NO_RIVAL], help="default: all; may be repeated")
+    add_choices(parser, "--rival", [*FORMS, NO_RIVAL], "default: all")
     options = parser.parse_args(argv)
     results = Results(GOALS, options)
     for case, measure in (dict.fromkeys(COSTS, measure_costs) | {MAP: measure_map}).items():

@@ -10,16 +10,16 @@ from __future__ import annotations
 
 import itertools
 import os
+import tempfile
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from harness.jobs_loads import END_TIMES_VARIABLE, JOBS_BY_LOAD, end_times
-from harness.jobs_nodes import Nodes, order
+from harness.jobs_nodes import Nodes, order, started
 from harness.launcher import CURVE, RUN_S, Group, Job, Process, SideFailed
 from harness.runner import OURS, Measured
 from harness.servers import free_port, redis_server
@@ -93,13 +93,11 @@ def _idle_per_second(scale: float) -> Usage:
 
 
 @contextmanager
-def _measurement() -> Iterator[ExitStack]:
-    """Create the file in which jobs log their end times, and yield an exit stack for the measurement's processes."""
-    with ExitStack() as stack:
-        path = Path(stack.enter_context(TemporaryDirectory(prefix="zmesh-")), "end-times")
-        path.touch()
-        os.environ[END_TIMES_VARIABLE] = str(path)
-        yield stack
+def _end_times_file() -> Iterator[None]:
+    """Create the file in which jobs log their end times."""
+    with tempfile.NamedTemporaryFile(prefix="zmesh-") as file:
+        os.environ[END_TIMES_VARIABLE] = file.name
+        yield
 
 
 def _wait_for_ends(count: int) -> None:
@@ -119,13 +117,11 @@ def _run_jobs(caller: Process, command: str, jobs: int) -> None:
 
 def _start_zmesh(stack: ExitStack, loop: str, workers: int) -> tuple[Process, list[Process]]:
     """Start one Raft voter, the workers, and a node that spawns jobs. Return that node and the workers."""
-    nodes = Nodes(stack, loop, 1, workers + 1, CURVE)
-    for worker in nodes.all[1:-1]:
+    nodes = stack.enter_context(started(loop, 1, workers + 1, CURVE))
+    for worker in nodes.processes[1:-1]:
         for command in ("count_failed_claims", "serve unlimited", "serve one_slot", "serve rate_limited"):
             order(worker, command)
-    for node in nodes.all:
-        stack.callback(node.kill)
-    return nodes.all[-1], nodes.all[1:-1]
+    return nodes.processes[-1], nodes.processes[1:-1]
 
 
 def _start_celery(stack: ExitStack, workers: int) -> Process:
@@ -133,14 +129,14 @@ def _start_celery(stack: ExitStack, workers: int) -> Process:
     port = free_port()
     stack.enter_context(redis_server(port))
     group = stack.enter_context(Group(ends_by_kill=True))
-    job = Job("celery.work_on_loads", workers, address=f"redis://127.0.0.1:{port}")
+    job = Job("jobs_rivals.celery_work_on_loads", workers, address=f"redis://127.0.0.1:{port}")
     for process in [group.launch(job.numbered(number)) for number in range(workers)]:
         process.ask(RUN_S)
-    return group.launch(replace(job, role="celery.spawn_loads"))
+    return group.launch(replace(job, role="jobs_rivals.celery_spawn_loads"))
 
 
 def _costs_by_load(system: str, workers: int, loads: list[str], loop: str, scale: float) -> dict[str, dict[str, float]]:
-    with _measurement() as stack:
+    with _end_times_file(), ExitStack() as stack:
         caller, claimants = (
             _start_zmesh(stack, loop, workers) if system == OURS else (_start_celery(stack, workers), [])
         )
@@ -186,33 +182,29 @@ def measure_copies(loop: str, scale: float) -> Measured:
     and to the worker.
     """
     jobs = max(1, int(LARGE_VALUES * scale))
-    with _measurement() as stack:
-        nodes = Nodes(stack, loop, 3, 2, CURVE)
-        worker, caller = nodes.all[-2:]
+    with _end_times_file(), started(loop, 3, 2, CURVE) as nodes:
+        worker, caller = nodes.processes[-2:]
         order(worker, "serve unlimited")
         before = loopback_bytes()
         _run_jobs(caller, f"queue_tasks unlimited {jobs} 0 {LARGE_VALUE_BYTES}", jobs)
         return {"copies_per_link": (loopback_bytes() - before) / (4 * jobs * LARGE_VALUE_BYTES)}
 
 
-def _start_queue(stack: ExitStack, loop: str, jobs: int) -> tuple[Process, Process]:
-    """Start a mesh with three Raft voters, a queue of short jobs, and two workers that have no Raft replica.
+def _start_queue(nodes: Nodes, jobs: int) -> tuple[Process, Process]:
+    """Queue short jobs, and add two workers that have no Raft replica.
 
     Returns the two workers. The first one also runs the job dispatcher.
     """
-    nodes = Nodes(stack, loop, 3, 1, CURVE)
-    order(nodes.all[-1], f"queue_tasks one_slot {jobs} {POLL_S} 100")
+    nodes.run(f"queue_tasks one_slot {jobs} {POLL_S} 100")
     for _ in range(2):
         order(nodes.add(), "serve one_slot")
         _wait_for_ends(len(end_times()) + 20)
-    for node in nodes.all:
-        stack.callback(node.kill)
-    return nodes.all[-2], nodes.all[-1]
+    return nodes.processes[-2], nodes.processes[-1]
 
 
 def measure_queue_memory(loop: str, scale: float) -> Measured:
-    with _measurement() as stack:
-        dispatcher, worker = _start_queue(stack, loop, max(1000, int(LONG_QUEUE * scale)))
+    with _end_times_file(), started(loop, 3, 1, CURVE) as nodes:
+        dispatcher, worker = _start_queue(nodes, max(1000, int(LONG_QUEUE * scale)))
         return {
             "worker_megabytes": order(worker, "usage")["peak_megabytes"],
             "dispatcher_megabytes": order(dispatcher, "usage")["peak_megabytes"],
@@ -225,8 +217,8 @@ def measure_dispatcher_failover(loop: str, scale: float) -> Measured:
     The interruption is measured as the longest gap between two consecutive job completions. That is not always the
     first gap, because a job that was dispatched before the kill can still finish.
     """
-    with _measurement() as stack:
-        dispatcher, _ = _start_queue(stack, loop, max(1000, int(FAILOVER_QUEUE * scale)))
+    with _end_times_file(), started(loop, 3, 1, CURVE) as nodes:
+        dispatcher, _ = _start_queue(nodes, max(1000, int(FAILOVER_QUEUE * scale)))
         ended = len(end_times())
         dispatcher.kill()
         _wait_for_ends(ended + 20)
@@ -236,17 +228,15 @@ def measure_dispatcher_failover(loop: str, scale: float) -> Measured:
 def measure_stored(loop: str, scale: float) -> Measured:
     """Return the peak memory of a voter while it stores one gigabyte of arguments."""
     jobs = max(1, int(STORED_JOBS_PER_FUNCTION * scale))
-    with _measurement() as stack:
-        nodes = Nodes(stack, loop, 1, 1, CURVE)
+    with _end_times_file(), started(loop, 1, 1, CURVE) as nodes:
         for number in range(STORED_FUNCTIONS):
-            order(nodes.all[-1], f"queue_tasks stored_{number} {jobs} 0 {STORED_JOB_BYTES}")
+            nodes.run(f"queue_tasks stored_{number} {jobs} 0 {STORED_JOB_BYTES}")
         return {"store_megabytes": order(nodes.leader, "usage")["peak_megabytes"]}
 
 
 def measure_output(loop: str, scale: float) -> Measured:
     """Measure how long a job's output (``context.emit``) takes to reach a reader on another node."""
     jobs = max(2, int(EMITTING_JOBS * min(1.0, scale)))
-    with _measurement() as stack:
-        nodes = Nodes(stack, loop, 3, 2, CURVE)
-        order(nodes.all[-2], "serve emits")
-        return order(nodes.all[-1], f"read_output {jobs} {max(2, int(TOKENS_PER_JOB * scale))}")
+    with _end_times_file(), started(loop, 3, 2, CURVE) as nodes:
+        order(nodes.processes[-2], "serve emits")
+        return order(nodes.processes[-1], f"read_output {jobs} {max(2, int(TOKENS_PER_JOB * scale))}")

@@ -2,31 +2,42 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
 from harness.launcher import RUN_S, UNIX, Group, Job, Process
 
 
-class Nodes:
-    """Nodes of one machine, each in its own process. The first ``voters`` of them are Raft voters."""
+class Nodes(Group):
+    """Nodes of one machine, each in its own process."""
 
-    def __init__(self, stack: ExitStack, loop: str, voters: int, others: int, transport: str = UNIX) -> None:
-        self._group = stack.enter_context(Group())
-        self.job = Job("zmesh.node", loop=loop, home=str(self._group.home), transport=transport)
-        self.all = self._group.processes
-        for number in range(voters + others):
-            self.add(is_voter=number < voters)
-        self.leader = self.all[int(order(self.all[-1], f"voters {voters}")["leader"].rpartition("-")[2])]
+    def __init__(self, loop: str, transport: str) -> None:
+        super().__init__(ends_by_kill=True)
+        self.job = Job("jobs_ours.node", loop=loop, transport=transport)
+        self.leader: Process
 
     def add(self, *, is_voter: bool = False) -> Process:
-        node = self._group.start(replace(self.job, number=len(self.all), pattern="voter" if is_voter else ""))
-        self.job = self.job.towards(self._group.peer)
-        return node
+        return self.start(replace(self.job, number=len(self.processes), pattern="voter" if is_voter else ""))
 
-    def cpu_us(self) -> float:
-        return self._group.cpu_s() * 1e6
+    def run(self, *commands: str) -> float:
+        """Run the commands in the last node. Return the CPU time that all nodes used meanwhile, in microseconds."""
+        before_s = self.cpu_s()
+        for words in commands:
+            order(self.processes[-1], words)
+        return (self.cpu_s() - before_s) * 1e6
+
+
+@contextmanager
+def started(loop: str, voters: int, others: int, transport: str = UNIX) -> Iterator[Nodes]:
+    """Start Raft voters and then other nodes, and wait until the Raft group is complete."""
+    with Nodes(loop, transport) as nodes:
+        for number in range(voters + others):
+            nodes.add(is_voter=number < voters)
+        leader = order(nodes.processes[-1], f"voters {voters}")["leader"]
+        nodes.leader = nodes.processes[int(leader.rpartition("-")[2])]
+        yield nodes
 
 
 def order(node: Process, words: str) -> dict[str, Any]:

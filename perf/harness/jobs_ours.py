@@ -12,7 +12,7 @@ from typing import Any
 import zmesh
 from harness import jobs_rivals
 from harness.jobs_loads import SLOW_RATE, record_end, spawn_load
-from harness.launcher import Channel, Job, roles_of
+from harness.launcher import Channel, Job
 from harness.mesh import announce, config_of, side_with
 from harness.usage import latency_values, memory_kib
 from zmesh.functions.jobs.workers.claim_request import ClaimRequest
@@ -248,6 +248,3 @@ def spawn(channel: Channel, job: Job) -> None:
     with zmesh.connect(config_of(job, "spawner")) as mesh:
         remote = mesh.remote(began_ns)
         jobs_rivals.report_rate_and_latency(lambda: remote.spawn().result, channel, job)
-
-
-ROLES = roles_of("zmesh", node, spawn)

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.jobs_loads import SLOW_RATE, record_end, spawn_load
-from harness.launcher import Channel, Job, Role
+from harness.launcher import Channel, Job
 from harness.servers import library
 from harness.usage import latency_values
 
@@ -156,13 +156,3 @@ def celery_spawn_loads(channel: Channel, job: Job) -> None:
         _, load, jobs, workers = command.split()
         asyncio.run(spawn_load(spawn, load, int(jobs), int(workers)))
         channel.tell()
-
-
-ROLES: dict[str, Role] = {
-    "dbos.work": dbos_work,
-    "dbos.spawn": dbos_spawn,
-    "celery.work": celery_work,
-    "celery.spawn": celery_spawn,
-    "celery.work_on_loads": celery_work_on_loads,
-    "celery.spawn_loads": celery_spawn_loads,
-}

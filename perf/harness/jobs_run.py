@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import argparse
-import os
 import signal
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
-from unittest.mock import patch
 
-from harness import jobs_capacity
+from harness import jobs_capacity, runner
 from harness.jobs_loads import JOBS_BY_LOAD
-from harness.jobs_nodes import Nodes, order
+from harness.jobs_nodes import Nodes, order, started
 from harness.jobs_ours import AT_ONCE
 from harness.launcher import RUN_S, Job, Process, SideFailed
-from harness.runner import OURS, Contender, Goal, Measured, Results, benchmark_parser, checkout, loop_names, rounds
+from harness.runner import OURS, Contender, Goal, Measured, Results, loop_names, measure_against, rounds
 from harness.servers import install, postgres_server, redis_server
 
 RATE, START = "rate", "start"
@@ -65,50 +62,27 @@ GOALS = [
 def measure_steps(voters: int, loop: str, scale: float) -> Measured:
     """Measure the CPU time per step, summed over the Raft voters and one worker."""
     count = max(2, int(STEPS * scale))
-    with ExitStack() as stack:
-        nodes = Nodes(stack, loop, voters, 1)
-        for words in ("serve steps", "take_steps 2"):
-            order(nodes.all[-1], words)
-        before = nodes.cpu_us()
-        order(nodes.all[-1], f"take_steps {count}")
-        return {"cpu_us_per_step": (nodes.cpu_us() - before) / (count * AT_ONCE)}
+    with started(loop, voters, 1) as nodes:
+        nodes.run("serve steps", "take_steps 2")
+        return {"cpu_us_per_step": nodes.run(f"take_steps {count}") / (count * AT_ONCE)}
 
 
 def measure_jobs(loop: str, scale: float) -> Measured:
     """Measure the CPU time to queue and run an empty job, summed over one Raft voter and one worker."""
     count = max(2, int(JOBS * scale))
-    with ExitStack() as stack:
-        nodes = Nodes(stack, loop, 1, 1)
-        for words in ("serve nothing", "queue 2", "drain"):
-            order(nodes.all[-1], words)
-        before = nodes.cpu_us()
-        for words in (f"queue {count}", "drain"):
-            order(nodes.all[-1], words)
-        return {"cpu_us_per_job": (nodes.cpu_us() - before) / count}
-
-
-def measure_against(other: Path | None, measure: Callable[[str, float], Measured], loop: str, scale: float) -> Measured:
-    """Add the ratio to the same measurement with the zmesh in ``other``. ``measure`` returns one metric."""
-    ours = measure(loop, scale)
-    if other is None:
-        return ours
-    with patch.dict(os.environ, PYTHONPATH=str(other)):
-        ((metric, theirs),) = measure(loop, scale).items()
-    return {**ours, "times_the_other": ours[metric] / theirs}
+    with started(loop, 1, 1) as nodes:
+        nodes.run("serve nothing", "queue 2", "drain")
+        return {"cpu_us_per_job": nodes.run(f"queue {count}", "drain") / count}
 
 
 def measure_kill(whom: str, loop: str, _scale: float) -> Measured:
-    with ExitStack() as stack:
-        nodes = Nodes(stack, loop, 3, 1)
-        caller, followers = nodes.all[-1], [node for node in nodes.all[:3] if node is not nodes.leader]
+    with started(loop, 3, 1) as nodes:
+        caller, followers = nodes.processes[-1], [node for node in nodes.processes[:3] if node is not nodes.leader]
         doomed = nodes.leader if whom == "leader" else followers[0]
-        for node, words in (
-            (doomed, "serve victim"),
-            (caller, "begin_victim"),
-            (followers[1], "serve victim"),
-            (caller, "has_workers 2"),
-        ):
-            order(node, words)
+        order(doomed, "serve victim")
+        order(caller, "begin_victim")
+        order(followers[1], "serve victim")
+        order(caller, "has_workers 2")
         killed_ns = time.monotonic_ns()
         doomed.kill()
         return {"took_s": (order(caller, "end_victim")["at_ns"] - killed_ns) / 1e9}
@@ -122,24 +96,24 @@ def measure_crowd(loop: str, scale: float) -> Measured:
     queued, few = max(4, int(QUEUED * scale)), max(2, int(FEW * min(1.0, 10 * scale)))
 
     def cost_us(nodes: Nodes, count: int, rounds: int) -> tuple[float, list[float]]:
-        worker, caller = nodes.all[-2:]
-        before, megabytes = nodes.cpu_us(), []
+        worker, caller = nodes.processes[-2:]
+        before_s = nodes.cpu_s()
+        megabytes = []
         for _ in range(rounds):
             order(caller, f"queue {count}")
             order(worker, "serve nothing")
             order(caller, "drain")
             megabytes = [order(node, "usage")["megabytes"] for node in (nodes.leader, worker)]
             order(worker, "rest")
-        return (nodes.cpu_us() - before) / (count * rounds), megabytes
+        return (nodes.cpu_s() - before_s) * 1e6 / (count * rounds), megabytes
 
-    with ExitStack() as stack:
-        nodes = Nodes(stack, loop, 3, 2)
-        holders = [nodes.leader, *nodes.all[-2:]]
+    with started(loop, 3, 2) as nodes:
+        holders = [nodes.leader, *nodes.processes[-2:]]
         for number, node in enumerate(holders):
             order(node, f"hold held-{number}")
         among_few_us, _ = cost_us(nodes, few, max(1, queued // few // 5))
-        order(nodes.all[-2], "serve waits")
-        order(nodes.all[-1], f"ask {max(1, int(WAITING * scale))}")
+        order(nodes.processes[-2], "serve waits")
+        order(nodes.processes[-1], f"ask {max(1, int(WAITING * scale))}")
         among_many_us, (store, worker) = cost_us(nodes, queued, 1)
         return {
             "cpu_us_per_job": among_many_us,
@@ -162,17 +136,14 @@ def measure_tenfold(what: str, loop: str, scale: float) -> Measured:
         name = "steps" if what == "steps" else "gathers"
         return [f"serve {name}", f"run_one {name} {count}", "rest"]
 
+    def peak_megabytes(nodes: Nodes) -> float:
+        return float(sum(order(node, "usage")["peak_megabytes"] for node in nodes.processes))
+
     def cost(count: int) -> tuple[float, float]:
-        with ExitStack() as stack:
-            nodes = Nodes(stack, loop, 1, 1)
-            usages = []
-            # The first, small run is a warm-up.
-            for size in (2, count):
-                for words in orders(size):
-                    order(nodes.all[-1], words)
-                usages.append((nodes.cpu_us(), sum(order(node, "usage")["peak_megabytes"] for node in nodes.all)))
-        (cpu_before, peak_before), (cpu_us, peak) = usages
-        return (cpu_us - cpu_before) / count, peak - peak_before
+        with started(loop, 1, 1) as nodes:
+            nodes.run(*orders(2))  # warm-up
+            peak_before = peak_megabytes(nodes)
+            return nodes.run(*orders(count)) / count, peak_megabytes(nodes) - peak_before
 
     usual = max(2, int((JOBS if what == "jobs" else USUAL_STEPS) * scale))
     usual_us, usual_megabytes = cost(usual)
@@ -190,20 +161,14 @@ def measure_delayed(loop: str, scale: float) -> Measured:
     due = max(2, int(DUE * scale))
 
     def cost(delayed: int) -> tuple[float, float]:
-        with ExitStack() as stack:
-            nodes = Nodes(stack, loop, 1, 1)
-            worker = nodes.all[-1]
-            order(worker, "serve nothing")
-            order(worker, f"queue_delayed {max(1, int(delayed * scale))} 86400")
-            before_us = nodes.cpu_us()
-            order(worker, f"queue_delayed {due} 1")
-            order(worker, "drain")
-            per_job_us = (nodes.cpu_us() - before_us) / due
+        with started(loop, 1, 1) as nodes:
+            nodes.run("serve nothing", f"queue_delayed {max(1, int(delayed * scale))} 86400")
+            per_job_us = nodes.run(f"queue_delayed {due} 1", "drain") / due
             # Let any running Raft snapshot finish.
             time.sleep(IDLE_S * scale)
-            before_us = nodes.cpu_us()
+            before_s = nodes.cpu_s()
             time.sleep(IDLE_S * scale)
-            return per_job_us, (nodes.cpu_us() - before_us) / (IDLE_S * scale)
+            return per_job_us, (nodes.cpu_s() - before_s) * 1e6 / (IDLE_S * scale)
 
     few_us, few_idle_us = cost(FEW)
     many_us, many_idle_us = cost(DELAYED)
@@ -221,12 +186,8 @@ def measure_keys(loop: str, scale: float) -> Measured:
     """
 
     def cost_us(keys: int, rounds: int) -> float:
-        with ExitStack() as stack:
-            nodes = Nodes(stack, loop, 1, 1)
-            before_us = nodes.cpu_us()
-            for words in [f"queue_keyed {keys}", "serve keyed", "drain", "rest"] * rounds:
-                order(nodes.all[-1], words)
-            return (nodes.cpu_us() - before_us) / (2 * keys * rounds)
+        with started(loop, 1, 1) as nodes:
+            return nodes.run(*[f"queue_keyed {keys}", "serve keyed", "drain", "rest"] * rounds) / (2 * keys * rounds)
 
     few_us = cost_us(max(1, int(FEW * scale)), KEYS // FEW)
     many_us = cost_us(max(1, int(KEYS * scale)), 1)
@@ -238,17 +199,18 @@ def measure_system(system: str, variant: str, loop: str, scale: float) -> tuple[
     count, starts = int(JOBS * scale), max(3, int(STARTS * scale))
     with ExitStack() as stack:
         if system == OURS:
-            nodes = Nodes(stack, loop, int(variant), 1)
-            order(nodes.all[-1], "serve began_ns")
-            job = nodes.job
+            nodes = stack.enter_context(started(loop, int(variant), 1))
+            nodes.run("serve began_ns")
+            job = replace(nodes.job, role="jobs_ours.spawn", home=str(nodes.home)).towards(nodes.peer)
         else:
             address = stack.enter_context(postgres_server() if system == "dbos" else redis_server(0))
-            job = Job(f"{system}.work", pattern=variant, address=address)
+            job = Job(f"jobs_rivals.{system}_work", pattern=variant, address=address)
             worker = stack.enter_context(Process(job))
             worker.ask()
             if system == "celery":
                 stack.callback(_end_with_children, worker)
-        spawner = stack.enter_context(Process(replace(job, role=f"{system}.spawn", count=count, warmup=starts)))
+            job = replace(job, role=f"jobs_rivals.{system}_spawn")
+        spawner = stack.enter_context(Process(replace(job, count=count, warmup=starts)))
         return spawner.ask(RUN_S), spawner.ask(RUN_S)
 
 
@@ -296,17 +258,17 @@ def compare_workers(results: Results, options: argparse.Namespace, loop: str) ->
 
 def run(argv: list[str], description: str) -> int:
     """Run the selected cases, and return the exit code. ``description`` is the text for ``--help``."""
-    parser = benchmark_parser(description)
-    parser.add_argument("--rival", action="append", choices=[*RIVALS, "none"], help="default: all; may be repeated")
-    parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="compare steps and jobs with it")
+    parser = runner.benchmark_parser(description)
+    runner.add_choices(parser, "--rival", [*RIVALS, "none"], "default: all")
+    parser.add_argument("--against", type=runner.checkout, metavar="DIRECTORY", help="compare steps and jobs with it")
     options = parser.parse_args(argv)
     results, loop = Results(GOALS, options), loop_names(options.loop)[0]
     compare(results, options, loop)
     compare_workers(results, options, loop)
     cases: dict[str, Callable[[str, float], Measured]] = {
-        "step/1": partial(measure_against, options.against, partial(measure_steps, 1)),
-        "step/3": partial(measure_against, options.against, partial(measure_steps, 3)),
-        "job/1": partial(measure_against, options.against, measure_jobs),
+        "step/1": partial(measure_against, options.against, "cpu_us_per_step", measure_steps, 1),
+        "step/3": partial(measure_against, options.against, "cpu_us_per_step", measure_steps, 3),
+        "job/1": partial(measure_against, options.against, "cpu_us_per_job", measure_jobs),
         "killed/worker": partial(measure_kill, "worker"),
         "killed/leader": partial(measure_kill, "leader"),
         "killed/dispatcher": jobs_capacity.measure_dispatcher_failover,

@@ -1,7 +1,8 @@
 """Starts and controls the child processes of the benchmarks, and of the crash tests in ``tests/crashes``.
 
 - A *side* is a child process of a run, such as the sender or the receiver. A ``Group`` holds all sides of a run.
-- A *role* is the function that a side executes, and a ``Job`` holds its parameters. ``mesh.side`` gives a role a node.
+- A *role* is the function or coroutine function that a side executes, and a ``Job`` holds its name and parameters.
+  ``mesh.side`` gives a role a node.
 
 The script starts each side by running itself with the hidden option ``--role JOB``, or by forking (see ``forking``).
 The script controls the sides over pipes, so the network carries only the measured messages. All local processes share
@@ -25,7 +26,7 @@ import sys
 import time
 import traceback
 import weakref
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -61,6 +62,7 @@ class SideFailed(Exception):
 class Job:
     """The parameters of one child process of one run. This class is unrelated to ``zmesh.Job``."""
 
+    # This is "NAME" for a function of the script, "MODULE.NAME" for one of ``harness``, or else a full dotted name.
     role: str
     count: int = 0  # messages or requests that are measured
     # This is the payload size in bytes. Warm-up messages are one byte shorter, so that receivers can recognize them.
@@ -162,23 +164,21 @@ class Channel:
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
 
 
-Role = Callable[[Channel, Job], None]
+Role = Callable[[Channel, Job], Coroutine[Any, Any, None] | None]
 
 
-def roles_of(prefix: str, *roles: Role) -> dict[str, Role]:
-    """Name each role ``PREFIX.FUNCTION``."""
-    return {f"{prefix}.{role.__name__}": role for role in roles}
+def play_role(channel: Channel, job: Job) -> None:
+    """Run the function that ``job.role`` names. A coroutine function runs on the event loop ``job.loop``.
 
-
-def play_role(job_json: str, roles: Mapping[str, Role], otherwise: str) -> None:
-    """Run a child process's function from ``roles``.
-
-    Other roles come from ``ROLES`` of the module ``otherwise``, which is imported only for them. That keeps zmesh out
-    of the rivals' processes, where its many objects would slow down the start and the garbage collection.
+    Its module is imported only now. That keeps zmesh out of the rivals' processes, where its many objects would slow
+    down the start and the garbage collection.
     """
-    job = Job(**json.loads(job_json))
-    role = roles.get(job.role) or importlib.import_module(otherwise).ROLES[job.role]
-    role(Channel(), job)
+    module, _, name = job.role.rpartition(".")
+    role = getattr(
+        importlib.import_module(f"harness.{module}" if module.isidentifier() else module or "__main__"), name
+    )
+    if coroutine := role(channel, job):
+        run_on_loop(job.loop, coroutine)
 
 
 async def done_or_stalled(done: asyncio.Event, progress: Callable[[], int]) -> None:
@@ -272,20 +272,20 @@ def _play_forked(role: Role, job: Job, child_input: int, child_output: int) -> N
         os._exit(1)
 
 
-_forked_roles: dict[str, Role] = {}
+_forked_roles: list[Role] = []  # empty outside ``forking``
 _script_ends: weakref.WeakSet[io.FileIO] = weakref.WeakSet()
 
 
 @contextlib.contextmanager
-def forking(roles: Mapping[str, Role], modules: Iterable[str] = ()) -> Iterator[None]:
-    """Within the ``with`` block, start the child processes for ``roles`` by forking.
+def forking(*modules: str, role: Role = play_role) -> Iterator[None]:
+    """Within the ``with`` block, start child processes by forking. They run ``role``.
 
     Forking is much faster than starting a new interpreter. ``modules`` are imported first, so children inherit them.
     """
     for module in modules:
         with contextlib.suppress(ImportError):
             importlib.import_module(module)
-    _forked_roles.update(roles)
+    _forked_roles.append(role)
     # Without this, garbage collection in a forked child would write to the shared memory pages, and so copy them.
     gc.freeze()
     try:
@@ -304,8 +304,8 @@ class Process:
         self.inside = inside
         self._buffer = b""
         self._child: subprocess.Popen[bytes] | _ForkedSide
-        if job.role in _forked_roles:
-            self._child = _ForkedSide(_forked_roles[job.role], job)
+        if _forked_roles:
+            self._child = _ForkedSide(_forked_roles[-1], job)
         else:
             command = [*inside, sys.executable, sys.argv[0], ROLE_FLAG, json.dumps(asdict(job))]
             self._child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)

@@ -21,20 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import zmesh
-from harness.launcher import (
-    BATCH_REQUESTS,
-    CURVE,
-    STALL_S,
-    START_S,
-    TLS,
-    UNIX,
-    Channel,
-    Job,
-    Role,
-    done_or_stalled,
-    roles_of,
-    run_on_loop,
-)
+from harness.launcher import BATCH_REQUESTS, CURVE, STALL_S, START_S, TLS, UNIX, Channel, Job, Role, done_or_stalled
 from harness.usage import Stopwatch, latency_values
 
 # These are agent ids. One benchmark process listens for connections, and its agent has the id ``LISTENING``. The other
@@ -74,15 +61,12 @@ def side_with(configure: Callable[[Job], zmesh.NetworkConfig]) -> Callable[[Side
     """Return a decorator that makes a role of a coroutine function. The role starts a node, and passes it on."""
 
     def decorate(main: Side) -> Role:
+        @functools.wraps(main)
         async def joined(channel: Channel, job: Job) -> None:
             async with zmesh.AgentNetwork(configure(job)) as network:
                 await main(network, channel, job)
 
-        @functools.wraps(main)
-        def play(channel: Channel, job: Job) -> None:
-            run_on_loop(job.loop, joined(channel, job))
-
-        return play
+        return joined
 
     return decorate
 
@@ -280,7 +264,8 @@ async def send_all(
     network: zmesh.AgentNetwork, agent: zmesh.Agent, to: int | zmesh.Capability, channel: Channel, job: Job
 ) -> None:
     """Warm up, wait for the parent process's start signal, and then send the measured messages."""
-    await _send_until_delivered(agent, to, bytes(job.size - 1), job.warmup)
+    receipts = [await agent.send(to, bytes(job.size - 1)) for _ in range(max(1, job.warmup))]
+    await receipts[-1].delivered(timeout_s=STALL_S)
     await channel.wait_async()
     async with timed(network, job.transport) as watch:
         payload = bytes(job.size)
@@ -294,13 +279,6 @@ async def send_all(
         await last.delivered(timeout_s=STALL_S)
         await channel.wait_async()
     channel.tell(sent=sent, first_ns=watch.started_ns, **watch.values())
-
-
-async def _send_until_delivered(agent: zmesh.Agent, to: int | zmesh.Capability, payload: bytes, count: int) -> None:
-    for _ in range(count - 1):
-        await agent.send(to, payload)
-    last = await agent.send(to, payload)
-    await last.delivered(timeout_s=STALL_S)
 
 
 @side
@@ -395,6 +373,3 @@ async def _request_all(agent: zmesh.Agent, job: Job, count: int) -> tuple[int, i
 
     await asyncio.gather(*map(request_some, job.shares(count)))
     return sent, sent - lost
-
-
-ROLES = roles_of("zmesh", receive, send, publish, subscribe, echo, request_one, request_many)

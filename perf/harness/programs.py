@@ -37,7 +37,7 @@ class System(NamedTuple):
     name: str
     directory: Path
     packages: tuple[Path, ...]
-    script: tuple[str, ...]
+    arguments: tuple[str, ...] = ()  # Every program gets these last, such as the address of the server.
 
     def start(self, *arguments: str) -> subprocess.Popen[str]:
         variables = {
@@ -48,10 +48,31 @@ class System(NamedTuple):
         }
         return start_python(self.directory, variables, "-S", *arguments)
 
+    @contextmanager
+    def running(self, program: str, *arguments: object) -> Iterator[subprocess.Popen[str]]:
+        """Run Python source code, and kill its process when the ``with`` block ends."""
+        with self.start("-c", program, *map(str, arguments), *self.arguments) as process:
+            try:
+                yield process
+            finally:
+                process.kill()
+
 
 def first_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
     return process.stdout.readline()
+
+
+def number_from(process: subprocess.Popen[str], timeout_s: float, failure: str) -> float:
+    """Return the number that a program prints next. Raises ``SideFailed`` if it exits or times out without one."""
+    watchdog = threading.Timer(timeout_s, process.kill)
+    watchdog.start()
+    try:
+        return float(first_line(process))
+    except ValueError:
+        raise SideFailed(failure) from None
+    finally:
+        watchdog.cancel()
 
 
 @contextmanager

@@ -259,7 +259,7 @@ def mesh(nodes: int, preset: str, *, alone: int = 0) -> Iterator[RealMesh]:
         each = math.ceil(shared / PROCESSES)
         parts = [made[at : min(at + each, shared)] for at in range(0, shared, each)]
         parts += [[identity] for identity in made[shared:]]
-        with forking({"host": partial(host, parts, preset)}):
+        with forking(role=partial(host, parts, preset)):
             for number, part in enumerate(parts):
                 group.launch(Job("host", len(part), number=number))
             yield RealMesh(group, nodes)

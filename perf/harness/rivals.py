@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
 
-from harness.launcher import RUN_S, START_S, Channel, Group, Job, roles_of
+from harness.launcher import RUN_S, START_S, Channel, Group, Job
 from harness.runner import Measured
 from harness.servers import (
     JETSTREAM,
@@ -187,7 +187,7 @@ def measure_rival(name: str, job: Job) -> Measured:
             port = stack.enter_context(broker("nats", JETSTREAM))
         else:
             port, _ = stack.enter_context(etcd_cluster(1))
-        report = group.launch(replace(job, role=f"rival.{name}", address=str(port))).ask(RUN_S)
+        report = group.launch(replace(job, role=f"rivals.{name}", address=str(port))).ask(RUN_S)
     return {
         "messages_per_second": float(report["received"]) / float(report["elapsed_s"]),
         "lost": job.count // job.subscribers * job.subscribers - float(report["received"]),
@@ -298,6 +298,3 @@ def etcd_one(channel: Channel, job: Job) -> None:
         put(job.warmup)
         watch = Stopwatch()
         channel.tell(**latency_values(time_calls(partial(put, 1), job.count)), **watch.values())
-
-
-ROLES = roles_of("rival", redis, nats, etcd, etcd_one)

@@ -20,22 +20,23 @@ import signal
 import statistics
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
-from harness.launcher import ENCRYPTED, ROLE_FLAG, Role, SideFailed, play_role
+from harness.launcher import ENCRYPTED, ROLE_FLAG, Channel, Job, SideFailed, play_role
 from harness.servers import ServerMissing
 
 
-def run_script(main: Callable[[list[str]], int], roles: Mapping[str, Role] = {}, otherwise: str = "") -> NoReturn:
-    """Run a script's ``main`` and exit. In a child process, run its role instead (see ``play_role``).
+def run_script(main: Callable[[list[str]], int]) -> NoReturn:
+    """Run a script's ``main`` and exit. In a child process, run its role instead.
 
     If a child process fails, the script exits with a one-line error instead of a traceback.
     """
     try:
         if sys.argv[1:2] == [ROLE_FLAG]:
-            play_role(sys.argv[2], roles, otherwise)
+            play_role(Channel(), Job(**json.loads(sys.argv[2])))
             sys.exit()
         sys.exit(main(sys.argv[1:]))
     except SideFailed as error:
@@ -129,6 +130,15 @@ class Contender:
         """
         is_alike = (self.transport in ENCRYPTED) == (ours.transport in ENCRYPTED)
         return self.system != OURS and self.loop in ("", ours.loop) and is_alike
+
+
+def paired(
+    measure: Callable[[Job, Job], Measured], variant: str, job: Job, *roles: str, is_detail: bool = False
+) -> Contender:
+    """Return a contender for zmesh or pyzmq. Its two processes have these roles, and share the rest of ``job``."""
+    system = "pyzmq" if roles[0].startswith("baselines.") else OURS
+    sides = (replace(job, role=role) for role in roles)
+    return Contender(system, variant, partial(measure, *sides), job.loop, job.transport, is_detail)
 
 
 @dataclass(frozen=True, slots=True)
@@ -296,12 +306,23 @@ def benchmark_parser(description: str, least_runs: int = 1, runs: int = 3) -> ar
     parser.add_argument(
         "--runs", "--rounds", type=at_least(least_runs), default=runs, help=f"runs per result (default: {runs})"
     )
-    parser.add_argument(
-        "--scale", type=above_zero, default=1.0, help="length of a run: 0.1 is ten times shorter (default: 1)"
-    )
+    add_number(parser, "--scale", 1.0, "length of a run: 0.1 is ten times shorter")
     parser.add_argument("--loop", choices=["uvloop", "asyncio", "both"], help="default: uvloop where installed")
     add_json_option(parser)
     return parser
+
+
+def add_number(parser: argparse.ArgumentParser, flag: str, default: float, purpose: str, least: int = 1) -> None:
+    """Add an option for an integer of at least ``least``, or for a positive number if ``default`` is a float."""
+    parse = above_zero if isinstance(default, float) else at_least(least)
+    parser.add_argument(flag, type=parse, default=default, help=f"{purpose} (default: {default:,})")
+
+
+def add_choices(parser: argparse.ArgumentParser, flags: str, choices: Iterable[str], purpose: str) -> None:
+    """Add an option that may be repeated. ``flags`` are its names, separated by spaces."""
+    parser.add_argument(
+        *flags.split(), action="append", default=[], choices=list(choices), help=f"{purpose}; may be repeated"
+    )
 
 
 def add_json_option(parser: argparse.ArgumentParser) -> None:
@@ -319,6 +340,17 @@ def rounds(contenders: Sequence[T], runs: int) -> Iterator[list[T]]:
     for number in range(runs):
         first = number % len(contenders)
         yield [*contenders[first:], *contenders[:first]]
+
+
+def measure_against(other: Path | None, metric: str, measure: Callable[..., Measured], *arguments: object) -> Measured:
+    """Call ``measure``. With another checkout, add ``times_the_other``: the ratio of ``metric`` to that checkout's."""
+    ours = measure(*arguments)
+    if other is None:
+        return ours
+    from unittest.mock import patch  # Child processes, whose memory is measured, must not import this.
+
+    with patch.dict(os.environ, PYTHONPATH=str(other)):
+        return {**ours, "times_the_other": ours[metric] / measure(*arguments)[metric]}
 
 
 def seeded(measure: Callable[[int], Measured]) -> Callable[[], Measured]:

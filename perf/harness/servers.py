@@ -201,11 +201,10 @@ def running(
     """Run a server in ``home`` until the block ends, and yield its process id. ``options`` are those of ``Popen``."""
     binary = Path(command[0])
     log = home / f"{binary.name}.log"
-    environment = os.environ | {"LD_LIBRARY_PATH": str(binary.parents[1] / "lib/x86_64-linux-gnu")}
+    if binary.is_relative_to(SERVERS):
+        options["env"] = os.environ | {"LD_LIBRARY_PATH": str(binary.parents[1] / "lib/x86_64-linux-gnu")}
     with log.open("ab") as output:
-        server = subprocess.Popen(
-            list(map(str, command)), stdout=output, stderr=output, cwd=home, env=environment, **options
-        )
+        server = subprocess.Popen(list(map(str, command)), stdout=output, stderr=output, cwd=home, **options)
     try:
         deadline = time.monotonic() + READY_S
         while not is_ready():

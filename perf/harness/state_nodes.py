@@ -17,7 +17,7 @@ from contextlib import aclosing
 from itertools import pairwise
 
 import zmesh
-from harness.launcher import START_S, Channel, Group, Job, Process, Role, roles_of
+from harness.launcher import START_S, Channel, Group, Job, Process, Role
 from harness.mesh import Side, config_of, side_with, timed
 from harness.usage import Stopwatch, latency_values, memory_kib, time_awaits
 from zmesh.state.strong.replica import RaftReplica
@@ -134,51 +134,52 @@ def writing(network: zmesh.AgentNetwork, job: Job) -> Operation:
     return lambda: value.put(data)
 
 
-async def _takes_part(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> bool:
-    """Tell the parent process whether this node runs the clients. Wait for the start signal, and return that flag."""
-    is_asking = await hosts_clients(network, job)
-    channel.tell(hosts_clients=is_asking)
-    await channel.wait_async()
-    return is_asking
+def measuring(main: Side) -> Role:
+    """Make a role that runs ``main`` only on the clients' node, after the script's start signal."""
+
+    @node
+    async def take_part(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+        is_asking = await hosts_clients(network, job)
+        channel.tell(hosts_clients=is_asking)
+        await channel.wait_async()
+        if is_asking:
+            await main(network, channel, job)
+            await channel.wait_async()
+
+    return take_part
 
 
-@node
+@measuring
 async def write(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Measure concurrent writes."""
-    if await _takes_part(network, channel, job):
-        put = writing(network, job)
-        await run_concurrently(put, job, job.warmup)
-        async with timed(network, job.transport) as watch:
-            done, elapsed_s = await run_concurrently(put, job, job.count)
-        channel.tell(done=done, elapsed_s=elapsed_s, **watch.values())
-        await channel.wait_async()
+    put = writing(network, job)
+    await run_concurrently(put, job, job.warmup)
+    async with timed(network, job.transport) as watch:
+        done, elapsed_s = await run_concurrently(put, job, job.count)
+    channel.tell(done=done, elapsed_s=elapsed_s, **watch.values())
 
 
-@node
+@measuring
 async def read(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Measure concurrent reads. For comparison, first measure writes, with a fifth as many operations."""
-    if await _takes_part(network, channel, job):
-        put, value = writing(network, job), network.state.strong(KEY)
-        await run_concurrently(put, job, job.warmup)
-        written, writing_s = await run_concurrently(put, job, max(job.in_flight, job.count // 5))
-        await run_concurrently(value.get, job, job.warmup)
-        async with timed(network, job.transport) as watch:
-            done, elapsed_s = await run_concurrently(value.get, job, job.count)
-        writes_per_second = written / writing_s
-        channel.tell(done=done, elapsed_s=elapsed_s, writes_per_second=writes_per_second, **watch.values())
-        await channel.wait_async()
+    put, value = writing(network, job), network.state.strong(KEY)
+    await run_concurrently(put, job, job.warmup)
+    written, writing_s = await run_concurrently(put, job, max(job.in_flight, job.count // 5))
+    await run_concurrently(value.get, job, job.warmup)
+    async with timed(network, job.transport) as watch:
+        done, elapsed_s = await run_concurrently(value.get, job, job.count)
+    writes_per_second = written / writing_s
+    channel.tell(done=done, elapsed_s=elapsed_s, writes_per_second=writes_per_second, **watch.values())
 
 
-@node
+@measuring
 async def write_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Measure the latency of one write at a time."""
-    if await _takes_part(network, channel, job):
-        put = writing(network, job)
-        await run_concurrently(put, job, job.warmup)
-        async with timed(network, job.transport):
-            samples_ns = await time_awaits(put, job.count)
-        channel.tell(**latency_values(samples_ns))
-        await channel.wait_async()
+    put = writing(network, job)
+    await run_concurrently(put, job, job.warmup)
+    async with timed(network, job.transport):
+        samples_ns = await time_awaits(put, job.count)
+    channel.tell(**latency_values(samples_ns))
 
 
 # -- leader failover ---------------------------------------------------------------------------------------------------
@@ -374,7 +375,3 @@ async def _fill_strong(network: zmesh.AgentNetwork, job: Job, first: int, end: i
 def _resident_bytes() -> int:
     gc.collect()
     return memory_kib(os.getpid(), "VmRSS") * 1024
-
-
-ROLES = roles_of("state", write, read, write_one, report_leadership, write_continuously)
-ROLES |= roles_of("state", count, spread, write_apart, be_apart, fill)

@@ -28,14 +28,13 @@ from harness.launcher import (
     Channel,
     Job,
     Process,
-    Role,
     SideFailed,
     run_on_loop,
     runner_for,
 )
 from harness.runner import OURS, Contender, Measured, loop_names
 from harness.summary import Summary, Table, Workload, size_label
-from harness.usage import latency_values
+from harness.usage import latency_values, throughput_values
 
 SINK = "perf.sink"
 ECHO = "perf.echo"
@@ -124,7 +123,7 @@ async def _serve(loop: str) -> None:
 
     async def run_subscribers(message: zmesh.AgentMessage) -> AsyncIterator[bytes]:
         """Start subscriber processes, yield their agent ids, and stop them when the requester leaves."""
-        job = Job("peer.subscribe", loop=loop, address=network.info().addresses[0])
+        job = Job("two_machines.subscribe", loop=loop, address=network.info().addresses[0])
         stack = ExitStack()
         try:
             processes = [stack.enter_context(Process(job)) for _ in range(min(int(message.payload), MAX_SUBSCRIBERS))]
@@ -144,7 +143,7 @@ async def _serve(loop: str) -> None:
         await asyncio.Event().wait()
 
 
-def subscribe(channel: Channel, job: Job) -> None:
+async def subscribe(channel: Channel, job: Job) -> None:
     """Run a subscriber that counts published messages.
 
     To read the count, the publisher publishes a unique marker, and then sends the same marker as a request. The reply
@@ -163,23 +162,17 @@ def subscribe(channel: Channel, job: Job) -> None:
             counts[message.payload] = b"%d" % received
         return None
 
-    async def serve() -> None:
-        # Use the same ``ZMESH_*`` settings as the ``--serve`` process, but with another node name and free ports.
-        listen = zmesh.NetworkConfig().listen
-        any_port = listen and f"{listen.rpartition(':')[0]}:0"
-        config = zmesh.NetworkConfig(node_id=None, listen=any_port, bootstrap=(job.address,))
-        async with zmesh.AgentNetwork(config) as network:
-            agent = await network.register_agent(handler=count)
-            await agent.join_group(FAN_OUT)
-            channel.tell(agent_id=agent.agent_id)
-            await channel.until_ended()
-
     # Ignore Ctrl-C. The ``--serve`` process receives it too, and stops this subscriber.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    run_on_loop(job.loop, serve())
-
-
-ROLES: dict[str, Role] = {"peer.subscribe": subscribe}
+    # Use the same ``ZMESH_*`` settings as the ``--serve`` process, but with another node name and free ports.
+    listen = zmesh.NetworkConfig().listen
+    any_port = listen and f"{listen.rpartition(':')[0]}:0"
+    config = zmesh.NetworkConfig(node_id=None, listen=any_port, bootstrap=(job.address,))
+    async with zmesh.AgentNetwork(config) as network:
+        agent = await network.register_agent(handler=count)
+        await agent.join_group(FAN_OUT)
+        channel.tell(agent_id=agent.agent_id)
+        await channel.until_ended()
 
 
 def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str, subscribers: int) -> int:
@@ -292,7 +285,7 @@ async def one_way(target: Target, payload: bytes, duration_s: float) -> Measured
             await agent.send(sink, payload)
         sent += burst
     answer = await agent.request(sink, timeout_s=RUN_S)
-    return _throughput(sent, int(answer.payload), payload, time.monotonic() - started)
+    return throughput_values(sent, int(answer.payload), len(payload), time.monotonic() - started)
 
 
 async def fan_out(target: Target, payload: bytes, duration_s: float) -> Measured:
@@ -307,7 +300,7 @@ async def fan_out(target: Target, payload: bytes, duration_s: float) -> Measured
             await agent.publish(FAN_OUT, payload)
         sent += burst
     received = await _deliveries(target) - before
-    return _throughput(sent * len(target.subscribers), received, payload, time.monotonic() - started)
+    return throughput_values(sent * len(target.subscribers), received, len(payload), time.monotonic() - started)
 
 
 async def _deliveries(target: Target) -> int:
@@ -321,15 +314,6 @@ async def _deliveries(target: Target) -> int:
             return sum(int(reply.payload) for reply in replies)
         await asyncio.sleep(POLL_S / 10)
     raise SideFailed(f"the subscribers on {target.node_id} did not catch up within {RUN_S:g} s: run `zmesh doctor`")
-
-
-def _throughput(sent: int, received: int, payload: bytes, elapsed_s: float) -> Measured:
-    per_second = received / elapsed_s
-    return {
-        "messages_per_second": per_second,
-        "megabytes_per_second": per_second * len(payload) / 1e6,
-        "lost": sent - received,
-    }
 
 
 async def round_trips(target: Target, payload: bytes, duration_s: float) -> Measured:

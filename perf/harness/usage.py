@@ -67,6 +67,12 @@ def latency_values(samples_ns: list[int]) -> dict[str, float]:
     return {name: quantile(samples_ns, share) / 1000 for name, share in shares.items()}
 
 
+def throughput_values(sent: float, received: float, size: int, elapsed_s: float) -> dict[str, float]:
+    """Return the rate of received messages, which have ``size`` bytes each, and the number that were lost."""
+    rate = received / elapsed_s
+    return {"messages_per_second": rate, "megabytes_per_second": rate * size / 1e6, "lost": float(sent - received)}
+
+
 def duration_values(samples_s: list[float]) -> dict[str, float]:
     """Return the median, the 99th percentile and the maximum of the samples."""
     return {"p50_s": quantile(samples_s, 0.5), "p99_s": quantile(samples_s, 0.99), "max_s": max(samples_s)}

@@ -233,7 +233,7 @@ def enrolled(nodes: int, per_process: int, settings: Mapping[str, Any]) -> Itera
     load_state()
     between = range(1, nodes - 1)
     parts = [(0,), *(between[at : at + per_process] for at in range(0, len(between), per_process)), (nodes - 1,)]
-    with forking({"host": partial(_host, parts, settings)}), WholeMesh(nodes) as mesh:
+    with forking(role=partial(_host, parts, settings)), WholeMesh(nodes) as mesh:
         founder, *others = (mesh.launch(Job("host", number=number)) for number in range(len(parts)))
         (invitation,) = mesh.ask(Host.found, nodes, among=[founder])
         for at in range(0, len(others), ENROLLED_AT_ONCE):

@@ -13,7 +13,7 @@ sys.path.extend([str(Path(__file__).parents[2]), str(Path(__file__).parents[2] /
 
 from harness.runner import above_zero, at_least, loop_names, run_script
 
-from tests.crashes import durable_messages, queue_group, shared_state, state_clients
+from tests.crashes import durable_messages, queue_group, shared_state
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
@@ -52,4 +52,4 @@ def main(argv: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    run_script(main, durable_messages.ROLES | queue_group.ROLES | state_clients.ROLES)
+    run_script(main)

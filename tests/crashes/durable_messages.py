@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing
 from pathlib import Path
 
-from harness.launcher import START_S, Channel, Job, roles_of
+from harness.launcher import START_S, Channel, Job
 from harness.mesh import CONNECTING, LISTENING, announce, side
 from harness.servers import node_port
 
@@ -270,8 +270,8 @@ class _Soak(CrashingNodes):
     def start_both(self, loop: str) -> None:
         receiver, sender = (f"tcp://127.0.0.1:{node_port()}" for _ in range(2))
         # Wait until the receiver has created the mesh and its tables.
-        self.launch(Job("durable.receive", loop=loop, listen=receiver, address=sender)).ask()
-        self.launch(Job("durable.send", number=1, loop=loop, listen=sender, address=receiver))
+        self.launch(Job("tests.crashes.durable_messages.receive", loop=loop, listen=receiver, address=sender)).ask()
+        self.launch(Job("tests.crashes.durable_messages.send", number=1, loop=loop, listen=sender, address=receiver))
 
     def journals_bytes(self) -> int:
         """Return the total size of both journal files. The files never shrink, so this is also their peak size."""
@@ -398,6 +398,3 @@ def _report(soak: _Soak, schedule: _FaultSchedule, elapsed_s: float, seed: int) 
     }
     show(lines)
     return int(checker.missing > 0 or checker.doubled > 0 or checker.out_of_order > 0)
-
-
-ROLES = roles_of("durable", receive, send)

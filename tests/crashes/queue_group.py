@@ -16,7 +16,7 @@ from dataclasses import replace
 from itertools import cycle
 from pathlib import Path
 
-from harness.launcher import Channel, Job, roles_of
+from harness.launcher import Channel, Job
 from harness.mesh import announce, side
 from harness.servers import node_port
 
@@ -66,7 +66,7 @@ async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
 
 def _start(nodes: CrashingNodes, messages: int, loop: str) -> None:
     addresses = [f"tcp://127.0.0.1:{node_port()}" for _ in range(NODES)]
-    job = Job("queue.publish", warmup=messages, loop=loop)
+    job = Job("tests.crashes.queue_group.publish", warmup=messages, loop=loop)
     # Wait until the first node has created the mesh. The others then connect to it.
     nodes.start(replace(job, listen=addresses[0]))
     for process in [nodes.launch(replace(job, number=at, count=at, listen=addresses[at])) for at in range(1, NODES)]:
@@ -117,6 +117,3 @@ def _is_all_handled(checker: DeliveryChecker, messages: int, within_s: float) ->
         if checker.accepted.count >= messages and not checker.missing:
             return True
     return False
-
-
-ROLES = roles_of("queue", publish)

@@ -135,7 +135,12 @@ class Nodes(CrashingNodes):
 
     def start_all(self, loop: str) -> None:
         """Start the nodes in order, and wait until the Raft store has a leader and all its voters."""
-        job = Job("state.serve", subscribers=self.count, loop=loop, address=" ".join(self._namespaces.addresses))
+        job = Job(
+            "tests.crashes.state_clients.serve",
+            subscribers=self.count,
+            loop=loop,
+            address=" ".join(self._namespaces.addresses),
+        )
         for number, address in enumerate(self._namespaces.addresses):
             self.start(replace(job, number=number, listen=address), self._namespaces.inside(number))
         deadline = time.monotonic() + START_S

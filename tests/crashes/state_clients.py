@@ -20,7 +20,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from harness.launcher import Channel, Job, roles_of
+from harness.launcher import Channel, Job
 from harness.mesh import side_with
 
 import zmesh
@@ -364,6 +364,3 @@ async def _note_leader(network: zmesh.AgentNetwork, path: Path) -> None:
                 beside.write_text(status.node_id)
                 beside.replace(path)
         await asyncio.sleep(POLL_S)
-
-
-ROLES = roles_of("state", serve)

@@ -128,9 +128,9 @@ def test_run_on_the_wrong_transport_fails(tmp_path, transport, label, message):
 def test_fan_out_that_is_labelled_tls_fails(monkeypatch, capfd):
     monkeypatch.setattr(sys, "argv", [throughput.__file__])
     monkeypatch.setenv("ZMESH_PRESET", "patient")
-    publisher = Job("zmesh.publish", 2000, 64, 1, subscribers=1, transport=TLS, loop=LOOPS[0])
+    publisher = Job("mesh.publish", 2000, 64, 1, subscribers=1, transport=TLS, loop=LOOPS[0])
     with pytest.raises(SideFailed):
-        throughput.measure_fan_out(publisher, replace(publisher, role="zmesh.subscribe"))
+        throughput.measure_fan_out(publisher, replace(publisher, role="mesh.subscribe"))
     assert "% over curve" in capfd.readouterr().err
 
 
