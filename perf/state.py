@@ -96,7 +96,7 @@ def _log_of(job: Job) -> Any:
     if job.pattern == SYNCED:
         _sync_each(library("pysyncobj", "pysyncobj.journal").FileJournal)
 
-    class Table(module.SyncObj):  # type: ignore[misc]  # PySyncObj is untyped.
+    class Table(module.SyncObj):  # type: ignore[misc, name-defined]  # PySyncObj is untyped.
         def __init__(self) -> None:
             others = job.address.split(",")
             own = others.pop(job.number)

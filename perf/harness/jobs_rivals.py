@@ -8,7 +8,6 @@ stored.
 from __future__ import annotations
 
 import asyncio
-import importlib
 import os
 import statistics
 import sys
@@ -141,7 +140,7 @@ def _celery_for_loads(job: Job) -> Any:
 
 def celery_work_on_loads(channel: Channel, job: Job) -> None:
     app = _celery_for_loads(job)
-    importlib.importlibrary("celery.signals").worker_ready.connect(lambda **_: channel.tell(), weak=False)
+    library("celery", "celery.signals").worker_ready.connect(lambda **_: channel.tell(), weak=False)
     _run_celery_worker(app, "--pool", "solo", "--hostname", f"worker-{job.number}")
 
 

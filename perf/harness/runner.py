@@ -314,7 +314,7 @@ def benchmark_parser(description: str, least_runs: int = 1, runs: int = 3) -> ar
 
 def add_number(parser: argparse.ArgumentParser, flag: str, default: float, purpose: str, least: int = 1) -> None:
     """Add an option for an integer of at least ``least``, or for a positive number if ``default`` is a float."""
-    parse = above_zero if isinstance(default, float) else at_least(least)
+    parse = above_zero if type(default) is float else at_least(least)
     parser.add_argument(flag, type=parse, default=default, help=f"{purpose} (default: {default:,})")
 
 
