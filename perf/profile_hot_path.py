@@ -54,6 +54,9 @@ class DiscardingOutbox(Outbox):
         self.take_record_groups()
         self.refill(WINDOW_BYTES)
 
+    def release(self, size: int) -> None:
+        """Ignore the credit that a mailbox returns."""
+
 
 # Small one-way messages need none of the other abstract methods.
 DiscardingOutbox.__abstractmethods__ = frozenset()
