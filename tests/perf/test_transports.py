@@ -44,7 +44,9 @@ CONTENDERS = {
     "fan-out": throughput.fan_out_contenders(throughput.FAN_OUT, 2, 1, LOOPS),
     "ways": compare_run.transport_contenders("one-way/64", 1, LOOPS[0]),
     "durable": durable.many(1, LOOPS, TRANSPORTS, ["redis", "nats", "etcd"], "delivered"),
-    "state": state.strong(state.WRITES, Namespace(scale=1, clients=None, rival=["etcd", "pysyncobj"]), LOOPS),
+    "state": state.strong(
+        state.WRITES, Namespace(scale=1, clients=None, against=None, rival=["etcd", "pysyncobj"]), LOOPS
+    ),
 }
 CONTENDERS = {name: list(contenders) for name, contenders in CONTENDERS.items()}
 
