@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import csv  # noqa: F401  # the commands need it, and a node at its limit of open files could not import it
 import logging
 import os
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
@@ -19,13 +18,13 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, user_path
-from zmesh.base.lazy import load
 from zmesh.base.process.private_sockets import bind_privately, is_of_this_user
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import NetworkError
 from zmesh.gateway.services.authorization import AuthorizedRequest
 from zmesh.tools.admin.audit import audited_async
+from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.command_socket import command_socket_path
 from zmesh.tools.framework.console import ExitCode, NoSuchMessage, Report, error_lines, exit_code_of
 from zmesh.tools.framework.context import CommandContext
@@ -132,8 +131,8 @@ class _CommandServer:
     ) -> tuple[int, str]:
         """Execute a command. Returns the exit code and the error. Raises ``NetworkError``."""
         if self._parser is None:
-            # Importing all commands and creating their parser would take a quarter of a node's startup time.
-            self._parser = await in_thread(lambda: load("zmesh.tools.cli").shell_parser())
+            # Creating the parser of all commands would take a sixth of a node's startup time.
+            self._parser = await in_thread(shell_parser)
         parsed = self._parser.parse_args(words)
         command: Command = parsed.chosen
         if "config" in parsed:

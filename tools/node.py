@@ -15,9 +15,9 @@ import socket
 import sys
 import threading
 from collections.abc import Coroutine, Iterable, Iterator, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 import zmesh
@@ -25,7 +25,6 @@ import zmesh.gateway
 import zmesh.security
 from zmesh.base.config import NODE_SETTINGS, NetworkConfig, parse_http_address, parse_zmq_address, user_path
 from zmesh.base.interpreter.patches import stabilize_set_literals
-from zmesh.base.interpreter.pinned_modules import pin_modules
 from zmesh.base.model import AgentMessage, MeshStatus, is_store_node, now_ms
 from zmesh.base.process.portability import abstract_address, is_output_of_container
 from zmesh.base.process.startup_watchdog import starting
@@ -85,7 +84,8 @@ exit codes: 0 graceful shutdown; 1 failure while running; 2 invalid usage or con
 3 the join string or this node's certificate was rejected; 130 interrupted by a second SIGINT."""
 
 
-class _Program(Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class _Program:
     """What stays the same if the node moves to another mesh."""
 
     settings: NodeSettings
@@ -246,7 +246,6 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
     """
     from zmesh.node.clients.server import accepting_clients  # 'zmesh-node --help' does not import the library
 
-    pin_modules()
     log = program.log
     stop = program.stop
     watchdog = None

@@ -25,9 +25,6 @@ import zmesh
 from zmesh.base.config import nearest, user_path
 from zmesh.base.model import ECHO, AgentMessage
 from zmesh.errors import ConfigurationError
-from zmesh.functions import decorator
-from zmesh.functions.middleware import is_middleware
-from zmesh.topics.decorator import subscriber_options_of
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork, HealthCheck
@@ -67,7 +64,9 @@ class Application(msgspec.Struct, frozen=True):
     @property
     def has_jobs(self) -> bool:
         """Whether it has a durable function."""
-        options = (decorator.function_options_of(each.handler) for each in self.definitions if each.is_function)
+        from zmesh.functions.decorator import function_options_of  # 'zmesh-node --help' does not import the library
+
+        options = (function_options_of(each.handler) for each in self.definitions if each.is_function)
         return any(each is not None and each.durable for each in options)
 
     @property
@@ -96,7 +95,9 @@ def load_application(specs: Sequence[str]) -> Application:
     An object or a lifespan that is reached in several ways is started once. The middleware of each module applies to
     the functions of all modules.
     """
-    decorator.declared_schedules.clear()
+    from zmesh.functions.decorator import declared_schedules
+
+    declared_schedules.clear()
     definitions: list[AgentDefinition] = []
     lifespans: dict[Lifespan, None] = {}
     middleware: dict[Middleware, None] = {}
@@ -227,11 +228,15 @@ def _why_nothing_is_served(module: ModuleType, spec: str) -> str:
 
 def _lifespans(module: ModuleType) -> list[Lifespan]:
     """The lifespans that a module defines or imports, in that order."""
-    return [value for value in vars(module).values() if decorator.is_lifespan(value)]
+    from zmesh.functions.decorator import is_lifespan
+
+    return [value for value in vars(module).values() if is_lifespan(value)]
 
 
 def _middleware(module: ModuleType) -> list[Middleware]:
     """The middleware that a module defines or imports, in that order."""
+    from zmesh.functions.middleware import is_middleware
+
     return [value for value in vars(module).values() if is_middleware(value)]
 
 
@@ -246,8 +251,10 @@ def _warn_of_undeclared_lifespan(module: ModuleType) -> None:
 
 def _warn_of_unserved_schedules(definitions: Sequence[AgentDefinition]) -> None:
     """This is no error, because a module may import a function only to spawn its jobs on other nodes."""
-    served = {id(decorator.function_options_of(each.handler)) for each in definitions if each.is_function}
-    declared = decorator.declared_schedules.copy()
+    from zmesh.functions.decorator import declared_schedules, function_options_of
+
+    served = {id(function_options_of(each.handler)) for each in definitions if each.is_function}
+    declared = declared_schedules.copy()
     served_names = {(module, name) for (module, name, _), options in declared.items() if id(options) in served}
     for (module, name, schedule), options in declared.items():
         if id(options) in served:
@@ -261,11 +268,16 @@ def _warn_of_unserved_schedules(definitions: Sequence[AgentDefinition]) -> None:
 
 
 def _is_marked(value: object) -> bool:
-    return decorator.is_decorated(value) or subscriber_options_of(value) is not None
+    from zmesh.functions.decorator import is_decorated  # 'zmesh-node --help' does not import the library
+    from zmesh.topics.decorator import subscriber_options_of
+
+    return is_decorated(value) or subscriber_options_of(value) is not None
 
 
 def _is_actor(value: object) -> bool:
-    return decorator.actor_options_of(value) is not None
+    from zmesh.functions.decorator import actor_options_of
+
+    return actor_options_of(value) is not None
 
 
 def _marked_methods(target: object) -> list[tuple[str, Any]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import functools
 import os
 import shlex
 import socket
@@ -14,9 +13,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import zmesh.security
+import zmesh.tools.cli  # imported for its commands
 from zmesh.base.config import nearest
-from zmesh.base.lazy import load
-from zmesh.base.process.threads import in_thread
 from zmesh.errors import NetworkError, UsageError
 from zmesh.gateway.errors import api_name_of
 from zmesh.gateway.services.authorization import AuthorizedRequest
@@ -76,10 +74,7 @@ def input_lines(console: Console, requests: socket.socket, debuggers: socket.soc
 
 async def execute_lines(lines: Lines, context: CommandContext) -> None:
     while True:
-        line = await lines.get()
-        if not _prompt_commands.cache_info().currsize:
-            await in_thread(_prompt_commands)  # Importing the commands would block the event loop.
-        if report := await run_line(context, line):
+        if report := await run_line(context, await lines.get()):
             context.show(report)
 
 
@@ -118,15 +113,10 @@ async def leave_mesh(context: CommandContext) -> Reports:
     yield Report("quit", ["leaving the mesh"])
 
 
-@functools.cache
-def _prompt_commands() -> dict[str, Command]:
-    load("zmesh.tools.cli")  # It imports all commands.
-    return {name: each for name, each in listed_commands().items() if each.run is not None}
-
-
-def _prompt_groups() -> dict[str, str]:
-    used = {name.rpartition(" ")[0] for name in _prompt_commands()}
-    return {name: text for name, text in GROUPS.items() if name in used}
+_PROMPT_COMMANDS = {name: each for name, each in listed_commands().items() if each.run is not None}
+_PROMPT_GROUPS = {
+    name: text for name, text in GROUPS.items() if any(key.startswith(f"{name} ") for key in _PROMPT_COMMANDS)
+}
 
 
 async def run_line(context: CommandContext, line: str) -> Report | None:
@@ -152,7 +142,7 @@ async def run_line(context: CommandContext, line: str) -> Report | None:
     name = command.name.partition(" ")[0]
     lines = [line for report in found for line in report.lines] or ["nothing"]
     fields = [dict(report.fields) for report in found if report.event not in ("", UNREACHED)]
-    listed_as = "found" if name in _prompt_groups() else command.listed_as
+    listed_as = "found" if name in _PROMPT_GROUPS else command.listed_as
     result: dict[str, object] = {"command": name, **({listed_as: fields} if listed_as else fields[0])}
     if shortfall:
         lines.append(f"! {shortfall}")
@@ -185,11 +175,11 @@ def parse_line(line: str) -> tuple[Command, dict[str, Any]] | None:
     name, _, rest = line.strip().removeprefix("zmesh ").lstrip().partition(" ")  # pages show commands for a shell
     if not name:
         return None
-    if name in _prompt_commands():
-        command = _prompt_commands()[name]
+    if name in _PROMPT_COMMANDS:
+        command = _PROMPT_COMMANDS[name]
         is_quoted = (command.files is not None and "text" not in command.parameters()) or command.has_prompt_options
         arguments = _parse_quoted(command, rest) if is_quoted else _parse_words(command, rest.strip())
-    elif name in _prompt_groups():
+    elif name in _PROMPT_GROUPS:
         command, arguments = _parse_as_in_a_shell(name, rest.strip())
     elif name in COMMANDS:
         raise UsageError(f"{name!r} is not available at this prompt: run 'zmesh {name}' in a shell")
@@ -245,12 +235,12 @@ def _parse_as_in_a_shell(group: str, rest: str) -> tuple[Command, dict[str, Any]
     words = _quoted_words(rest)
     parser = Parser(prog=group, add_help=False)
     actions = parser.add_subparsers(dest="action", required=True)
-    for name, command in _prompt_commands().items():
+    for name, command in _PROMPT_COMMANDS.items():
         if name.startswith(f"{group} "):
             command.add_arguments(actions.add_parser(name.removeprefix(f"{group} "), add_help=False))
     actions.metavar = "|".join(actions.choices)
     parsed = parser.parse_args(words)
-    command = _prompt_commands()[f"{group} {parsed.action}"]
+    command = _PROMPT_COMMANDS[f"{group} {parsed.action}"]
     return command, command.values(parsed)
 
 
@@ -260,14 +250,14 @@ def _usage(command: Command) -> str:
 
 def _usages() -> dict[str, str]:
     """The usage of everything that can be typed, by its first word."""
-    plain = {name: each for name, each in _prompt_commands().items() if " " not in name and not each.is_endless}
-    return {name: _usage(each) for name, each in plain.items()} | {name: f"{name} COMMAND" for name in _prompt_groups()}
+    plain = {name: each for name, each in _PROMPT_COMMANDS.items() if " " not in name and not each.is_endless}
+    return {name: _usage(each) for name, each in plain.items()} | {name: f"{name} COMMAND" for name in _PROMPT_GROUPS}
 
 
 def help_lines() -> list[str]:
     """One line for each command of the prompt, below a line for its topic."""
-    texts = {name: each.help for name, each in _prompt_commands().items()}
-    texts |= {name: f"{text} (same as 'zmesh {name}')" for name, text in _prompt_groups().items()}
+    texts = {name: each.help for name, each in _PROMPT_COMMANDS.items()}
+    texts |= {name: f"{text} (same as 'zmesh {name}')" for name, text in _PROMPT_GROUPS.items()}
     usages = _usages()
     width = max(map(len, usages.values())) + 2
     entries = {name: f"  {usage:<{width}}{texts[name]}" for name, usage in usages.items()}

@@ -50,14 +50,12 @@ elif _sys.platform == "win32":
 
     _refuse_other_modules()
 else:
-    # This table lists, by module, the public names that clients and plain nodes need, and those that ``zmesh.api``
-    # does not import. ``__getattr__`` imports them directly, because ``zmesh.api`` loads both node and clients.
-    _NAMES_BY_MODULE = {
+    # This table lists the public names that clients need, by module. ``__getattr__`` imports these names directly,
+    # because importing them through ``zmesh.api`` would load the whole node implementation.
+    _SMALL_MODULES = {
         "zmesh.base.config": "NetworkConfig Timings",
-        "zmesh.base.incidents": "Incident IncidentKind",
         "zmesh.base.model": "AgentMessage AgentNode Capability Choice ConsistencyLevel DistributedState Encoding "
         "MessagePriority NodeInfo NodeStatus",
-        "zmesh.base.process.loop": "run",
         "zmesh.client.areas.agents": "AsyncRegistry BlockingRegistry",
         "zmesh.client.areas.blocking_state": "BlockingCounter BlockingFlag BlockingLock BlockingLocks "
         "BlockingMultiRegister BlockingRegister BlockingSharedKey BlockingSharedMap BlockingSharedSet "
@@ -67,10 +65,6 @@ else:
         "zmesh.client.blocking_jobs": "BlockingJobs",
         "zmesh.client.blocking_remotes": "BlockingJob BlockingNamedRemote BlockingRemote BlockingRemoteStream",
         "zmesh.client.topics.blocking": "BlockingSubscription BlockingTopic",
-        "zmesh.coordinator.coordination": "Coordination Holder",
-        "zmesh.coordinator.keyed.client": "KeyedAgents",
-        "zmesh.coordinator.keyed.runner": "KeyedAgent",
-        "zmesh.coordinator.singletons": "Singleton",
         "zmesh.functions.callee": "CallOptions",
         "zmesh.functions.decorator": "actor function lifespan",
         "zmesh.functions.jobs.handle": "Job Jobs",
@@ -83,18 +77,10 @@ else:
         "zmesh.functions.signatures": "FunctionInfo",
         "zmesh.messaging.protocol.progress": "Progress",
         "zmesh.node.context": "Context StepCaller",
-        "zmesh.node.network": "AgentNetwork",
-        "zmesh.registry.member_table": "RegistryEventKind",
         "zmesh.serialization.encoding": "pack unpack",
         "zmesh.state.api.locks": "Lock Locks",
         "zmesh.state.api.shared_state": "Counter Fence Flag MultiRegister Register SharedKey SharedMap SharedSet "
         "SharedState StrongValue Transaction",
-        "zmesh.state.backup": "back_up_state back_up_strong_state restore_state restore_strong_state",
-        "zmesh.state.budget": "StoreUsage",
-        "zmesh.state.protocol.kv_store": "KeyValue",
-        "zmesh.state.state": "State",
-        "zmesh.state.strong.store": "ElectedLeader Election StrongMember StrongStatus",
-        "zmesh.state.values": "Document Resolution",
         "zmesh.topics.decorator": "subscriber",
         "zmesh.topics.topic": "Event Subscription Topic",
     }
@@ -104,7 +90,7 @@ else:
         # Do not load the library when a tool such as ``inspect`` probes for a name like ``__wrapped__``.
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
-        module = next((module for module, names in _NAMES_BY_MODULE.items() if name in names.split()), None)
+        module = next((module for module, names in _SMALL_MODULES.items() if name in names.split()), None)
         if module is None and name != "check" and name in _load_small("zmesh.errors").__all__:
             module = "zmesh.errors"
         if module is not None:
@@ -112,7 +98,9 @@ else:
             return globals()[name]
         api = _load("zmesh.api")
         globals().update({each: vars(api)[each] for each in api.__all__ if each in vars(api)}, __all__=api.__all__)
-        if name not in globals():
+        if name in api.__all__:
+            globals()[name] = getattr(api, name)
+        elif name not in globals():
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
         return globals()[name]
 

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING
 from zmesh.base.config import NetworkConfig, Timings
 from zmesh.base.function_history import FunctionHistory
 from zmesh.base.incidents import Incident, IncidentKind
-from zmesh.base.lazy import load
+from zmesh.base.lazy import find
 from zmesh.base.model import (
     AgentMessage,
     AgentNode,
@@ -146,11 +146,30 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """The package imports the names for shared state, coordination and jobs on first use."""
+        """Import the names for shared state, coordination and jobs on first use. See ``zmesh/state/lazy_start.py``."""
         if name not in __all__:
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
-        return getattr(load("zmesh"), name)
+        return find(name, _LATE_MODULES)
 
+
+_LATE_MODULES = (
+    "zmesh.state.protocol.kv_store",
+    "zmesh.state.api.shared_state",
+    "zmesh.state.api.locks",
+    "zmesh.state.strong.store",
+    "zmesh.state.values",
+    "zmesh.state.state",
+    "zmesh.state.backup",
+    "zmesh.client.areas.blocking_state",
+    "zmesh.coordinator.singletons",
+    "zmesh.coordinator.keyed.runner",
+    "zmesh.coordinator.keyed.client",
+    "zmesh.coordinator.coordination",
+    "zmesh.functions.jobs.status",
+    "zmesh.functions.jobs.handle",
+    "zmesh.functions.jobs.wrappers.functions",
+    "zmesh.functions.jobs.wrappers.http",
+)
 
 AgentNetworkManager = AgentNetwork
 """Another name for ``AgentNetwork``."""

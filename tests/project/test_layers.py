@@ -240,7 +240,7 @@ def test_the_library_is_loaded_when_it_is_used() -> None:
 
 @pytest.mark.parametrize("collects", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_loading_leaves_the_collector_as_it_was_and_mdns_for_later(collects: bool) -> None:
-    program = f"import gc, sys, zmesh; {collects} or gc.disable(); zmesh.Agent; print(gc.isenabled(), *sys.modules)"
+    program = f"import gc, sys, zmesh; {collects} or gc.disable(); zmesh.run; print(gc.isenabled(), *sys.modules)"
     told = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True, cwd=ROOT)
     assert told.stdout.split()[0] == str(collects)
     assert "zeroconf" not in told.stdout.split()

@@ -38,7 +38,7 @@ import pytest
 
 from perf.harness.servers import node_port
 from zmesh.base.config import NetworkConfig
-from zmesh.tools import cli, node
+from zmesh.tools import cli, command_server, node
 from zmesh.tools import main as shell
 from zmesh.tools.framework.terminal import StopRequest
 
@@ -374,6 +374,7 @@ def _as_a_process(variables: Mapping[str, str], directory: Path, **streams: obje
             contextlib.chdir(directory),
             mock.patch.multiple(sys, **streams),
             mock.patch.object(cli, "shell_parser", _shell_parser),
+            mock.patch.object(command_server, "shell_parser", _shell_parser),
         ):
             yield
     finally:

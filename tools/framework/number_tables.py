@@ -11,14 +11,13 @@ from typing import Any, Final
 
 _WORDS: Final = {"nan": None, "true": True, "false": False}
 _MISSING_VALUES: Final = ("na", "n/a", "null", "none", "inf", "infinity")  # these are no column names
-# U+2212 is the typographic minus sign.
-_DECIMAL_COMMA: Final = re.compile(r"[-+\u2212]?\d+,\d+(?:[eE][-+]?\d+)?")
-_THOUSANDS: Final = re.compile(r"[-+\u2212]?[1-9]\d{0,2},\d{3}")
+_DECIMAL_COMMA: Final = re.compile(r"[-+\N{MINUS SIGN}]?\d+,\d+(?:[eE][-+]?\d+)?")
+_THOUSANDS: Final = re.compile(r"[-+\N{MINUS SIGN}]?[1-9]\d{0,2},\d{3}")
 
 
 def parse_number(word: str) -> int | float | None:
     """Return None if the word is not a finite number."""
-    word = word.replace("\u2212", "-")
+    word = word.replace("\N{MINUS SIGN}", "-")
     with suppress(ValueError):
         return int(word)
     with suppress(ValueError):

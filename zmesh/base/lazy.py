@@ -12,6 +12,7 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from importlib import import_module
 from types import FrameType, ModuleType
@@ -52,6 +53,15 @@ def load(name: str) -> ModuleType:
 def load_small(name: str) -> ModuleType:
     """``load`` for frequent calls: only the first one takes a lock."""
     return load(name)
+
+
+def find(name: str, modules: Iterable[str]) -> object:
+    """Load the modules in order until one has the public class or function with this name, and return it."""
+    for module in modules:
+        found = getattr(load(module), name, None)
+        if getattr(found, "__module__", None) == "zmesh":
+            return found
+    raise AttributeError(f"no module of zmesh defines {name!r}")
 
 
 def forward_reference(name: str) -> ForwardRef:

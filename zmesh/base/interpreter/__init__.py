@@ -1,6 +1,5 @@
 """The code that changes Python itself, or depends on its private names. Review it for each new version of Python.
 
-patches.py         installs and removes every patch of the standard library and of an event loop
-internals.py       reads asyncio's private names, and refuses jobs on a Python that lacks one that replay needs
-pinned_modules.py  keeps the source of the modules that ``zmesh-node`` imports on first use
+patches.py     installs and removes every patch of the standard library and of an event loop
+internals.py   reads asyncio's private names, and refuses jobs on a Python that lacks one that replay needs
 """

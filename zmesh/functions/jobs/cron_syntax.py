@@ -78,7 +78,7 @@ def cron_fields(expression: str) -> list[str]:
     text = _ALIASES.get(expression.lower(), expression).upper()
     if text.startswith(("TZ=", "CRON_TZ=")):
         raise UsageError(f"{invalid}: pass its time zone as timezone=")
-    words = text.replace(", ", ",").replace("\u2013", "-").split()  # U+2013 is the en dash.
+    words = text.replace(", ", ",").replace("\N{EN DASH}", "-").split()
     has_seconds = len(words) == len(Field)
     if not has_seconds:
         words.insert(0, "0")

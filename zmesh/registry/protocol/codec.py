@@ -15,7 +15,6 @@ from typing import Annotated, Any, Final, Generic, TypeVar, get_args
 import msgspec
 from msgspec import Meta, Struct
 
-from zmesh.base.decoders import LateDecoder
 from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES
 from zmesh.base.records import (
     MAX_RECORD_BYTES,
@@ -45,7 +44,7 @@ class _FrameCodec(Generic[_M]):
     def __init__(self, version: int, max_bytes: int, message_type: Any) -> None:
         self._version = bytes([version])
         self._max_bytes = max_bytes
-        self._decoder = LateDecoder(message_type)
+        self._decoder = msgspec.msgpack.Decoder(message_type)
 
     def encode(self, message: object) -> bytes:
         """Encode a message as a frame. Raises ``MessageTooLarge``."""
@@ -75,7 +74,7 @@ class _FrameCodec(Generic[_M]):
 # -- records of nodes: docs/spec/02-control-plane.md, section 4 --------------------------------------------------------
 
 _records = _FrameCodec[NodeRecord](RECORD_VERSION, MAX_RECORD_BYTES, NodeRecord)
-_agent_decoder = LateDecoder(AgentRecord)
+_agent_decoder = msgspec.msgpack.Decoder(AgentRecord)
 
 
 def encode_record(record: NodeRecord) -> bytes:
