@@ -67,6 +67,7 @@ async def test_what_expires_in_a_mailbox_is_in_the_loss_log(home: Path) -> None:
 async def test_what_a_node_that_is_gone_did_not_acknowledge_is_in_the_loss_log_of_its_sender(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair()
+        always_batch(a)
         seven, _ = await agents(a, b)
         await (await seven.send(9, b"x")).delivered(PATIENCE_S)
         receipt = await seven.send(9, b"y")  # it has not left yet: this is one tick of the loop
@@ -80,6 +81,7 @@ async def test_what_a_node_that_is_gone_did_not_acknowledge_is_in_the_loss_log_o
 async def test_what_nodes_say_for_their_own_purposes_is_no_loss(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(unix_sockets=True)  # no congestion window
+        always_batch(a)
         seven, _ = await agents(a, b)
         await (await seven.send(9, b"x")).delivered(PATIENCE_S)
         link = link_of(a, "b")
@@ -100,6 +102,7 @@ async def test_what_nodes_say_for_their_own_purposes_is_no_loss(home: Path) -> N
 async def test_last_chunk_takes_a_small_rest_and_still_names_its_message(home: Path) -> None:
     async with Mesh(home) as mesh:
         a, b = await mesh.pair(unix_sockets=True)  # no congestion window
+        always_batch(a)
         seven, nine = await agents(a, b)
         link = link_of(a, "b")
         for size, chunks in (
