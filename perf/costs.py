@@ -294,6 +294,8 @@ class CountedMesh:
         for pause_s in PACES.values():
             await load_all(WARM_UP_COUNT, pause_s)
         window_s = 2 * WINDOW_S if self._operation == "step" else WINDOW_S  # a step waits for the commit of the last
+        if self._parallel > 1:
+            window_s *= 4  # many jobs take longer than one, also in simulated time
         calls = {}
         for pace, pause_s in PACES.items():
             await asyncio.sleep(WINDOW_S)
@@ -341,7 +343,7 @@ def simulate(operation: str, stores: int, count: int, parallel: int) -> dict[str
         stack.enter_context(patch.object(time, "monotonic", lambda: simulation.world.now))
         for name in names:
             simulation.start(name, lambda place: mesh.run_process(place, own_socket))
-        direct(simulation.world, simulation.until(lambda: mesh.calls, 60.0, "the end of the count"))
+        direct(simulation.world, simulation.until(lambda: mesh.calls, 120.0, "the end of the count"))
     return mesh.calls
 
 

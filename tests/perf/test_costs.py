@@ -35,3 +35,10 @@ def test_counts_repeat_and_fail_the_check_above_five_percent(tmp_path: Path) -> 
     assert done.returncode == 1
     assert "Over budget: request, 20 per second. " in done.stdout
     assert [float(line.split()[-2]) for line in done.stdout.splitlines()[1:3]] == [burst, paced]
+
+
+def test_parallel_jobs_share_the_cost_of_their_commits() -> None:
+    done = costs("--case", "step", "--parallel", 5)
+    assert done.returncode == 0, done.stderr
+    *_, total, budget_of_one_job = done.stdout.splitlines()[1].split()
+    assert float(total) < 0.8 * float(budget_of_one_job)
