@@ -59,6 +59,14 @@ def start(kind: str, home: Path) -> Program:
     return start_node(home, "--agent", "app", *(["--workers", "1"] if kind == "worker" else []), more=OBSERVED)
 
 
+@pytest.fixture
+def default_sighup():
+    """Under ``nohup``, a node inherits an ignored SIGHUP, and leaves it so."""
+    inherited = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    yield
+    signal.signal(signal.SIGHUP, inherited)
+
+
 @pytest.mark.parametrize(
     ("kind", "situations"),
     [
@@ -68,6 +76,7 @@ def start(kind: str, home: Path) -> Program:
     ],
     ids=["worker", "node", "library"],
 )
+@pytest.mark.usefixtures("default_sighup")
 def test_process_changes_only_as_the_manual_says(tmp_path: Path, kind: str, situations: set[str]) -> None:
     write_app(tmp_path, APP)
     with start(kind, tmp_path) as program:
