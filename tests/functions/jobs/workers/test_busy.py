@@ -8,6 +8,7 @@ import pytest
 import zmesh
 from tests.functions.jobs.test_resuming import Counting, counting_on, nodes_of, serve, spawn
 from tests.support.directed import directed
+from zmesh.functions.jobs.workers.worker import LEASE_S
 
 pytestmark = pytest.mark.computes
 directed_for_minutes = partial(directed, longest_s=400.0)
@@ -68,6 +69,22 @@ async def test_caller_of_a_busy_worker_gets_its_result_while_new_calls_go_to_oth
         await asyncio.sleep(15.0)
         assert [await store.call(remote) for _ in range(4)] == ["b"] * 4
     assert await first == "a"
+
+
+@pytest.mark.parametrize("fault", ["paused", "partition"])
+@directed_for_minutes
+async def test_worker_whose_lease_has_expired_registers_once(mesh, fault):
+    store, a = await nodes_of(mesh, "a")
+    counting = Counting()
+    await serve(a, counting.count)
+    assert await store.call((await spawn(store, counting.count)).result) == ["a", "a", "a"]
+    with getattr(mesh, fault)("a"):
+        await asyncio.sleep(LEASE_S + 1.0)
+    await asyncio.sleep(5.0)
+    before = await store.call(store.network.state.strong_status)
+    await asyncio.sleep(2.0)
+    assert (await store.call(store.network.state.strong_status)).revision == before.revision
+    assert await store.call((await spawn(store, counting.count)).result) == ["a", "a", "a"]
 
 
 @directed_for_minutes

@@ -223,12 +223,14 @@ class Worker:
         """
         strong = self._strong
         while self._should_be_registered():
-            self._lease_lost = asyncio.Event()
+            lease_lost = asyncio.Event()
             # The lease must outlast the busy limit even if the process becomes busy just before a renewal.
             busy_s = max(self._processes.own_busy_limit_s(), self._runtime.max_block_s)
             lease_s = max(LEASE_S, busy_s * RENEWALS / (RENEWALS - 1))
-            grant = partial(strong.grant, lease_s, lost=self._lease_lost.set)
-            self._lease = (await retry_until_available(grant, STORE_TIMEOUT_S)).lease_id
+            grant = partial(strong.grant, lease_s, lost=lease_lost.set)
+            lease = await retry_until_available(grant, STORE_TIMEOUT_S)
+            # Replace both at once: the old registration may be deleted during the grant, which is no loss of this lease.
+            self._lease, self._lease_lost = lease.lease_id, lease_lost
             # The worker may have left during the grant. Registering now would keep its jobs claimed forever.
             if self._has_left:
                 strong.held_leases.end_soon(self._lease)
