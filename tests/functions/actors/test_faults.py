@@ -77,6 +77,40 @@ async def test_no_update_is_lost_or_applied_twice(mesh):
 
 
 @directed
+async def test_idempotent_calls_survive_the_owner_whichever_host_they_reach_first(mesh):
+    hub = await hub_of(mesh)
+    other = await mesh.node("other", voter=False)
+    await serve(hub)
+    await serve(other)
+    key = await hub.call(key_on, hub.network, "other")
+
+    async def spell():
+        return [letter async for letter in hub.network.remote(Log.spell, key=key, idempotent=True)("a")]
+
+    reads = [call(hub, Log.read, key, 2, idempotent=True) for _ in range(4)]
+    plain = call(hub, Log.add, key, "lost", 2)
+    await asyncio.sleep(0.1)
+    streams = [hub.call(spell) for _ in range(4)]
+    await asyncio.sleep(0.1)
+    mesh.kill("other")
+    with pytest.raises(zmesh.PeerLost):
+        await plain
+    assert await asyncio.gather(*streams) == [["a"]] * 4
+    assert all("lost" not in lines for lines in await asyncio.gather(*reads))
+
+
+@directed
+async def test_repeated_call_that_may_have_taken_effect_is_not_reported_as_unchanged(mesh):
+    await hub_of(mesh)
+    other = await mesh.node("other")
+    await serve(other)
+    await call(other, Log.add, "k", "first")
+    mesh.kill("hub")
+    with pytest.raises(zmesh.PeerLost, match="may or may not have taken effect"):
+        await call(other, Log.add, "k", "in doubt", idempotent=True)
+
+
+@directed
 async def test_owner_that_is_cut_off_neither_reads_nor_writes(mesh):
     hub = await hub_of(mesh)
     other = await mesh.node("other")

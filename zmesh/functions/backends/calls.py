@@ -64,6 +64,11 @@ STREAM_OPTIONS: Final[Names] = (
 )
 
 
+def _decisive(first: NetworkError | None, last: NetworkError) -> NetworkError:
+    """The error of a call with two attempts. If the first may have taken effect, the second must not deny that."""
+    return first if isinstance(first, PeerLost) and not isinstance(last, HandlerFailed | InvalidArguments) else last
+
+
 class LocalCalls:
     """The ``CallBackend`` of a node. A call is a request or a stream to the function's capability."""
 
@@ -140,7 +145,7 @@ class LocalCalls:
         began = self._functions.clock()
         if began >= self._functions.checked_until.get(self.name, 0.0):
             options = options | self._label(payload)
-        first_options = options
+        first_error = None
         while True:
             try:
                 if TURN.get() is not None and self._changes_actor():
@@ -148,9 +153,9 @@ class LocalCalls:
                 else:
                     answer = await (agent.request(to, payload, **options) if options else agent.request(to, payload))
             except NetworkError as error:
-                is_first = options is first_options
-                retry_options = await self._wait_for_worker(error, to, options, began) if is_first else None
-                failure = self._explained(error, to) if retry_options is None else error
+                retry_options = None if first_error else await self._prepare_retry(error, to, options, began)
+                first_error = first_error or error
+                failure = self._explained(_decisive(first_error, error), to) if retry_options is None else error
             else:
                 return self._read(answer.payload)
             if retry_options is None:
@@ -179,6 +184,9 @@ class LocalCalls:
         if not agents:
             return self.callee.key is not None
         return any(agent.metadata.get(ACTOR_KEY) == "write" for agent in agents)
+
+    def _has_actor_hosts(self) -> bool:
+        return any(ACTOR_KEY in agent.metadata for agent in self._functions.node().registry.agents(self.name))
 
     def _wait_for_actor(self, payload: bytes, wait: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         return wait_for_actor(self._functions.node().plane.runtime, self._functions.caller(), self.name, payload, wait)
@@ -209,7 +217,7 @@ class LocalCalls:
         options = self._stream_options
         agent = self._functions.caller()
         began = self._functions.clock()
-        has_discovered = False
+        first_error = None
         has_waited = False
         while True:
             items = agent.stream(to, payload, **options, **self._label(payload))
@@ -225,9 +233,10 @@ class LocalCalls:
                 return
             except NetworkError as error:
                 release_locals(error)
-                is_new = not (has_discovered or items.count)
-                retry_options = await self._wait_for_worker(error, to, self._stream_options, began) if is_new else None
-                failure = self._explained(error, to) if retry_options is None else error
+                is_new = not (first_error or items.count)
+                retry_options = await self._prepare_retry(error, to, self._stream_options, began) if is_new else None
+                failure = self._explained(_decisive(first_error, error), to) if retry_options is None else error
+                first_error = None if retry_options is None else error
             if retry_options is None:
                 if items.count or not isinstance(failure, UnknownAgent):
                     try:
@@ -236,7 +245,6 @@ class LocalCalls:
                         del failure, items  # The traceback keeps this frame, and that of the reader.
                 await retry_in_job(self, failure, to, self._functions.clock() - began, self._check_served)
                 has_waited = True
-            has_discovered = retry_options is not None
             options = retry_options or self._shortened(self._stream_options, began)
 
     async def _check_served(self) -> None:
@@ -244,22 +252,26 @@ class LocalCalls:
         if all(agent.status is NodeStatus.MAINTENANCE for agent in agents):
             raise self._functions.catalog.unknown(self.name)
 
-    async def _wait_for_worker(
+    async def _prepare_retry(
         self, error: NetworkError, to: int | Capability, options: dict[str, Any], began: float
     ) -> dict[str, Any] | None:
-        """If a call has found no worker, wait for discovery and for slow nodes. Raises ``RequestTimeout``.
+        """Return the options for a second attempt, or None. Raises ``RequestTimeout``.
 
-        Returns the options for another attempt, or None.
+        A call that has found no worker waits for discovery and for slow nodes. An idempotent call to an actor needs a
+        second round of failover: the hosts that survive the key's owner may all have forwarded the call to it.
         """
-        if not (isinstance(error, UnknownAgent) and isinstance(to, Capability)) or self._functions.agent is None:
+        if not isinstance(to, Capability) or self._functions.agent is None:
             return None
         clock = self._functions.clock
         timeout_s = self._timeout_s(options)
-        try:
-            if not await self._functions.catalog.discover(to.name, timeout_s, clock() - began):
-                return None
-        except RequestTimeout as timeout:
-            raise timeout from None
+        if isinstance(error, UnknownAgent):
+            try:
+                if not await self._functions.catalog.discover(to.name, timeout_s, clock() - began):
+                    return None
+            except RequestTimeout as timeout:
+                raise timeout from None
+        elif not (isinstance(error, PeerLost) and options.get("idempotent") and self._has_actor_hosts()):
+            return None
         if "timeout_s" not in options and (options is self._stream_options or "idle_timeout_s" in options):
             return dict(options)  # it has no limit on its total time
         return options | {"timeout_s": max(timeout_s - (clock() - began), MIN_TIMEOUT_S)}
