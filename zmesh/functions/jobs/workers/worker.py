@@ -229,8 +229,9 @@ class Worker:
             lease_s = max(LEASE_S, busy_s * RENEWALS / (RENEWALS - 1))
             grant = partial(strong.grant, lease_s, lost=lease_lost.set)
             lease = await retry_until_available(grant, STORE_TIMEOUT_S)
-            # Replace both at once: deleting the old registration during the grant is no loss of the new lease.
-            self._lease, self._lease_lost = lease.lease_id, lease_lost
+            self._lease = lease.lease_id
+            # Replace the event only now: deleting the old registration during the grant is no loss of the new lease.
+            self._lease_lost = lease_lost
             # The worker may have left during the grant. Registering now would keep its jobs claimed forever.
             if self._has_left:
                 strong.held_leases.end_soon(self._lease)
