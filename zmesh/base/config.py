@@ -104,9 +104,9 @@ class NetworkConfig:
         config = zmesh.NetworkConfig(node_id="desk", bootstrap=("tcp://10.0.0.5:7650",), preset="wan")
         network = zmesh.AgentNetwork(config)
 
-    An omitted setting is read from its ``ZMESH_*`` environment variable, or else from the file named by
-    ``ZMESH_CONFIG``. If neither has it, the default applies. Paths and numbers may be given as strings. A list may be
-    given as one comma-separated string.
+    An omitted setting that ``zmesh-node`` has too is read from its ``ZMESH_*`` environment variable, or else from the
+    file named by ``ZMESH_CONFIG``. Otherwise the default applies. Paths and numbers may be given as strings. A list may
+    be given as one comma-separated string.
 
     Most programs need only the settings below. Each field has a docstring, and ``zmesh-node --help`` describes most.
 
