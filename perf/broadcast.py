@@ -12,6 +12,7 @@ takes no simulated time.
 from __future__ import annotations
 
 import gc
+from collections import Counter
 from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
@@ -94,7 +95,7 @@ class TreeNode(Process):
         first = self.machine.own.expected
         topic_frame = TopicFrame(1, 1, first, 0, [TopicRecordGroup(7, [PAYLOAD])])
         data = SignedFrame(TREE_TOPIC + encode(topic_frame), SIGNATURE, topic_frame)
-        self.mesh.published(self.host.name, first)
+        self.mesh.times[self.host.name, first] = [self.mesh.world.now]
         self._apply(now, self.machine.publish(now, 1, len(data.published), data))
 
     def _remove_if_dead(self, peer: str) -> None:
@@ -117,8 +118,9 @@ class TreeNode(Process):
             if isinstance(effect, SendTo):
                 mesh.send(self.host, effect.neighbour, effect.message)
             elif isinstance(effect, DeliverBroadcast):
-                frame = effect.frame
-                mesh.delivered(frame.origin, frame.first, self.machine.trees.known(frame.origin, 1))
+                mesh.times[effect.frame.origin, effect.frame.first].append(mesh.world.now)
+                stream: Any = self.machine.trees.known(effect.frame.origin, 1)
+                mesh.hops.append(stream.hops)
             elif isinstance(effect, LostBroadcasts):
                 mesh.lost += effect.count
 
@@ -132,14 +134,11 @@ class TreeMesh:
         self.names = [f"node-{number:05}" for number in range(nodes)]
         self.rings = Rings(self.names)
         self.lost = 0
-        self.sent_bytes = {"frames": 0, "announcements": 0}
-        self.sent = {"frames": 0, "announcements": 0}
-        # This lists the hop count of each delivery.
-        self.hops: list[int] = []
-        self.published_at: dict[tuple[str, int], float] = {}
-        # For each message, track the number of deliveries and the time of the latest delivery.
-        self.deliveries: dict[tuple[str, int], int] = {}
-        self.last_at: dict[tuple[str, int], float] = {}
+        self.sent_bytes = Counter[str]()
+        self.sent = Counter[str]()
+        self.hops: list[int] = []  # of each delivery
+        # This has the time of each message's publication, followed by the times of its deliveries.
+        self.times: dict[tuple[str, int], list[float]] = {}
         delays = [self.random.uniform(*DELAYS_S) for _ in range(DISTINCT_DELAYS)]
         self._delays = [Conditions(Delay.uniform(0.9 * delay, 1.1 * delay)) for delay in delays]
         self._described: dict[tuple[str, str], None] = {}
@@ -152,18 +151,24 @@ class TreeMesh:
         gc.freeze()
         self.world.run_for(3.0)
 
+    def publish_in_turn(self, publishers: list[str], rounds: int) -> list[list[float]]:
+        """Let each publisher send one message per round. Return the ``times`` of those messages."""
+        first = len(self.times)
+        for name in publishers * rounds:
+            self.publish(name)
+            self.world.run_for(0.3)
+        self.world.run_for(2.0)
+        return list(self.times.values())[first:]
+
     def publish(self, name: str) -> None:
-        """Make the named node publish one message, unless it is dead."""
         host = self.world.hosts[name]
-        if isinstance(host.process, TreeNode):
-            host.call(host.process.publish)
+        assert isinstance(host.process, TreeNode)
+        host.call(host.process.publish)
 
     def duplicates(self) -> int:
         """Return the number of duplicate messages that the live nodes have dropped."""
         nodes = (host.process for host in self.world.hosts.values())
         return sum(node.machine.dropped_duplicates for node in nodes if isinstance(node, TreeNode))
-
-    # -- called by the nodes -------------------------------------------------------------------------------------------
 
     def send(self, source: Host, target: str, message: Any) -> None:
         """Send and count a message. A link gets its random delay when it is first used."""
@@ -175,15 +180,6 @@ class TreeMesh:
         self.sent[kind] += 1
         self.sent_bytes[kind] += size
         source.send(target, message, size)
-
-    def published(self, origin: str, first: int) -> None:
-        self.published_at[origin, first] = self.last_at[origin, first] = self.world.now
-        self.deliveries[origin, first] = 1
-
-    def delivered(self, origin: str, first: int, stream: Any) -> None:
-        self.deliveries[origin, first] += 1
-        self.last_at[origin, first] = self.world.now
-        self.hops.append(stream.hops)
 
 
 PUBLISHERS: Final = 3
@@ -209,18 +205,16 @@ def steady(nodes: int, scale: float, seed: int) -> Measured:
     """Measure broadcasts after the broadcast trees have formed."""
     mesh = TreeMesh(nodes, seed)
     publishers = mesh.random.sample(mesh.names, PUBLISHERS)
-    _publish_in_turn(mesh, publishers, WARM_UP)
+    before = len(mesh.publish_in_turn(publishers, WARM_UP))
     growing_copies = mesh.duplicates()
-    before = len(mesh.published_at)
-    mesh.hops.clear()
-    mesh.sent_bytes.update(dict.fromkeys(mesh.sent_bytes, 0))
-    mesh.sent.update(dict.fromkeys(mesh.sent, 0))
-    count = _publish_in_turn(mesh, publishers, max(2, int(20 * scale)))
-    messages = list(mesh.published_at)[before:]
-    times = sorted(mesh.last_at[key] - mesh.published_at[key] for key in messages)
+    for counts in (mesh.hops, mesh.sent_bytes, mesh.sent):
+        counts.clear()
+    messages = mesh.publish_in_turn(publishers, max(2, int(20 * scale)))
+    count = len(messages)
+    times = sorted(each[-1] - each[0] for each in messages)
     hops = sorted(mesh.hops)
     return {
-        "delivered_percent": 100.0 * sum(mesh.deliveries[key] for key in messages) / (count * nodes),
+        "delivered_percent": 100.0 * sum(map(len, messages)) / (count * nodes),
         "extra_copies_per_node": (mesh.duplicates() - growing_copies) / (count * nodes),
         "extra_copies_per_node_growing": growing_copies / (before * nodes),
         "hops_max": float(hops[-1]),
@@ -235,15 +229,6 @@ def steady(nodes: int, scale: float, seed: int) -> Measured:
     }
 
 
-def _publish_in_turn(mesh: TreeMesh, publishers: list[str], rounds: int) -> int:
-    for _ in range(rounds):
-        for name in publishers:
-            mesh.publish(name)
-            mesh.world.run_for(0.3)
-    mesh.world.run_for(2.0)
-    return rounds * len(publishers)
-
-
 def crash(nodes: int, _scale: float, seed: int) -> Measured:
     """Kill most nodes at once, and measure how the broadcast trees recover.
 
@@ -254,22 +239,21 @@ def crash(nodes: int, _scale: float, seed: int) -> Measured:
     dead = frozenset(victims)
     survivors = [name for name in mesh.names if name not in dead]
     publishers = mesh.random.sample(survivors, PUBLISHERS)
-    _publish_in_turn(mesh, publishers, WARM_UP)
+    mesh.publish_in_turn(publishers, WARM_UP)
     for name in victims:
         mesh.world.hosts[name].kill()
-    since, first = mesh.world.now, len(mesh.published_at)
+    since, first = mesh.world.now, len(mesh.times)
     for _ in range(int(WATCH_S / PAUSE_S)):
         for name in publishers:
             mesh.publish(name)
         mesh.world.run_for(PAUSE_S)
     mesh.world.run_for(2.0)
-    messages = list(mesh.published_at)[first:]
-    late = [key for key in messages if mesh.last_at[key] - mesh.published_at[key] > LATE_S]
-    reached = sum(mesh.deliveries[key] for key in messages)
+    messages = list(mesh.times.values())[first:]
+    late = [each[-1] - since for each in messages if each[-1] - each[0] > LATE_S]
     return {
         "survivors": float(len(survivors)),
-        "delivered_percent": 100.0 * reached / (len(messages) * len(survivors)),
-        "whole_again_s": max((mesh.last_at[key] - since for key in late), default=0.0),
+        "delivered_percent": 100.0 * sum(map(len, messages)) / (len(messages) * len(survivors)),
+        "whole_again_s": max(late, default=0.0),
         "late_messages": float(len(late)),
         "lost": float(mesh.lost),
     }

@@ -18,26 +18,12 @@ import argparse
 import contextlib
 import subprocess
 import time
-from collections import defaultdict
 from collections.abc import Iterator
-from pathlib import Path
 
-import msgspec
+from harness import programs
 from harness.launcher import SideFailed
-from harness.programs import (
-    HERE,
-    Samples,
-    System,
-    first_line,
-    number_from,
-    print_values,
-    private_mb,
-    running_node,
-    serving,
-    start_nats,
-)
+from harness.programs import Samples, System, first_line, number_from, private_mb, running_node
 from harness.runner import add_json_option, add_number, run_script, script_parser, write_json
-from harness.servers import SERVERS, temporary_directory
 from harness.usage import cpu_s
 
 from zmesh.base.process.open_files import raise_file_limit
@@ -99,17 +85,15 @@ for _ in range(int(sys.argv[2])):
 assert ("attached" in repr(mesh)) == (not sys.argv[1])
 print(statistics.median(times) * 1e6)
 """
-SCRIPTS = {"zmesh": ZMESH_SCRIPT, "nats-py": NATS_SCRIPT}
 
 
 @contextlib.contextmanager
 def _scripts(system: System, count: int) -> Iterator[tuple[list[subprocess.Popen[str]], float]]:
     """Start ``count`` scripts at once, and wait for their output. Yield ``(successful scripts, elapsed seconds)``."""
+    program = ZMESH_SCRIPT if system.name == "zmesh" else NATS_SCRIPT
     with contextlib.ExitStack() as stack:
         began = time.perf_counter()
-        scripts = [
-            stack.enter_context(system.start("-c", SCRIPTS[system.name], *system.arguments)) for _ in range(count)
-        ]
+        scripts = [stack.enter_context(system.start("-c", program, *system.arguments)) for _ in range(count)]
         for script in scripts:
             assert script.stdin is not None
             stack.callback(script.stdin.close)
@@ -125,19 +109,19 @@ def _measure_scripts(systems: list[System], options: argparse.Namespace, values:
                 if not answered:
                     raise SideFailed(f"the script of {system.name} has failed")
                 if number:
-                    values["first result, s"][system.name].append(seconds)
+                    values.add("first result, s", system.name, seconds)
     for system in systems:
         with _scripts(system, min(IDLE_CLIENTS, options.scripts)) as (answered, _):
             time.sleep(min(1.0, options.idle_s))
             before_s = {script.pid: cpu_s(script.pid) for script in answered}
             time.sleep(options.idle_s)
             for pid, used_s in before_s.items():
-                values["idle CPU, ms/s"][system.name].append((cpu_s(pid) - used_s) / options.idle_s * 1000)
-                values["private memory, MB"][system.name].append(private_mb(pid))
+                values.add("idle CPU, ms/s", system.name, (cpu_s(pid) - used_s) / options.idle_s * 1000)
+                values.add("private memory, MB", system.name, private_mb(pid))
     for system in systems:
         with _scripts(system, options.scripts) as (answered, seconds):
-            values[f"{options.scripts} scripts at once, succeeded"][system.name].append(len(answered))
-            values[f"{options.scripts} scripts at once, s"][system.name].append(seconds)
+            values.add(f"{options.scripts} scripts at once, succeeded", system.name, len(answered))
+            values.add(f"{options.scripts} scripts at once, s", system.name, seconds)
 
 
 def _measure_calls(zmesh: System, options: argparse.Namespace, values: Samples) -> None:
@@ -151,7 +135,7 @@ def _measure_calls(zmesh: System, options: argparse.Namespace, values: Samples) 
             for variant, name in (("attached", ""), ("own node", "own")):
                 with zmesh.start("-c", CALLS_SCRIPT, name, str(options.calls)) as script:
                     median_us = number_from(script, CALLS_TIMEOUT_S, f"the calls of the client ({variant}) have failed")
-                values["call to another node, us"][variant].append(median_us)
+                values.add("call to another node, us", variant, median_us)
 
 
 def main(argv: list[str]) -> int:
@@ -164,20 +148,18 @@ def main(argv: list[str]) -> int:
     add_json_option(parser)
     options = parser.parse_args(argv)
     raise_file_limit()
-    values: Samples = defaultdict(lambda: defaultdict(list))
+    values = Samples()
     with contextlib.ExitStack() as stack:
-        directory = stack.enter_context(temporary_directory())
-        (directory / "greeter.py").write_text(GREET, encoding="utf-8")
-        zmesh = System("zmesh", directory, (HERE, Path(msgspec.__file__).parents[1]))
+        zmesh = programs.zmesh_system(stack, greeter=GREET)
         stack.enter_context(running_node(zmesh.start, "--name", "worker", "--agent", "greeter"))
         systems = [zmesh]
         if options.rival == "nats":
-            address = start_nats(stack)
-            systems.append(System("nats-py", directory, (SERVERS / "nats-py",), (address,)))
-            stack.enter_context(serving(systems[-1].start("-c", NATS_WORKER, address), "ready"))
+            nats = programs.nats_system(stack)
+            systems.append(nats)
+            stack.enter_context(programs.serving(nats.start("-c", NATS_WORKER, *nats.arguments), "ready"))
         _measure_scripts(systems, options, values)
         _measure_calls(zmesh, options, values)
-    print_values(values)
+    values.show()
     write_json(options.json, values)
     return 0
 

@@ -78,7 +78,7 @@ def measure(results: Results, rows: list[tuple[str, Use]], loop: str, options: a
                     metrics["times_by_id"] = own_us / by_id_us
                     if other is not None:
                         metrics["times_the_other"] = own_us / sum(other.measure(case, use).values())
-                    results.add(case, Contender(OURS, f"{use.name}; {loop}", dict, loop), metrics)
+                    results.add(case, Contender(OURS, f"{use.name}; {loop}", loop=loop), metrics)
 
 
 def main(argv: list[str]) -> int:

@@ -24,13 +24,258 @@ Two other suites have the same setup. For them, ``--json`` writes the rows of on
 
 from __future__ import annotations
 
-from harness.runner import run_script
+import argparse
+import itertools
+import json
+import os
+import platform
+import re
+import shlex
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import nullcontext
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import zmq
+from harness import runner
+from harness.compare_page import CASES, COUNTS, IN_FLIGHT, LARGE_BYTES, SYSTEMS, Case, draw, page, put_into
+from harness.launcher import CURVE, TLS, UNIX, Job, SideFailed, measure_client
+from harness.runner import OURS, Contender, Goal, Measured, Results, Row, loop_names, run_script
+from harness.servers import ServerMissing, install, made_identity, server_of
+from throughput import measure_one_way
+
+import zmesh
+
+PACKAGES = sorted({system.package for system in SYSTEMS.values() if system.package})
+
+# -- the results file, from which the page and the chart are made ------------------------------------------------------
+
+SAMPLE_S = 0.5
+
+
+class Records:
+    """The stored results. ``report`` holds the machine, the versions, and each case's rows and date."""
+
+    def __init__(self, path: Path | None) -> None:
+        """Load any earlier results from ``path``. If it is None, nothing is loaded or saved."""
+        self._path = path
+        self.report: dict[str, Any] = {"machine": "", "versions": {}, "cases": {}}
+        if path and path.exists():
+            self.report = json.loads(path.read_text(encoding="utf-8"))
+
+    def describe(self, packages: Iterable[str]) -> None:
+        """Record the machine and the versions, and discard earlier results if either has changed."""
+        machine, before = _machine(), self.report["versions"]
+        now = before | installed_versions(packages)
+        is_same = machine == self.report["machine"] and all(now[name] == before[name] for name in before)
+        self.report = {"machine": machine, "versions": now, "cases": self.report["cases"] if is_same else {}}
+
+    def begin(self, case: str, command: str) -> None:
+        """Record a case's start time, and the CPU load from other programs."""
+        date = time.strftime("%Y-%m-%d %H:%M", time.gmtime())
+        self._begun = {"date": date, "busy_percent": _busy_percent(), "command": command}
+
+    def end(self, case: str, rows: Iterable[Row]) -> None:
+        """Save the rows of a case."""
+        self.report["cases"][case] = {**self._begun, "rows": [asdict(row) for row in rows]}
+        runner.write_json(self._path, self.report)
+
+
+def _busy_percent() -> int:
+    """Sample the utilization of all cores. Call this while no benchmark is running."""
+    total, idle = _cpu_times()
+    time.sleep(SAMPLE_S)
+    total_now, idle_now = _cpu_times()
+    return round(100 - 100 * (idle_now - idle) / (total_now - total))
+
+
+def _cpu_times() -> tuple[int, int]:
+    times = [int(ticks) for ticks in Path("/proc/stat").read_text(encoding="utf-8").splitlines()[0].split()[1:9]]
+    return sum(times), times[3] + times[4]  # idle and iowait
+
+
+def _machine() -> str:
+    models = re.findall(r"^model name\s*: (.*)", Path("/proc/cpuinfo").read_text(encoding="utf-8"), re.MULTILINE)
+    processor = models[0] if models else platform.machine()
+    return f"{os.cpu_count()} cores ({processor}), Linux {platform.release().split('-')[0]}"
+
+
+def installed_versions(packages: Iterable[str]) -> dict[str, str]:
+    """Download the libraries if necessary, and return the versions of everything that is measured."""
+    ours = {
+        "Python": platform.python_version(),
+        "zmesh": zmesh.__version__,
+        "pyzmq": f"pyzmq {zmq.__version__}, libzmq {zmq.zmq_version()}",
+    }
+    return ours | {package: install(package) for package in packages}
+
+
+# -- the contenders of a case ------------------------------------------------------------------------------------------
+
+MIN_COUNT = 20
+# zmesh and Zenoh pass large messages through shared memory when they use a Unix socket. Their other transports are much
+# slower. To keep those runs short, the message count is divided by ``SLOWER``.
+SHARE_MEMORY, SLOWER = (OURS, "zenoh"), 4
+
+
+def contenders(case: Case, packages: list[str], scale: float, loop: str, identity: str) -> Iterator[Contender]:
+    """Yield a contender for each selected library and each of its transports.
+
+    ``identity`` is the path of the other libraries' TLS certificate.
+    """
+    for key, system in SYSTEMS.items():
+        count = COUNTS[key][CASES.index(case)]
+        if not count or (system.package and system.package not in packages):
+            continue
+        for transport in system.transports:
+            if key == OURS and transport == TLS and case.job.subscribers:
+                continue  # zmesh does not send these broadcasts over TLS.
+            is_slower = key in SHARE_MEMORY and transport != UNIX and case.job.size >= LARGE_BYTES
+            scaled = max(MIN_COUNT, int(count * scale / (SLOWER if is_slower else 1)))
+            yield _contender(key, replace(case.job, count=scaled, loop=loop), transport, identity)
+
+
+def _contender(key: str, job: Job, transport: str, identity: str) -> Contender:
+    server_key = identity if transport == TLS and key != OURS else ""
+    job = replace(job, pattern=key, transport=transport, server_key=server_key)
+    if key == "pyzmq-counted":
+        job = replace(job, pattern="window")
+    elif key == "pyzmq" and job.in_flight == 1:
+        job = replace(job, pattern="pub-sub" if job.subscribers else "push-pull", loop="")
+    return Contender(SYSTEMS[key].name, f"{transport},{key}", partial(_measure, key, job), transport=transport)
+
+
+def _measure(key: str, job: Job) -> Measured:
+    """Measure one run. If it fails, retry once, so that a single failure does not waste a ten-minute comparison."""
+    try:
+        return _measure_once(key, job)
+    except (SideFailed, ServerMissing) as error:
+        print(f"{key}: {error}; retrying", file=sys.stderr)
+        return _measure_once(key, job)
+
+
+def _measure_once(key: str, job: Job) -> Measured:
+    module = "mesh" if key == OURS else "baselines" if key.startswith("pyzmq") else "compare_rivals"
+    # A killed Zenoh process would leave its shared memory behind.
+    measure_requests = partial(measure_client, ends_by_kill=key != "zenoh")
+    measure: Callable[..., Measured] = measure_requests if job.role == "request" else measure_one_way
+    roles = ("echo" if job.role == "request" else "receive", "publish" if key == OURS and job.subscribers else job.role)
+    with server_of(SYSTEMS[key].package, job.server_key) as address:
+        measured = measure(*(replace(job, role=f"{module}.{role}", address=address) for role in roles))
+    if "lost" not in measured:
+        return measured
+    return {**measured, "delivered_percent": 100 - 100 * measured["lost"] / job.count / max(1, job.subscribers)}
+
+
+# -- the suites "sizes" and "transports" ------------------------------------------------------------------------------
+
+KIB = 1024
+# 20 KiB is included because zmesh encodes payloads above 16 KiB differently.
+SIZES = (KIB, 4 * KIB, 16 * KIB, 20 * KIB, 64 * KIB, 256 * KIB, 1024 * KIB)
+# This maps each kind of case to zmesh's transports and the bytes per run. Zenoh uses only the first transport.
+SIZE_KINDS = {"encrypted": ((TLS, CURVE), 500_000_000), "plain": ((UNIX,), 4_000_000_000)}
+MAX_COUNT = 500_000
+SIZE_GOALS = (
+    *(Goal(f"encrypted/{size}", "messages_per_second", "tls,zenoh", at_least=1.2) for size in SIZES),
+    Goal("plain/65536", "messages_per_second", "unix,zenoh", at_least=0.8),
+)
+# This maps each case to its parameters at ``--scale 1``.
+TRANSPORT_CASES = {
+    "request-reply/1": Job("request", 5_000, 64),
+    "request-reply/1000": Job("request", 200_000, 64, in_flight=IN_FLIGHT),
+    "one-way/64": Job("send", 1_000_000, 64),
+    "one-way/65536": Job("send", 8_000, 65_536),
+    "one-way/1048576": Job("send", 600, 1_048_576),
+}
+WARMUP_SHARE = 0.02
+
+
+def size_contenders(kind: str, size: int, scale: float, loop: str, identity: str) -> Iterator[Contender]:
+    install("eclipse-zenoh")
+    transports, run_bytes = SIZE_KINDS[kind]
+    count = max(MIN_COUNT, int(min(MAX_COUNT, run_bytes // size) * scale))
+    job = Job("send", count, size, max(5, int(count * WARMUP_SHARE)), loop=loop)
+    for key, transport in (*((OURS, each) for each in transports), ("zenoh", transports[0])):
+        yield _contender(key, job, transport, identity)
+
+
+def transport_contenders(case: str, scale: float, loop: str) -> Iterator[Contender]:
+    """Yield zmesh over TLS, and as its baseline zmesh over CURVE."""
+    job = TRANSPORT_CASES[case]
+    job = replace(job, count=max(MIN_COUNT, int(job.count * scale)), warmup=int(job.count * WARMUP_SHARE), loop=loop)
+    for system, transport in ((OURS, TLS), ("no-tls", CURVE)):
+        measure = partial(_measure, OURS, replace(job, transport=transport))
+        yield Contender(system, f"{transport},{loop}", measure, loop, transport)
+
+
+def run_suite(options: argparse.Namespace) -> int:
+    results = Results(SIZE_GOALS, options)
+    loops = loop_names(options.loop)
+    if options.suite == "transports":
+        for case, loop in itertools.product(TRANSPORT_CASES, loops):
+            results.measure(case, transport_contenders(case, options.scale, loop))
+    else:
+        with made_identity() as identity:
+            for kind, size in itertools.product([options.kind] if options.kind else SIZE_KINDS, SIZES):
+                results.measure(f"{kind}/{size}", size_contenders(kind, size, options.scale, loops[0], identity))
+    return results.finish()
+
+
+def parse(argv: list[str]) -> argparse.Namespace:
+    parser = runner.benchmark_parser(__doc__, least_runs=0)
+    runner.add_choices(parser, "--rival", [*PACKAGES, "none"], "libraries besides pyzmq (default: all)")
+    parser.add_argument("--write", type=Path, metavar="FILE", help="put the tables into the page FILE")
+    parser.add_argument("--draw", type=Path, metavar="STEM", help="draw the chart to STEM.svg")
+    parser.add_argument("--suite", choices=["sizes", "transports"], help="run these cases instead of the comparison")
+    parser.add_argument("--kind", choices=list(SIZE_KINDS), help="with --suite sizes, run only cases of this kind")
+    options = parser.parse_args(argv)
+    if options.suite and (options.rival or options.write or options.draw or not options.runs):
+        parser.error("--suite cannot be combined with --rival, --write, --draw or --runs 0")
+    if options.kind and options.suite != "sizes":
+        parser.error("--kind needs --suite sizes")
+    return options
+
+
+def command_of(options: argparse.Namespace, case: str) -> str:
+    """Return the command that repeats a case, without the output options."""
+    words = ["python", "perf/compare.py", "--case", case, "--runs", str(options.runs), "--scale", f"{options.scale:g}"]
+    words += ["--loop", options.loop] if options.loop else []
+    return shlex.join([*words, *(word for rival in options.rival or () for word in ("--rival", rival))])
+
+
+def measure(options: argparse.Namespace, records: Records) -> None:
+    """Run the selected cases, and save each as soon as it finishes."""
+    packages = [package for package in options.rival or PACKAGES if package != "none"]
+    records.describe(packages)
+    with made_identity() if packages else nullcontext("") as identity:
+        for case in (case for case in CASES if runner.is_selected(case.name, options.case)):
+            results, loop = Results((), options), loop_names(options.loop)[0]
+            records.begin(case.name, command_of(options, case.name))
+            results.measure(case.name, contenders(case, packages, options.scale, loop, identity))
+            records.end(case.name, results.rows(case.name))
 
 
 def main(argv: list[str]) -> int:
-    from harness.compare_run import run
-
-    return run(argv, __doc__)
+    options = parse(argv)
+    if options.suite:
+        return run_suite(options)
+    for suffix in options.case:
+        if not any(case.name.endswith(suffix) for case in CASES):
+            sys.exit(f"no case ends in {suffix!r}; there are: {', '.join(case.name for case in CASES)}")
+    records = Records(options.json)
+    if options.runs:
+        measure(options, records)
+    if options.draw:
+        draw(records.report, options.draw)
+    if options.write:
+        there = options.write.read_text(encoding="utf-8") if options.write.exists() else ""
+        chart = Path(os.path.relpath(options.draw, options.write.parent)) if options.draw else None
+        options.write.write_text(put_into(there, page(records.report, chart)), encoding="utf-8")
+    return 0
 
 
 if __name__ == "__main__":

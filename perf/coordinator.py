@@ -9,22 +9,18 @@ Run: ``python perf/coordinator.py --runs 1``. Each node is a process with defaul
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import contextlib
 import signal
 import time
-from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from zlib import crc32
 
-from harness.launcher import RUN_S, Channel, Job, SideFailed
-from harness.mesh import side_with
-from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
+from harness.launcher import RUN_S, Channel, Job, wait_until
+from harness.mesh import local_config, side_with
+from harness.runner import Goal, Measured, Results, benchmark_parser, loop_names, paired, run_script
 from harness.state_nodes import started
-from harness.usage import duration_values, latency_values
+from harness.usage import duration_values
 
 import zmesh
 from zmesh.state.api.strong_keys import StrongValue
@@ -52,16 +48,13 @@ GOALS = (
 )
 
 
-def _config(job: Job) -> zmesh.NetworkConfig:
-    return zmesh.NetworkConfig(
-        mesh="perf", node_id=f"node-{job.number}", home=Path(job.home), listen=job.listen, mdns=False
-    )
+node = side_with(lambda job: local_config(job, f"node-{job.number}"))
 
 
 # -- singletons --------------------------------------------------------------------------------------------------------
 
 
-@side_with(_config)
+@node
 async def offer(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Offer to host the singleton. The singleton appends a line to a file whenever it starts."""
 
@@ -72,7 +65,6 @@ async def offer(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None
 
     await network.coordinator.singleton("work", work)
     channel.tell(offers=1)
-    await channel.wait_async()
 
 
 def measure_killed(job: Job) -> Measured:
@@ -91,17 +83,10 @@ def measure_killed(job: Job) -> Measured:
     return duration_values(outages_s) | {"kills": len(outages_s)}
 
 
-def _wait_for_start(log: Path, number: int) -> tuple[int, int]:
-    """Wait until the singleton has started ``number + 1`` times. Return ``(node number, start time in ns)``."""
-    deadline = time.monotonic() + RUN_S
-    while time.monotonic() < deadline:
-        with contextlib.suppress(OSError):
-            lines = log.read_text().splitlines()
-            if len(lines) > number:
-                node, began_ns = lines[number].split()
-                return int(node), int(began_ns)
-        time.sleep(POLL_S)
-    raise SideFailed("no node has started the singleton")
+def _wait_for_start(log: Path, number: int) -> list[int]:
+    """Wait until the singleton has started ``number + 1`` times. Return the node's number and the time in ns."""
+    wait_until(lambda: log.exists() and log.read_text().count("\n") > number, "no node has run the singleton", POLL_S)
+    return [int(word) for word in log.read_text().splitlines()[number].split()]
 
 
 # -- keyed agents ------------------------------------------------------------------------------------------------------
@@ -115,16 +100,15 @@ class Echo:
         return message.payload
 
 
-@side_with(_config)
+@node
 async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Serve the keyed agents and one ordinary agent, until the script tells this node to leave."""
     await network.coordinator.keyed("echo", Echo)
     await network.register_agent(job.number + 1, handler=lambda message: message.payload)
     channel.tell(serves=1)
-    await channel.wait_async()
 
 
-@side_with(_config)
+@node
 async def look_up(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Alternate between rounds of requests by agent id and rounds of requests by key."""
     agents, agent = await network.coordinator.keyed("echo"), await network.register_agent()
@@ -153,7 +137,7 @@ async def look_up(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
             await asyncio.gather(*map(ask, range(job.in_flight)))
 
 
-@side_with(_config)
+@node
 async def request_until_stopped(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Send requests by key until told to stop, and then report the latencies and failures."""
     agents = await network.coordinator.keyed("echo")
@@ -170,8 +154,7 @@ async def request_until_stopped(network: zmesh.AgentNetwork, channel: Channel, j
             failed += 1
         took_ns.append(time.monotonic_ns() - began_ns)
         await asyncio.sleep(PACE_S)
-    channel.tell(lost=failed, requests=number, **latency_values(took_ns), max_us=max(took_ns) / 1000)
-    await channel.wait_async()
+    channel.tell(lost=failed, **duration_values([each / 1e9 for each in took_ns]))
 
 
 def measure_lookup(job: Job) -> Measured:
@@ -194,35 +177,23 @@ def measure_restarts(job: Job) -> Measured:
         for _ in range(job.count):
             for number in range(SERVERS):
                 # The node shuts down gracefully, and hands over its agents.
-                group.processes[number].tell()
                 group.processes[number].close()
                 group.restart(number).ask()
-        report = client.order()
-        return {"lost": report["lost"]} | {f"{name}_s": report[f"{name}_us"] / 1e6 for name in ("p50", "p99", "max")}
-
-
-def cases(options: argparse.Namespace) -> dict[str, tuple[Callable[[Job], Measured], Job]]:
-    """Return the measuring function and the parameters of each case."""
-
-    def scaled(count: int, least: int = 1) -> int:
-        return max(least, round(count * options.scale))
-
-    return {
-        KILLED: (measure_killed, Job("offer", scaled(100), 0, 0)),
-        LOOKED_UP: (
-            measure_lookup,
-            Job("serve", scaled(100_000, IN_FLIGHT), 100, scaled(KEYS, IN_FLIGHT), IN_FLIGHT),
-        ),
-        RESTARTED: (measure_restarts, Job("serve", scaled(3), 100, scaled(KEYS, IN_FLIGHT))),
-    }
+        return client.order()
 
 
 def main(argv: list[str]) -> int:
     options = benchmark_parser(__doc__).parse_args(argv)
     results = Results(GOALS, options)
-    for case, (measure, job) in cases(options).items():
-        jobs = [replace(job, loop=loop) for loop in loop_names(options.loop)]
-        results.measure(case, [Contender("zmesh", each.loop, partial(measure, each), each.loop) for each in jobs])
+    keys = max(IN_FLIGHT, round(KEYS * options.scale))
+    cases = {
+        KILLED: (measure_killed, Job("offer", max(1, round(100 * options.scale)))),
+        LOOKED_UP: (measure_lookup, Job("serve", keys, 100, keys, IN_FLIGHT)),
+        RESTARTED: (measure_restarts, Job("serve", max(1, round(3 * options.scale)), 100, keys)),
+    }
+    for case, (measure, job) in cases.items():
+        loops = loop_names(options.loop)
+        results.measure(case, [paired(measure, loop, replace(job, loop=loop), job.role) for loop in loops])
     return results.finish()
 
 

@@ -23,17 +23,18 @@ import itertools
 import os
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from harness import runner
-from harness.launcher import CURVE, STALL_S, TCP, TRANSPORTS, Channel, Job
+from harness.launcher import CURVE, STALL_S, TCP, TRANSPORTS, Channel, Job, measure_client
 from harness.mesh import LISTENING, Tally, announce, ready_agent, side, timed
-from harness.rivals import measure_rival
+from harness.rivals import etcd_cluster
 from harness.runner import Contender, Goal, Measured, Results, forward, loop_names, paired, run_script
-from harness.servers import binary_of
-from harness.usage import latency_values, profiled, time_awaits, time_calls
+from harness.servers import JETSTREAM, binary_of, broker, free_port, redis_server
+from harness.usage import latency_values, only, profiled, time_awaits, time_calls
 from throughput import run_one_way
 
 import zmesh
@@ -60,56 +61,45 @@ async def send_many(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> 
     await channel.wait_async()
     async with timed(network, job.transport) as watch:
         with _profiled(job, job.count) if job.pattern in PROFILES else nullcontext():
-            ended = await _send_all(agent, job, job.count, job.size)
-        elapsed_s = watch.elapsed_s
-        values = watch.values()
+            report = watch.rate(job.count, await _send_all(agent, job, job.count, job.size))
     await channel.wait_async()
-    channel.tell(sent=job.count, received=ended, elapsed_s=elapsed_s, **values)
+    channel.tell(**report)
 
 
 async def _send_all(agent: zmesh.Agent, job: Job, count: int, size: int) -> int:
     payload = bytes(size)
-    tasks = (_send_some(agent, payload, share, job.pattern) for share in job.shares(count))
-    return sum(await asyncio.gather(*tasks))
 
+    async def send_some(share: int) -> int:
+        ended = 0
+        for _ in range(share):
+            receipt = await agent.send(LISTENING, payload, durable=True)
+            try:
+                await (receipt.handled(STALL_S) if job.pattern == UNTIL_HANDLED else receipt.delivered())
+            except (zmesh.RequestTimeout, zmesh.MessageFailed):
+                continue  # The message counts as lost.
+            ended += 1
+        return ended
 
-async def _send_some(agent: zmesh.Agent, payload: bytes, count: int, pattern: str) -> int:
-    ended = 0
-    for _ in range(count):
-        receipt = await agent.send(LISTENING, payload, durable=True)
-        try:
-            await (receipt.handled(STALL_S) if pattern == UNTIL_HANDLED else receipt.delivered())
-        except (zmesh.RequestTimeout, zmesh.MessageFailed):
-            # The benchmark counts this message as lost.
-            continue
-        ended += 1
-    return ended
+    return sum(await asyncio.gather(*map(send_some, job.shares(count))))
 
 
 @side
 async def send_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Measure the delivery latency of single messages. For comparison, also time fdatasync on the same disk."""
-    agent = await ready_agent(network)
-    await _one_by_one(agent, job.warmup, job.size - 1)
-    await channel.wait_async()
-    syncs_ns = _fdatasyncs(Path(job.home))
-    async with timed(network, job.transport) as watch:
-        samples_ns = await _one_by_one(agent, job.count, job.size)
-        values = watch.values()
-    syncs_ns += _fdatasyncs(Path(job.home))
-    await channel.wait_async()
-    fdatasync_us = latency_values(syncs_ns)["p50_us"]
-    channel.tell(fdatasync_p50_us=fdatasync_us, **latency_values(samples_ns), **values)
 
-
-async def _one_by_one(agent: zmesh.Agent, count: int, size: int) -> list[int]:
-    payload = bytes(size)
-
-    async def deliver() -> None:
+    async def deliver(payload: bytes) -> None:
         receipt = await agent.send(LISTENING, payload, durable=True)
         await receipt.delivered(STALL_S)
 
-    return await time_awaits(deliver, count)
+    agent = await ready_agent(network)
+    await time_awaits(partial(deliver, bytes(job.size - 1)), job.warmup)
+    await channel.wait_async()
+    syncs_ns = _fdatasyncs(Path(job.home))
+    async with timed(network, job.transport) as watch:
+        report = watch.latency(await time_awaits(partial(deliver, bytes(job.size)), job.count))
+    syncs_ns += _fdatasyncs(Path(job.home))
+    await channel.wait_async()
+    channel.tell(fdatasync_p50_us=latency_values(syncs_ns)["p50_us"], **report)
 
 
 def _fdatasyncs(directory: Path) -> list[int]:
@@ -174,48 +164,53 @@ GOALS = (
 
 def measure_many(receiver: Job, sender: Job) -> Measured:
     """Measure the throughput from the first send to the last receipt."""
-    sent, received = run_one_way(receiver, sender)
-    ended = float(sent["received"])
-    return {
-        "messages_per_second": ended / float(sent["elapsed_s"]),
-        "lost": float(sent["sent"]) - min(ended, float(received["received"])),
-        "cpu_percent_sender": float(sent["cpu_percent"]),
-        "cpu_percent_receiver": float(received["cpu_percent"]),
-    }
+    sent, [received] = run_one_way(receiver, sender)
+    lost = max(sent["lost"], sender.count - received["received"])
+    return _throughput({**sent, "lost": lost}, received["cpu_percent"])
+
+
+def measure_rival(name: str, job: Job) -> Measured:
+    """Measure one run against a new, empty server, whose CPU time is not measured."""
+    with ExitStack() as stack:
+        if name == "redis":
+            port = free_port()
+            stack.enter_context(redis_server(port))
+        elif name == "nats":
+            port = stack.enter_context(broker("nats", JETSTREAM))
+        else:
+            port, _ = stack.enter_context(etcd_cluster(1))
+        return _throughput(measure_client(replace(job, role=f"rivals.{name}", address=str(port))), 0.0)
+
+
+def _throughput(sent: Measured, cpu_percent_receiver: float) -> Measured:
+    measured = {"messages_per_second": sent["requests_per_second"], **only(sent, "lost", "cpu_percent_sender")}
+    return measured | {"cpu_percent_receiver": cpu_percent_receiver}
 
 
 def measure_one(receiver: Job, sender: Job) -> Measured:
     """Measure the latency from a send to its receipt."""
     report, _ = run_one_way(receiver, sender)
-    p50, p99, fdatasync = (float(report[name]) for name in ("p50_us", "p99_us", "fdatasync_p50_us"))
-    return {
-        "p50_us": p50,
-        "p99_us": p99,
-        "fdatasync_p50_us": fdatasync,
-        "p50_in_fdatasyncs": p50 / fdatasync,
-        "p99_in_fdatasyncs": p99 / fdatasync,
-        "cpu_percent_sender": float(report["cpu_percent"]),
-    }
+    ratios = {f"{name}_in_fdatasyncs": report[f"{name}_us"] / report["fdatasync_p50_us"] for name in ("p50", "p99")}
+    return only(report, "p50_us", "p99_us", "fdatasync_p50_us") | ratios | only(report, "cpu_percent_sender")
 
 
 def many(
     scale: float, loops: list[str], transports: Sequence[str], rivals: list[str], pattern: str
 ) -> Iterator[Contender]:
     """Yield a zmesh contender for each event loop and transport, and then the other systems."""
-    count = max(IN_FLIGHT, int(COUNT * scale))
     for loop, transport in itertools.product(loops, transports):
-        job = many_job(count, loop, pattern, transport)
+        job = many_job(scale, loop, pattern, transport)
         yield paired(measure_many, f"durable,{transport},{loop}", job, "mesh.receive", "send_many")
     for name in rivals:
         variant, rival_count, connection_counts = RIVALS[name]
         for connections in connection_counts:
             job = Job("", max(IN_FLIGHT, int(rival_count * scale)), PAYLOAD_BYTES, IN_FLIGHT, IN_FLIGHT, connections)
-            yield Contender(
-                name, f"{variant},{connections}-connections", partial(measure_rival, name, job), transport=TCP
-            )
+            measure = partial(measure_rival, name, job)
+            yield Contender(name, f"{variant},{connections}-connections", measure, transport=TCP)
 
 
-def many_job(count: int, loop: str, pattern: str, transport: str) -> Job:
+def many_job(scale: float, loop: str, pattern: str, transport: str) -> Job:
+    count = max(IN_FLIGHT, int(COUNT * scale))
     return Job("", count, PAYLOAD_BYTES, min(count, WARMUP), IN_FLIGHT, pattern=pattern, transport=transport, loop=loop)
 
 
@@ -224,14 +219,6 @@ def one_at_a_time(scale: float, loops: list[str], transports: Sequence[str]) -> 
     for loop, transport in itertools.product(loops, transports):
         job = Job("", max(200, int(5000 * scale)), PAYLOAD_BYTES, 200, loop=loop, transport=transport)
         yield paired(measure_one, f"durable,{transport},{loop}", job, "mesh.receive", "send_one")
-
-
-def profile(scale: float, loop: str) -> None:
-    """Print the CPU time of both processes to standard error, first without cProfile and then with it."""
-    count = max(IN_FLIGHT, int(COUNT * scale))
-    for pattern in PROFILES:
-        contender = paired(measure_many, "", many_job(count, loop, pattern, CURVE), "profiled_receive", "send_many")
-        print(f"\n{contender.measure()}", file=sys.stderr)
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
@@ -261,7 +248,9 @@ def main(argv: list[str]) -> int:
     if options.queue:
         forward("../tests/crashes/__main__.py", "queue", "--messages", str(options.queue), *crash_options)
     if options.profile:
-        profile(options.scale, loops[0])
+        for pattern in PROFILES:
+            job = many_job(options.scale, loops[0], pattern, CURVE)
+            print(f"\n{paired(measure_many, '', job, 'profiled_receive', 'send_many').measure()}", file=sys.stderr)
         return 0
     for name in options.rival:
         binary_of(name)

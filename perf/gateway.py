@@ -28,8 +28,8 @@ import struct
 import tempfile
 import time
 import urllib.request
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import AsyncExitStack, ExitStack, closing
+from collections.abc import Callable, Iterable
+from contextlib import AsyncExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -41,7 +41,7 @@ import zmq
 from harness import runner
 from harness.launcher import RUN_S, STALL_S, Channel, Group, Job
 from harness.mesh import side_with
-from harness.runner import OURS, Contender, Goal, Measured, Results, loop_names, run_script
+from harness.runner import OURS, Contender, Goal, Measured, Results, loop_names, paired, run_script
 from harness.usage import cpu_s, memory_kib
 from starlette.applications import Starlette
 from starlette.routing import WebSocketRoute
@@ -98,7 +98,7 @@ async def serve_zmesh(network: zmesh.AgentNetwork, channel: Channel, job: Job) -
             for _ in range(job.count):
                 await agent.publish("news", payload)
                 await asyncio.sleep(0)
-            await channel.wait_async()
+            await channel.until_ended()
 
 
 async def serve_bare(channel: Channel, job: Job) -> None:
@@ -201,23 +201,21 @@ class Client:
 
 def ask(channel: Channel, job: Job) -> None:
     """Send requests on all connections, with one in flight on each."""
-    with ExitStack() as stack:
-        clients = _connect(stack, job)
-        poll, text = _poll(clients.values()), "x" * job.size
-        for client in clients.values():
-            client.ask(text)
-        _report_rate(channel, job, partial(_complete_requests, clients, poll, text))
+    clients = _connect(job)
+    poll, text = _poll(clients.values()), "x" * job.size
 
+    def complete(count: int) -> None:
+        while count > 0:
+            ready = poll.poll(STALL_S)
+            assert ready, "the server has stopped answering"
+            for number, _ in ready:
+                if clients[number].read():
+                    count -= 1
+                    clients[number].ask(text)
 
-def _complete_requests(clients: Mapping[int, Client], poll: select.epoll, text: str, count: int) -> None:
-    ended = 0
-    while ended < count:
-        ready = poll.poll(STALL_S)
-        assert ready, "the server has stopped answering"
-        for number, _ in ready:
-            if clients[number].read():
-                ended += 1
-                clients[number].ask(text)
+    for client in clients.values():
+        client.ask(text)
+    _report_rate(channel, job, complete)
 
 
 def call_over_websocket(channel: Channel, job: Job) -> None:
@@ -229,8 +227,7 @@ def call_over_websocket(channel: Channel, job: Job) -> None:
         client.read()
         return client.received - before
 
-    with client.socket:
-        _time_calls(channel, job, partial(client.ask, arguments, "echo"), receive)
+    _time_calls(channel, job, partial(client.ask, arguments, "echo"), receive)
 
 
 def call_over_zeromq(channel: Channel, job: Job) -> None:
@@ -288,42 +285,39 @@ def subscribe(channel: Channel, job: Job) -> None:
 
     The first ``STALLED_CLIENTS`` connections stop reading once they have subscribed.
     """
-    with ExitStack() as stack:
-        clients = _connect(stack, job)
-        for client in clients.values():
-            client.socket.sendall(frame('{"op":"join","id":1,"group":"news"}'))
+    clients = _connect(job)
+    for client in clients.values():
+        client.socket.sendall(frame('{"op":"join","id":1,"group":"news"}'))
+        client.read()
+        # Count the reply to "join", because the gateway expects an acknowledgement for that reply too.
+        client.received = 1
+    reading = dict(list(clients.items())[STALLED_CLIENTS:])
+    poll, wanted = _poll(reading.values()), len(reading) * job.count
+    channel.tell(ready=1)
+    channel.wait()
+    started_ns, published = time.monotonic_ns(), 0
+    while published < wanted and (ready := poll.poll(STALL_S)):
+        for number, _ in ready:
+            client, before = reading[number], reading[number].published
             client.read()
-            # Count the reply to "join", because the gateway expects an acknowledgement for that reply too.
-            client.received = 1
-        reading = dict(list(clients.items())[STALLED_CLIENTS:])
-        poll, wanted = _poll(reading.values()), len(reading) * job.count
-        channel.tell(ready=1)
-        channel.wait()
-        started_ns, published = time.monotonic_ns(), 0
-        while published < wanted and (ready := poll.poll(STALL_S)):
-            for number, _ in ready:
-                client, before = reading[number], reading[number].published
-                client.read()
-                published += client.published - before
-                if report := client.report():
-                    client.socket.send(report)
-        elapsed_s = (time.monotonic_ns() - started_ns) / 1e9
-        channel.tell(messages_per_second=published / elapsed_s, lost=wanted - published)
-        channel.wait()
+            published += client.published - before
+            if report := client.report():
+                client.socket.send(report)
+    elapsed_s = (time.monotonic_ns() - started_ns) / 1e9
+    channel.tell(messages_per_second=published / elapsed_s, lost=wanted - published)
+    channel.wait()
 
 
 def idle(channel: Channel, job: Job) -> None:
     """Open the connections, and send nothing more."""
-    with ExitStack() as stack:
-        _connect(stack, job)
-        channel.tell(ready=1)
-        channel.wait()
+    clients = _connect(job)
+    channel.tell(ready=len(clients))
+    channel.wait()
 
 
-def _connect(stack: ExitStack, job: Job) -> dict[int, Client]:
+def _connect(job: Job) -> dict[int, Client]:
+    """Open the connections. They stay open until the script kills this process."""
     clients = [Client(job.address, job.server_key) for _ in range(job.in_flight)]
-    for client in clients:
-        stack.enter_context(closing(client.socket))
     gc.freeze()
     return {client.socket.fileno(): client for client in clients}
 
@@ -360,48 +354,42 @@ def measure_group(server: Job, client: Job) -> Measured:
         }
 
 
-def measure_idle(server: Job, client: Job | None) -> Measured:
+def measure_idle(*jobs: Job) -> Measured:
     with Group(ends_by_kill=True) as group:
-        pid = group.start(server).pid
-        if client is not None:
-            group.start(client)
-        before_s = cpu_s(pid)
+        server, *_ = [group.start(job) for job in jobs]
+        before_s = cpu_s(server.pid)
         time.sleep(IDLE_S)
-        return {"cpu_ms_per_second_per_node": (cpu_s(pid) - before_s) * 1000 / IDLE_S}
+        return {"cpu_ms_per_second_per_node": (cpu_s(server.pid) - before_s) * 1000 / IDLE_S}
 
 
-def cases(clients: int, scale: float, loop: str) -> Iterator[tuple[str, list[Contender]]]:
-    """Yield each benchmark case as a pair: its name, and the implementations to compare."""
-    job = partial(Job, size=64, in_flight=clients, loop=loop)
-    requests = partial(job, count=max(1000, int(60_000 * scale)), warmup=clients * 3)
-    gateway = partial(measure_requests, requests("serve_zmesh"), requests("ask"))
-    bare = partial(measure_requests, requests("serve_bare"), requests("ask"))
-    yield (
-        f"requests/{clients}",
-        [Contender("zmesh", f"gateway,{loop}", gateway, loop), Contender("uvicorn", f"bare,{loop}", bare, loop)],
-    )
+def measure_sockets(results: Results, clients: int, scale: float, loop: str) -> None:
+    """Measure the cases of WebSocket and ZeroMQ clients."""
+    job = Job("", max(1000, int(60_000 * scale)), 64, clients * 3, clients, loop=loop)
+    gateway = paired(measure_requests, f"gateway,{loop}", job, "serve_zmesh", "ask")
+    bare = paired(measure_requests, f"bare,{loop}", job, "serve_bare", "ask", system="uvicorn")
+    results.measure(f"requests/{clients}", [gateway, bare])
     for in_flight in 1, 64:
-        calls = partial(job, count=max(500, int(20_000 * scale)), warmup=200, in_flight=in_flight)
-        over_zeromq = partial(measure_requests, calls("serve_zmesh", pattern=ZEROMQ), calls("call_over_zeromq"))
-        over_websocket = partial(measure_requests, calls("serve_zmesh"), calls("call_over_websocket"))
-        yield (
-            f"calls/{in_flight}",
-            [
-                Contender("zmesh", f"zeromq,{loop}", over_zeromq, loop),
-                Contender("uvicorn", f"websocket,{loop}", over_websocket, loop),
-            ],
+        calls = replace(job, count=max(500, int(20_000 * scale)), warmup=200, in_flight=in_flight)
+        contenders = (
+            paired(
+                measure_requests,
+                f"{kind},{loop}",
+                replace(calls, pattern=kind),
+                "serve_zmesh",
+                f"call_over_{kind}",
+                system=system,
+            )
+            for kind, system in ((ZEROMQ, OURS), ("websocket", "uvicorn"))
         )
-    group = partial(job, count=max(20, int(400 * scale)), warmup=0, pattern=GROUP, size=4000)
-    measure = partial(measure_group, group("serve_zmesh"), group("subscribe"))
-    yield f"group/{clients}", [Contender("zmesh", f"gateway,{loop}", measure, loop)]
-    node = job("serve_zmesh")
-    idle_sides = {
-        "no gateway": (replace(node, pattern=NO_GATEWAY), None),
-        "no clients": (node, None),
-        f"{clients} clients": (node, job("idle")),
-    }
-    measures = {variant: partial(measure_idle, *sides) for variant, sides in idle_sides.items()}
-    yield f"idle/{clients}", [Contender("zmesh", f"{variant},{loop}", each) for variant, each in measures.items()]
+        results.measure(f"calls/{in_flight}", contenders)
+    group = replace(job, count=max(20, int(400 * scale)), pattern=GROUP, size=4000)
+    results.measure(f"group/{clients}", [paired(measure_group, f"gateway,{loop}", group, "serve_zmesh", "subscribe")])
+    idling = [
+        paired(measure_idle, f"no gateway,{loop}", replace(job, pattern=NO_GATEWAY), "serve_zmesh"),
+        paired(measure_idle, f"no clients,{loop}", job, "serve_zmesh"),
+        paired(measure_idle, f"{clients} clients,{loop}", job, "serve_zmesh", "idle"),
+    ]
+    results.measure(f"idle/{clients}", idling)
 
 
 # -- the cost of a request in a mesh with many functions ---------------------------------------------------------------
@@ -458,7 +446,7 @@ async def measure_functions(home: Path, wanted: list[str], results: Results, opt
                 await network.serve(triple, name=f"other{number}")
                 await (await network.jobs.spawn(f"other{number}", b'{"number": 1}')).result()
             # The mesh without extra functions is the baseline of the ratios.
-            contender = Contender(OURS if size else "baseline", f"{size} other functions", dict)
+            contender = Contender(OURS if size else "baseline", f"{size} other functions")
             for case in wanted * options.runs:
                 path, body = HTTP_CASES[case]
                 path = path.format(generated=generated.id, chosen=chosen.id)
@@ -478,8 +466,7 @@ def main(argv: list[str]) -> int:
     options = parser.parse_args(argv)
     results = Results(GOALS, options)
     for loop in loop_names(options.loop):
-        for case, contenders in cases(options.clients, options.scale, loop):
-            results.measure(case, contenders)
+        measure_sockets(results, options.clients, options.scale, loop)
     if options.case and (wanted := [case for case in HTTP_CASES if results.wants(case)]):
         with tempfile.TemporaryDirectory() as home:
             asyncio.run(measure_functions(Path(home), wanted, results, options))

@@ -23,9 +23,9 @@ from __future__ import annotations
 
 import gc
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from harness.real_mesh import real_idle, real_join, real_kill
 from harness.runner import Contender, Measured, Results, at_least, benchmark_parser, run_script, seeded
@@ -99,26 +99,29 @@ class Sizes:
         return known[1]
 
 
+class Trial(NamedTuple):
+    """The parameters of one simulated run."""
+
+    nodes: int
+    scale: float
+    settings: MembershipSettings
+    seed: int
+
+
 class SimulatedMesh:
-    def __init__(
-        self,
-        seed: int,
-        settings: MembershipSettings,
-        conditions: Conditions = LAN,
-        machine_class: type[Membership] = GossipOnly,
-    ) -> None:
-        self.world = World(seed, conditions=conditions)
+    def __init__(self, trial: Trial, conditions: Conditions = LAN, machine: type[Membership] = GossipOnly) -> None:
+        self.world = World(trial.seed, conditions=conditions)
         self.random = self.world.random("swarm")
-        self.mesh = MembershipMesh(self.world, settings, machine_class=machine_class, is_observed=False)
+        self.mesh = MembershipMesh(self.world, trial.settings, machine_class=machine, is_observed=False)
         self.mesh.certificate = CERTIFICATE
         self.mesh.record_of = lambda node_id: RECORD
         self.mesh.size_of = Sizes()
 
     @classmethod
-    def joined(cls, nodes: int, seed: int, **options: Any) -> SimulatedMesh:
+    def joined(cls, trial: Trial, **options: Any) -> SimulatedMesh:
         """Create a mesh whose nodes already know each other, and let it settle."""
-        simulation = cls(seed, **options)
-        simulation.mesh.start_joined([f"node-{number:05}" for number in range(nodes)])
+        simulation = cls(trial, **options)
+        simulation.mesh.start_joined([f"node-{number:05}" for number in range(trial.nodes)])
         gc.collect()
         # Exclude the mesh's many long-lived objects from garbage collection.
         gc.freeze()
@@ -187,12 +190,10 @@ GIGABIT = 125_000_000.0
 # If no event occurs in N hours, the rate is below ``POISSON_95 / N`` events per hour, with 95% confidence.
 POISSON_95 = 2.996
 
-Case = Callable[[int, int, float, MembershipSettings], Measured]
 
-
-def death(nodes: int, seed: int, _scale: float, settings: MembershipSettings, *, is_kill: bool = False) -> Measured:
+def death(trial: Trial, *, is_kill: bool = False) -> Measured:
     """Measure how long the other nodes take to detect a power failure, or a killed process on a host that stays up."""
-    simulation = SimulatedMesh.joined(nodes, seed, settings=settings)
+    simulation = SimulatedMesh.joined(trial)
     simulation.world.run_for(simulation.random.random())
     name = simulation.some(1)[0]
     since = simulation.world.now
@@ -208,13 +209,17 @@ def death(nodes: int, seed: int, _scale: float, settings: MembershipSettings, *,
     return duration_values(told + [float("inf")] * missing) | {"healthy_removed": float(len(deaths))}
 
 
-def steady(nodes: int, seed: int, scale: float, settings: MembershipSettings) -> Measured:
+def steady(trial: Trial) -> Measured:
     """Measure the traffic of an idle mesh."""
-    simulation = SimulatedMesh.joined(nodes, seed, settings=settings)
-    bytes_before, frames_before, seconds = sum(simulation.bytes_sent().values()), simulation.frames_sent(), 30.0 * scale
+    simulation = SimulatedMesh.joined(trial)
+    bytes_before, frames_before, seconds = (
+        sum(simulation.bytes_sent().values()),
+        simulation.frames_sent(),
+        30.0 * trial.scale,
+    )
     simulation.world.run_for(seconds)
-    bytes_rate = (sum(simulation.bytes_sent().values()) - bytes_before) / seconds / nodes
-    frames_rate = (simulation.frames_sent() - frames_before) / seconds / nodes
+    bytes_rate = (sum(simulation.bytes_sent().values()) - bytes_before) / seconds / trial.nodes
+    frames_rate = (simulation.frames_sent() - frames_before) / seconds / trial.nodes
     return {
         "bytes_per_second_per_node": bytes_rate,
         "with_tcp_ip_bytes_per_second_per_node": bytes_rate + frames_rate * TCP_IP_BYTES,
@@ -222,35 +227,27 @@ def steady(nodes: int, seed: int, scale: float, settings: MembershipSettings) ->
     }
 
 
-def loss(nodes: int, seed: int, scale: float, settings: MembershipSettings) -> Measured:
+def loss(trial: Trial) -> Measured:
     """Count the nodes that are wrongly removed while every link loses 5% of its messages."""
-    simulation = SimulatedMesh.joined(nodes, seed, settings=settings, conditions=LOSSY_LAN)
-    seconds = 60.0 * scale
+    simulation = SimulatedMesh.joined(trial, conditions=LOSSY_LAN)
+    seconds = 60.0 * trial.scale
     simulation.world.run_for(seconds)
-    hours = nodes * seconds / 3600.0
+    hours = trial.nodes * seconds / 3600.0
     false = float(len(simulation.deaths_since(0.0)))
     bound = POISSON_95 / hours * 1000.0 if not false else float("nan")
     return {"node_hours": hours, "false_deaths": false, "bound95_per_1000_node_hours": bound}
 
 
-def slow(
-    nodes: int,
-    seed: int,
-    scale: float,
-    settings: MembershipSettings,
-    *,
-    is_plain: bool = False,
-    is_frozen: bool = False,
-) -> Measured:
+def slow(trial: Trial, *, is_plain: bool = False, is_frozen: bool = False) -> Measured:
     """Count how often a live node is declared dead while 10% of the processes keep pausing.
 
     These processes pause for 1 to 5 s, every 6 to 30 s. With ``is_frozen``, their kernels pause too, as in a suspended
     virtual machine. With ``is_plain``, the nodes use plain SWIM instead of zmesh's failure detector.
     """
-    in_force = replace(settings, quorum=1, agreement=0.0) if is_plain else settings
-    machine_class = PlainSwim if is_plain else GossipOnly
-    simulation = SimulatedMesh.joined(nodes, seed, settings=in_force, machine_class=machine_class)
-    pausing = simulation.some(nodes // 10)
+    if is_plain:
+        trial = trial._replace(settings=replace(trial.settings, quorum=1, agreement=0.0))
+    simulation = SimulatedMesh.joined(trial, machine=PlainSwim if is_plain else GossipOnly)
+    pausing = simulation.some(trial.nodes // 10)
 
     def pause(name: str) -> None:
         pause_s = simulation.random.uniform(1.0, 5.0)
@@ -262,10 +259,10 @@ def slow(
 
     for name in pausing:
         simulation.world.after(simulation.random.uniform(0.0, 10.0), pause, name)
-    seconds = 60.0 * scale
+    seconds = 60.0 * trial.scale
     simulation.world.run_for(seconds)
     ended = {(told.alive.node_id, told.alive.life) for _, _, told in simulation.mesh.told if told.kind.value == "died"}
-    hours = nodes * seconds / 3600.0
+    hours = trial.nodes * seconds / 3600.0
     return {
         "node_hours": hours,
         "false_deaths": float(len(ended)),
@@ -274,9 +271,9 @@ def slow(
     }
 
 
-def flap(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> Measured:
+def flap(trial: Trial) -> Measured:
     """Make ten nodes go offline and online in turns of 20 s, and count the nodes that the mesh removes."""
-    simulation = SimulatedMesh.joined(nodes, seed, settings=settings)
+    simulation = SimulatedMesh.joined(trial)
     bad = simulation.some(FAULTY_NODES)
 
     def turn(rules: tuple[Rule, Rule], is_cut: bool) -> None:
@@ -290,9 +287,9 @@ def flap(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> 
     return _judge_removals(simulation, bad, since)
 
 
-def lossy(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> Measured:
+def lossy(trial: Trial) -> Measured:
     """Make ten nodes lose 80% of their outgoing messages, and count the nodes that the mesh removes."""
-    simulation = SimulatedMesh.joined(nodes, seed, settings=settings)
+    simulation = SimulatedMesh.joined(trial)
     bad, since = simulation.some(FAULTY_NODES), simulation.world.now
     for name in bad:
         simulation.world.network.apply(Rule((name,), EVERYONE, loss=0.8))
@@ -313,10 +310,10 @@ def _judge_removals(simulation: SimulatedMesh, bad: list[str], since: float) -> 
     }
 
 
-def liars(nodes: int, seed: int, scale: float, settings: MembershipSettings) -> Measured:
+def liars(trial: Trial) -> Measured:
     """Measure the effect of two nodes that falsely report all other nodes as failed, every 5 s."""
-    simulation = SimulatedMesh.joined(nodes, seed, settings=settings)
-    seconds = 20.0 * scale
+    simulation = SimulatedMesh.joined(trial)
+    seconds = 20.0 * trial.scale
     start = simulation.bytes_sent()
     simulation.world.run_for(seconds)
     middle = simulation.bytes_sent()
@@ -348,33 +345,33 @@ def _accuse_all(simulation: SimulatedMesh, name: str) -> None:
     simulation.world.after(5.0, _accuse_all, simulation, name)
 
 
-def join(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> Measured:
+def join(trial: Trial) -> Measured:
     """Measure convergence when all nodes start within a second, and know only one seed node."""
-    simulation = SimulatedMesh(seed, settings, conditions=replace(LAN, bytes_per_s=GIGABIT))
+    simulation = SimulatedMesh(trial, conditions=replace(LAN, bytes_per_s=GIGABIT))
     simulation.mesh.verify_s = VERIFY_S
     simulation.mesh.start("seed")
     simulation.world.run_for(3.0)
     since = simulation.world.now
-    for number in range(1, nodes):
+    for number in range(1, trial.nodes):
         simulation.world.after(simulation.random.random(), simulation.mesh.start, f"node-{number:05}", ("seed",))
     seen: set[int] = set()
     while simulation.world.now - since < 60.0:
         simulation.world.run_for(0.05)
         sizes = simulation.sizes_seen()
         seen |= sizes
-        if sizes == {nodes} and len(simulation.mesh.nodes()) == nodes:
+        if sizes == {trial.nodes} and len(simulation.mesh.nodes()) == trial.nodes:
             break
     return {
         "agreed_s": simulation.world.now - since,
         "distinct_sizes": float(len(seen - {1})),
-        "megabytes_per_node": sum(simulation.bytes_sent().values()) / nodes / 1e6,
+        "megabytes_per_node": sum(simulation.bytes_sent().values()) / trial.nodes / 1e6,
     }
 
 
-def heal(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> Measured:
+def heal(trial: Trial) -> Measured:
     """Measure convergence after the mesh has been partitioned into halves for 60 s."""
-    simulation = SimulatedMesh.joined(nodes, seed, settings=settings)
-    half = simulation.some(nodes // 2)
+    simulation = SimulatedMesh.joined(trial)
+    half = simulation.some(trial.nodes // 2)
     rest = tuple(name for name in simulation.names if name not in frozenset(half))
     rules = between(tuple(half), rest)
     simulation.world.network.apply(*rules)
@@ -385,32 +382,23 @@ def heal(nodes: int, seed: int, _scale: float, settings: MembershipSettings) -> 
     return {"agreed_s": agreed_s, "distinct_sizes": float(len(sizes))}
 
 
-def speed(nodes: int, seed: int, scale: float, settings: MembershipSettings) -> Measured:
+def speed(trial: Trial) -> Measured:
     """Measure the CPU time needed to simulate 60 seconds."""
-    simulation = SimulatedMesh.joined(nodes, seed, settings=settings)
+    simulation = SimulatedMesh.joined(trial)
     before, frames = time.process_time(), simulation.frames_sent()
-    simulation.world.run_for(60.0 * scale)
+    simulation.world.run_for(60.0 * trial.scale)
     cpu_s = time.process_time() - before
     sent = simulation.frames_sent() - frames
     return {"cpu_s": cpu_s, "cpu_us_per_message": cpu_s / sent * 1e6}
 
 
-CASES: Mapping[str, tuple[Case, int]] = {
-    "silent-death": (death, 1000),
-    "kill": (partial(death, is_kill=True), 1000),
-    "steady": (steady, 1000),
-    "loss": (loss, 1000),
-    "slow": (slow, 1000),
-    "flap": (flap, 1000),
-    "lossy": (lossy, 1000),
-    "liars": (liars, 5000),
-    "join": (join, 2000),
-    "heal": (heal, 1000),
-    "speed": (speed, 1000),
+CASES = {
+    "silent-death": death,
+    "kill": partial(death, is_kill=True),
+    **{case.__name__: case for case in (steady, loss, slow, flap, lossy, liars, join, heal, speed)},
 }
-
-
-REAL = {"real-kill": (real_kill, 200), "real-join": (real_join, 1000), "real-idle": (real_idle, 1000)}
+REAL = {"real-kill": real_kill, "real-join": real_join, "real-idle": real_idle}
+NODES = {"liars": 5000, "join": 2000, "real-kill": 200}  # The other cases have 1,000.
 
 
 def main(argv: list[str]) -> int:
@@ -419,26 +407,25 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--preset", choices=list(PRESETS), default="lan")
     options = parser.parse_args(argv)
     results = Results((), options)
-    settings = PRESETS[options.preset].membership
-    for name, (case, default_nodes) in CASES.items():
-        nodes = options.nodes or default_nodes
-        variant = f"{options.preset}, {nodes} nodes, simulated"
-        variants = {variant: case}
-        if case is slow:
-            variants[f"{variant}, plain SWIM"] = partial(slow, is_plain=True)
-            variants[f"{variant}, kernels stop too"] = partial(slow, is_frozen=True)
-        results.measure(name, [_contender(*each, nodes, options.scale, settings) for each in variants.items()])
-    for name, (real, default_nodes) in REAL.items():
-        # These cases occupy the whole machine for minutes, so they run only when named in full.
-        if results.wants(name) and name in options.case:
-            nodes = options.nodes or default_nodes
-            variant = f"{options.preset}, {nodes} nodes, real, control planes"
-            results.measure(name, [Contender("zmesh", variant, partial(real, nodes, options.preset))])
+    for name in (*CASES, *REAL):
+        nodes = options.nodes or NODES.get(name, 1000)
+        label = f"{options.preset}, {nodes} nodes"
+        if name in CASES:
+            variants: dict[str, Any] = {"simulated": CASES[name]}
+            if name == "slow":
+                variants["simulated, plain SWIM"] = partial(slow, is_plain=True)
+                variants["simulated, kernels stop too"] = partial(slow, is_frozen=True)
+            trial = partial(Trial, nodes, options.scale, PRESETS[options.preset].membership)
+            results.measure(name, [_contender(f"{label}, {each}", variants[each], trial) for each in variants])
+        elif results.wants(name) and name in options.case:
+            # These cases occupy the whole machine for minutes, so they run only when named in full.
+            measure = partial(REAL[name], nodes, options.preset)
+            results.measure(name, [Contender("zmesh", f"{label}, real, control planes", measure)])
     return results.finish()
 
 
-def _contender(variant: str, case: Case, nodes: int, scale: float, settings: MembershipSettings) -> Contender:
-    return Contender("zmesh", variant, seeded(lambda seed: case(nodes, seed, scale, settings)))
+def _contender(variant: str, case: Callable[[Trial], Measured], trial_of: Callable[[int], Trial]) -> Contender:
+    return Contender("zmesh", variant, seeded(lambda seed: case(trial_of(seed))))
 
 
 if __name__ == "__main__":

@@ -11,14 +11,15 @@ Resident memory is sampled ten times per second. Flow control and the mailbox li
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
 import os
 import signal
-from pathlib import Path
+import time
 
-from harness.launcher import Channel, Group, Job, Process
-from harness.mesh import announce, side_with
-from harness.runner import add_json_option, add_number, at_least, run_script, script_parser, write_json
+from harness.launcher import Channel, Group, Job
+from harness.mesh import announce, local_config, ready_agent, side_with
+from harness.runner import add_json_option, add_number, add_numbers, run_script, script_parser, write_json
 from harness.usage import memory_kib
 
 import zmesh
@@ -36,24 +37,7 @@ def config(job: Job) -> zmesh.NetworkConfig:
 
     The benchmark pauses the receiver with SIGSTOP. The ``wan`` preset makes the sender slower to declare it dead.
     """
-    return zmesh.NetworkConfig(
-        home=Path(job.home),
-        node_id="sender" if job.address else "receiver",
-        listen="tcp://127.0.0.1:0",
-        mdns=False,
-        preset="wan",
-        bootstrap=(job.address,) if job.address else (),
-        handler_concurrency=1,
-    )
-
-
-def resident_bytes(pid: int) -> int:
-    return memory_kib(pid, "VmRSS") * 1024
-
-
-def warmup(size: int) -> int:
-    """Return the number of warm-up messages for this payload size."""
-    return min(MAX_WARMUP, WARMUP_BYTES // size)
+    return local_config(job, "sender" if job.address else "receiver", preset="wan", handler_concurrency=1)
 
 
 @side_with(config)
@@ -73,72 +57,63 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
         channel.tell(handled=handled)
 
 
-async def measure(case: str, size: int, seconds: float) -> dict[str, float | str]:
+async def measure(group: Group, case: str, size: int, seconds: float) -> dict[str, float | str]:
     """Run one case for ``seconds``, and return its row of results. The sender runs in the script's own process."""
-    with Group(ends_by_kill=True) as group:
-        receiver = group.start(Job("receive", warmup=warmup(size), pattern=case, loop="asyncio"))
-        async with zmesh.AgentNetwork(config(receiver.job.towards(group.peer))) as network:
-            await network.registry.wait_for_agent(9, TIMEOUT_S)
-            return await _measure(network, receiver, case, size, seconds)
+    warmup = min(MAX_WARMUP, WARMUP_BYTES // size)
+    receiver = group.start(Job("receive", warmup=warmup, pattern=case, loop="asyncio"))
+    async with zmesh.AgentNetwork(config(receiver.job.towards(group.peer))) as network:
+        agent = await ready_agent(network, 9, 7)
+        for _ in range(warmup - 1):
+            await agent.send(9, bytes(size))
+        await (await agent.send(9, bytes(size))).handled(TIMEOUT_S)
+        sent, payload = 0, bytes(size)
 
+        async def push() -> None:
+            nonlocal sent
+            while True:
+                await agent.send(9, payload)
+                sent += 1
 
-async def _measure(
-    network: zmesh.AgentNetwork, receiver: Process, case: str, size: int, seconds: float
-) -> dict[str, float | str]:
-    agent = await network.register_agent(7)
-    for _ in range(warmup(size) - 1):
-        await agent.send(9, bytes(size))
-    await (await agent.send(9, bytes(size))).handled(TIMEOUT_S)
-    sent, payload = 0, bytes(size)
-
-    async def push() -> None:
-        nonlocal sent
-        while True:
-            await agent.send(9, payload)
-            sent += 1
-
-    loop = asyncio.get_running_loop()
-    pid = os.getpid() if case == "stopped" else receiver.pid
-    if case == "stopped":
-        receiver.signal(signal.SIGSTOP)
-    before = peak = resident_bytes(pid)
-    tasks = [asyncio.create_task(push()) for _ in range(TASKS)]
-    ends, at_half = loop.time() + seconds, 0
-    try:
-        while loop.time() < ends:
-            await asyncio.sleep(0.1)
-            peak = max(peak, resident_bytes(pid))
-            at_half = at_half or (sent if loop.time() > ends - seconds / 2 else 0)
-        taken = sent
-    finally:
-        receiver.signal(signal.SIGCONT)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-    handled = receiver.order()["handled"] - warmup(size)
-    return {
-        "case": case,
-        "payload_bytes": size,
-        "seconds": seconds,
-        "grew_mib": round((peak - before) / MIB, 2),
-        "sent": taken,
-        "sent_mib": round(taken * size / MIB, 2),
-        "sent_in_second_half": taken - at_half,
-        "handled": handled,
-    }
+        pid = os.getpid() if case == "stopped" else receiver.pid
+        if case == "stopped":
+            receiver.signal(signal.SIGSTOP)
+        before_kib = peak_kib = memory_kib(pid, "VmRSS")
+        tasks = [asyncio.create_task(push()) for _ in range(TASKS)]
+        ends, at_half = time.monotonic() + seconds, 0
+        try:
+            while time.monotonic() < ends:
+                await asyncio.sleep(0.1)
+                peak_kib = max(peak_kib, memory_kib(pid, "VmRSS"))
+                at_half = at_half or (sent if time.monotonic() > ends - seconds / 2 else 0)
+            taken = sent
+        finally:
+            receiver.signal(signal.SIGCONT)
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        return {
+            "case": case,
+            "payload_bytes": size,
+            "seconds": seconds,
+            "grew_mib": round((peak_kib - before_kib) / 1024, 2),
+            "sent": taken,
+            "sent_mib": round(taken * size / MIB, 2),
+            "sent_in_second_half": taken - at_half,
+            "handled": receiver.order()["handled"] - warmup,
+        }
 
 
 def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
     add_number(parser, "--seconds", 10.0, "duration of each case")
-    parser.add_argument("--payload", type=at_least(1), nargs="+", default=[64, 1024, 65536], help="sizes in bytes")
+    add_numbers(parser, "--payload", [64, 1024, 65536], "sizes in bytes")
     add_json_option(parser)
     options = parser.parse_args(argv)
     rows = []
-    for case in ("stopped", "slow"):
-        for size in options.payload:
-            rows.append(zmesh.run(measure(case, size, options.seconds)))
-            print(json.dumps(rows[-1]), flush=True)
+    for case, size in itertools.product(("stopped", "slow"), options.payload):
+        with Group(ends_by_kill=True) as group:
+            rows.append(zmesh.run(measure(group, case, size, options.seconds)))
+        print(json.dumps(rows[-1]), flush=True)
     write_json(options.json, rows)
     return 0
 

@@ -15,7 +15,6 @@ subscriber's code receives it. The cases differ in the slow subscriber:
 from __future__ import annotations
 
 import asyncio
-import json
 import signal
 import struct
 import time
@@ -70,7 +69,6 @@ async def film(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
         await asyncio.sleep(began + number * INTERVAL_S - time.monotonic())
     rate = job.count / (time.monotonic() - began)
     channel.tell(rate=rate, longest_s=longest_s, **watch.values())
-    await channel.until_ended()
 
 
 @side
@@ -101,7 +99,7 @@ async def view(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     await asyncio.wait_for(warm.wait(), START_S)
     channel.tell(warm=1)
     await asyncio.wait_for(last.wait(), RUN_S)
-    channel.tell(ages_s=json.dumps(ages_s))
+    channel.tell(ages_s=ages_s)
     await channel.until_ended()
     if reading is not None:
         reading.cancel()
@@ -124,7 +122,7 @@ def measure(kind: str, transport: str, loop: str, count: int) -> Measured:
             time.sleep(count * INTERVAL_S / 3)
             slow.signal(signal.SIGCONT)
         filmed = camera.ask(RUN_S)
-        fast_ages, slow_ages = (json.loads(viewer.ask(RUN_S)["ages_s"]) for viewer in (fast, slow))
+        fast_ages, slow_ages = (viewer.ask(RUN_S)["ages_s"] for viewer in (fast, slow))
     return {
         "pictures_per_second": filmed["rate"],
         "longest_publish_ms": 1000 * filmed["longest_s"],

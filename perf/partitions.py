@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from harness.launcher import Channel, Group, Job, Process
-from harness.mesh import side_with
-from harness.runner import add_number, at_least, run_script, script_parser
+from harness.mesh import local_config, side_with
+from harness.runner import add_number, add_numbers, at_least, run_script, script_parser
 
 import zmesh
 from tests.registry.protocol.membership.mesh import NEAR, Mesh
@@ -29,7 +29,7 @@ from tests.support.namespaces import make_machines
 
 POLL_S: Final = 0.05
 TIMEOUT_S: Final = 120.0
-CUTS_S: Final = (5.0, 15.0, 40.0)
+CUTS_S: Final = (5, 15, 40)
 REAL_NODES: Final = 5
 PORT: Final = 7650
 
@@ -65,14 +65,8 @@ def simulate_work(count: int) -> None:
 
 def _config(job: Job) -> zmesh.NetworkConfig:
     """Each node has its own home directory. ``job.server_key`` is its join string, unless it founds the mesh."""
-    return zmesh.NetworkConfig(
-        home=Path(job.home, str(job.number)),
-        node_id=f"n{job.number}",
-        mdns=False,
-        unix_sockets=False,
-        listen=f"tcp://*:{PORT}",
-        join=job.server_key or None,
-    )
+    home = Path(job.home, str(job.number))
+    return local_config(job, f"n{job.number}", home=home, unix_sockets=False, join=job.server_key or None)
 
 
 @side_with(_config)
@@ -156,7 +150,7 @@ def measure_real(cuts_s: Sequence[float]) -> None:
     with ExitStack() as stack:
         machines = make_machines(stack, REAL_NODES, ipv6=False)
         group = stack.enter_context(Group(ends_by_kill=True))
-        job = Job("serve", loop="asyncio")
+        job = Job("serve", loop="asyncio", listen=f"tcp://*:{PORT}")
         for number, join in enumerate(group.launch(job, machines[0].inside([])).ask()["joins"], 1):
             group.start(replace(job, number=number, server_key=join), machines[number].inside([]))
         nodes = group.processes
@@ -186,13 +180,7 @@ def main(argv: list[str]) -> int:
     parser = script_parser(__doc__)
     add_number(parser, "--members", 100, "simulated members", least=2)
     add_number(parser, "--seeds", 3, "runs per shape and duration")
-    parser.add_argument(
-        "--cuts",
-        type=at_least(1),
-        nargs="+",
-        default=CUTS_S,
-        help="durations in s, except for --work (default: 5 15 40)",
-    )
+    add_numbers(parser, "--cuts", CUTS_S, "durations in s, except for --work")
     parser.add_argument("--work", type=at_least(2), help="simulate this many nodes with a workload")
     parser.add_argument("--real", action="store_true", help="run five real nodes with a workload")
     arguments = parser.parse_args(argv)

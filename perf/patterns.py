@@ -15,13 +15,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import zmq
 from harness.baselines import RawSocket, bind, connect, connected, opened
 from harness.launcher import RUN_S, STALL_S, TCP, Channel, Group, Job, Role
-from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, run_script
+from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, paired, run_script
 from harness.servers import free_port
-from harness.usage import latency_values, throughput_values, time_calls
+from harness.usage import latency_values, only, throughput_values, time_calls
 
 from zmesh import patterns
 
@@ -69,7 +70,7 @@ def measure_flow(channel: Channel, job: Job, receive: Callable[[], bytes]) -> No
     while received < job.count and receive():
         received += 1
         last = time.monotonic_ns()
-    channel.tell(received=received, elapsed_s=(last - started) / 1e9)
+    channel.tell(**throughput_values(job.count, received, job.size, (last - started) / 1e9))
 
 
 # -- the baselines: the same sockets and frames in bare pyzmq ----------------------------------------------------------
@@ -79,10 +80,14 @@ WINDOW = 64
 
 
 def echo(channel: Channel, job: Job) -> None:
-    """Run a ROUTER that echoes each request."""
-    with opened(zmq.ROUTER) as socket:
+    """Echo each request: on a ROUTER, or on a DEALER if this process is a worker behind ``queue``."""
+    with opened(zmq.DEALER if job.address else zmq.ROUTER) as socket:
         socket.rcvtimeo = -1
-        bind(socket, job, channel)
+        if job.address:
+            socket.connect(job.address.split()[1])
+            channel.tell(ready=1)
+        else:
+            bind(socket, job, channel)
         while True:
             socket.send_multipart(socket.recv_multipart())
 
@@ -99,35 +104,17 @@ def _ask(socket: RawSocket, payload: bytes) -> bytes:
     return socket.recv_multipart()[2]
 
 
-def queue(channel: Channel, job: Job) -> None:
-    """Forward messages between clients and workers."""
-    with opened(zmq.ROUTER) as clients, opened(zmq.DEALER) as workers:
-        ports = [socket.bind_to_random_port("tcp://127.0.0.1") for socket in (clients, workers)]
-        channel.tell(address=" ".join(f"tcp://127.0.0.1:{port}" for port in ports))
-        _forward({clients: [workers], workers: [clients]})
-
-
-def work(channel: Channel, job: Job) -> None:
-    """Run an echo worker behind ``queue``."""
-    with opened(zmq.DEALER) as socket:
-        socket.rcvtimeo = -1
-        socket.connect(job.address.split()[1])
-        channel.tell(ready=1)
-        while True:
-            socket.send_multipart(socket.recv_multipart())
-
-
-def publish(channel: Channel, job: Job) -> None:
-    """Publish messages that consist of a topic, a 16-byte header and a payload."""
-    with opened(zmq.PUB) as socket:
-        bind(socket, job, channel)
-        stamp = bytes(16)
-        send_flow(channel, job, lambda payload: socket.send_multipart([b"topic", stamp, payload]))
-
-
 def subscribe(channel: Channel, job: Job) -> None:
     with connected(zmq.SUB, job) as socket:
         socket.subscribe(b"")
+        measure_flow(channel, job, lambda: _receive(socket))
+
+
+def pull(channel: Channel, job: Job) -> None:
+    """Receive and time the messages of ``share`` or ``push``."""
+    with opened(zmq.PULL) as socket:
+        socket.rcvhwm = WINDOW
+        connect(socket, job)
         measure_flow(channel, job, lambda: _receive(socket))
 
 
@@ -140,8 +127,7 @@ def _receive(socket: RawSocket) -> bytes:
 
 def proxy(channel: Channel, job: Job) -> None:
     """Forward between a publisher and its subscribers, and copy everything to a capture socket."""
-    with opened(zmq.XSUB) as publisher, opened(zmq.XPUB) as subscribers, opened(zmq.PUB) as tap:
-        connect(publisher, job)
+    with connected(zmq.XSUB, job) as publisher, opened(zmq.XPUB) as subscribers, opened(zmq.PUB) as tap:
         tap.bind_to_random_port("tcp://127.0.0.1")
         bind(subscribers, job, channel)
         _forward({publisher: [subscribers, tap], subscribers: [publisher, tap]})
@@ -149,11 +135,26 @@ def proxy(channel: Channel, job: Job) -> None:
 
 def share(channel: Channel, job: Job) -> None:
     """Forward messages from a publisher to a worker."""
-    with opened(zmq.SUB) as publisher, opened(zmq.PUSH) as worker:
-        connect(publisher, job)
+    with connected(zmq.SUB, job) as publisher, opened(zmq.PUSH) as worker:
         publisher.subscribe(b"")
         bind(worker, job, channel)
         _forward({publisher: [worker]})
+
+
+def queue(channel: Channel, job: Job) -> None:
+    """Forward messages between clients and workers."""
+    with opened(zmq.ROUTER) as clients, opened(zmq.DEALER) as workers:
+        ports = [socket.bind_to_random_port("tcp://127.0.0.1") for socket in (clients, workers)]
+        channel.tell(address=" ".join(f"tcp://127.0.0.1:{port}" for port in ports))
+        _forward({clients: [workers], workers: [clients]})
+
+
+def publish(channel: Channel, job: Job) -> None:
+    """Publish messages that consist of a topic, a 16-byte header and a payload."""
+    with opened(zmq.PUB) as socket:
+        bind(socket, job, channel)
+        stamp = bytes(16)
+        send_flow(channel, job, lambda payload: socket.send_multipart([b"topic", stamp, payload]))
 
 
 def _forward(targets: dict[RawSocket, list[RawSocket]]) -> None:
@@ -165,14 +166,6 @@ def _forward(targets: dict[RawSocket, list[RawSocket]]) -> None:
             frames = socket.recv_multipart()
             for target in targets[socket]:
                 target.send_multipart(frames)
-
-
-def pull(channel: Channel, job: Job) -> None:
-    """Receive and time the messages of ``share`` or ``push``."""
-    with opened(zmq.PULL) as socket:
-        socket.rcvhwm = WINDOW
-        connect(socket, job)
-        measure_flow(channel, job, lambda: _receive(socket))
 
 
 def push(channel: Channel, job: Job) -> None:
@@ -196,66 +189,62 @@ def _nobody() -> str:
     return f"tcp://127.0.0.1:{free_port()}"
 
 
-def _same(frames: list[bytes]) -> list[bytes]:
-    return frames
+def client(channel: Channel, job: Job) -> None:
+    """Measure the request latency of the client of ``job.pattern``. The script kills all processes afterwards."""
+    match job.pattern:
+        case "freelance":
+            measure_requests(channel, job, patterns.FreelanceClient([job.address]).request)
+        case "binary-star":
+            measure_requests(channel, job, patterns.BinaryStarClient([job.address, _nobody()]).request)
+        case "majordomo":
+            majordomo = patterns.MajordomoClient(job.address)
+            measure_requests(channel, job, lambda payload: majordomo.request(SERVICE, payload))
+        case _:
+            measure_requests(channel, job, patterns.LazyPirateClient(job.address.split()[0]).request)
 
 
-def lazy_pirate(channel: Channel, job: Job) -> None:
-    """Measure the request latency of a ``LazyPirateClient``."""
-    with patterns.LazyPirateClient(job.address.split()[0]) as client:
-        measure_requests(channel, job, client.request)
+def server(channel: Channel, job: Job) -> None:
+    """Run the server or worker of ``job.pattern``, which echoes each request."""
+    made: Any
+    match job.pattern:
+        case "freelance":
+            made = patterns.FreelanceServer(job.listen)
+        case "binary-star":  # This primary server has no backup.
+            made = patterns.BinaryStarServer(job.listen, ANYWHERE, _nobody(), is_primary=True)
+        case "majordomo":
+            made = patterns.MajordomoWorker(job.address, SERVICE)
+        case _:
+            made = patterns.ParanoidPirateWorker(job.address.split()[1])
+    # The clients of a worker connect to its broker.
+    channel.tell(address=job.address or job.listen)
+    made.serve(lambda frames, _state=None: frames)
 
 
-def freelance_server(channel: Channel, job: Job) -> None:
-    with patterns.FreelanceServer(job.listen) as server:
-        channel.tell(address=job.listen)
-        server.serve(_same)
+def broker(channel: Channel, job: Job) -> None:
+    """Run the process in the middle of ``job.pattern``. Around Espresso and Black Box, both ends use plain pyzmq."""
+    made: Any
+    match job.pattern:
+        case "paranoid-pirate":
+            made = patterns.ParanoidPirateQueue(ANYWHERE, ANYWHERE)
+            channel.tell(address=f"{made.endpoint('clients')} {made.endpoint('workers')}")
+        case "majordomo":
+            made = patterns.MajordomoBroker(ANYWHERE)
+            channel.tell(address=made.endpoint())
+        case "espresso":
+            made = patterns.EspressoProxy(job.address, ANYWHERE, ANYWHERE, options=UNBOUNDED)
+            channel.tell(address=made.endpoint("subscribers"))
+        case _:
+            made = patterns.BlackBoxReader(job.address, [ANYWHERE], waiting=0)
+            channel.tell(address=made.endpoint("worker 0"))
+    made.run()
 
 
-def freelance(channel: Channel, job: Job) -> None:
-    with patterns.FreelanceClient([job.address]) as client:
-        measure_requests(channel, job, client.request)
-
-
-def binary_star_server(channel: Channel, job: Job) -> None:
-    """Run a primary server without a backup."""
-    with patterns.BinaryStarServer(job.listen, ANYWHERE, _nobody(), is_primary=True) as server:
-        channel.tell(address=job.listen)
-        server.serve(lambda frames, _: frames)
-
-
-def binary_star(channel: Channel, job: Job) -> None:
-    with patterns.BinaryStarClient([job.address, _nobody()]) as client:
-        measure_requests(channel, job, client.request)
-
-
-def paranoid_queue(channel: Channel, job: Job) -> None:
-    with patterns.ParanoidPirateQueue(ANYWHERE, ANYWHERE) as queue:
-        channel.tell(address=f"{queue.endpoint('clients')} {queue.endpoint('workers')}")
-        queue.run()
-
-
-def paranoid_worker(channel: Channel, job: Job) -> None:
-    with patterns.ParanoidPirateWorker(job.address.split()[1]) as worker:
-        channel.tell(ready=1)
-        worker.serve(_same)
-
-
-def majordomo_broker(channel: Channel, job: Job) -> None:
-    with patterns.MajordomoBroker(ANYWHERE) as broker:
-        channel.tell(address=broker.endpoint())
-        broker.run()
-
-
-def majordomo_worker(channel: Channel, job: Job) -> None:
-    with patterns.MajordomoWorker(job.address, SERVICE) as worker:
-        channel.tell(ready=1)
-        worker.serve(_same)
-
-
-def majordomo(channel: Channel, job: Job) -> None:
-    with patterns.MajordomoClient(job.address) as client:
-        measure_requests(channel, job, lambda payload: client.request(SERVICE, payload))
+def transfer_server(channel: Channel, job: Job) -> None:
+    """Serve an endless sequence of chunks. The first chunk is shorter, which marks it as the warm-up."""
+    short, chunk = bytes(job.size - 1), bytes(job.size)
+    with patterns.TransferServer(ANYWHERE) as chunks:
+        channel.tell(address=chunks.endpoint())
+        chunks.serve(lambda _, number: chunk if number else short)
 
 
 def snail_publisher(channel: Channel, job: Job) -> None:
@@ -285,28 +274,6 @@ def numbered(channel: Channel, job: Job) -> None:
         measure_flow(channel, job, receive)
 
 
-def espresso(channel: Channel, job: Job) -> None:
-    """Run an ``EspressoProxy`` between a publisher and a subscriber that both use plain pyzmq."""
-    with patterns.EspressoProxy(job.address, ANYWHERE, ANYWHERE, options=UNBOUNDED) as proxy:
-        channel.tell(address=proxy.endpoint("subscribers"))
-        proxy.run()
-
-
-def black_box(channel: Channel, job: Job) -> None:
-    """Run a ``BlackBoxReader`` between a publisher and a worker that both use plain pyzmq."""
-    with patterns.BlackBoxReader(job.address, [ANYWHERE], waiting=0) as reader:
-        channel.tell(address=reader.endpoint("worker 0"))
-        reader.run()
-
-
-def transfer_server(channel: Channel, job: Job) -> None:
-    """Serve an endless sequence of chunks. The first chunk is shorter, which marks it as the warm-up."""
-    short, chunk = bytes(job.size - 1), bytes(job.size)
-    with patterns.TransferServer(ANYWHERE) as server:
-        channel.tell(address=server.endpoint())
-        server.serve(lambda _, number: chunk if number else short)
-
-
 def transfer(channel: Channel, job: Job) -> None:
     with patterns.TransferClient(job.address) as client:
         chunks = client.fetch(b"chunks")
@@ -316,19 +283,19 @@ def transfer(channel: Channel, job: Job) -> None:
 BARE = "bare"
 REQUESTS, WARMUP, MESSAGES, CHUNKS = 10_000, 500, 100_000, 5_000
 PAIR = (echo, request)
-BROKERED = (queue, work, request)
+BROKERED = (queue, echo, request)
 PUBLISHED = (publish, subscribe)
 # This maps each case to (processes for zmesh, processes for the baseline). The last of each list measures.
 CASES: dict[str, tuple[Sequence[Role], Sequence[Role]]] = {
-    "lazy-pirate/1": ((echo, lazy_pirate), PAIR),
-    "freelance/1": ((freelance_server, freelance), PAIR),
-    "binary-star/1": ((binary_star_server, binary_star), PAIR),
-    "paranoid-pirate/1": ((paranoid_queue, paranoid_worker, lazy_pirate), BROKERED),
-    "majordomo/1": ((majordomo_broker, majordomo_worker, majordomo), BROKERED),
+    "lazy-pirate/1": ((echo, client), PAIR),
+    "freelance/1": ((server, client), PAIR),
+    "binary-star/1": ((server, client), PAIR),
+    "paranoid-pirate/1": ((broker, server, client), BROKERED),
+    "majordomo/1": ((broker, server, client), BROKERED),
     "suicidal-snail/64": ((snail_publisher, snail), PUBLISHED),
     "gap-detection/64": ((numbered_publisher, numbered), PUBLISHED),
-    "espresso/64": ((publish, espresso, subscribe), (publish, proxy, subscribe)),
-    "black-box/64": ((publish, black_box, pull), (publish, share, pull)),
+    "espresso/64": ((publish, broker, subscribe), (publish, proxy, subscribe)),
+    "black-box/64": ((publish, broker, pull), (publish, share, pull)),
     "transfer/65536": ((transfer_server, transfer), (push, pull)),
 }
 HIGHER_GOALS = {"gap-detection/64": 0.9, "transfer/65536": 0.9}
@@ -340,30 +307,26 @@ GOALS = [
 ]
 
 
-def measure(jobs: Sequence[Job]) -> Measured:
+def measure(*jobs: Job) -> Measured:
     """Start one process per job, and measure one run. Each process connects to the last server started before it."""
     # Some servers cannot pick a port themselves.
-    listen = f"tcp://127.0.0.1:{free_port()}"
+    listen = _nobody()
     with Group(ends_by_kill=True) as group:
-        for job in jobs[:-1]:
-            group.start(replace(job, listen=listen))
-        measuring = group.launch(jobs[-1])
+        measuring = group.start_all(*(replace(job, listen=listen) for job in jobs))
         report = measuring.ask(RUN_S)
-        if "warm" in report:
-            group.processes[0].tell()
-            report = measuring.ask(RUN_S)
-    if "p50_us" in report:
-        return {name: report[name] for name in ("p50_us", "p99_us")}
-    return throughput_values(jobs[-1].count, report["received"], jobs[-1].size, report["elapsed_s"])
+        if "warm" not in report:
+            return only(report, "p50_us", "p99_us")
+        group.processes[0].tell()
+        return measuring.ask(RUN_S)
 
 
 def contenders(case: str, scale: float) -> Iterator[Contender]:
     """Yield the two contenders of a benchmark case: the zmesh pattern, and its equivalent in plain pyzmq."""
-    size = int(case.partition("/")[2])
-    count = REQUESTS if size == 1 else MESSAGES if size == 64 else CHUNKS
+    pattern, size = case.split("/")
+    count = REQUESTS if size == "1" else MESSAGES if size == "64" else CHUNKS
+    job = Job("", max(100, int(count * scale)), max(int(size), 64), WARMUP, pattern=pattern, transport=TCP)
     for system, variant, roles in zip(("zmesh", "pyzmq"), ("pattern", BARE), CASES[case], strict=True):
-        job = partial(Job, count=max(100, int(count * scale)), size=max(size, 64), warmup=WARMUP, transport=TCP)
-        yield Contender(system, variant, partial(measure, [job(role.__name__) for role in roles]))
+        yield paired(measure, variant, job, *(role.__name__ for role in roles), system=system)
 
 
 def main(argv: list[str]) -> int:

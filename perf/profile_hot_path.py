@@ -77,27 +77,27 @@ class HotPath:
     """The zmesh objects whose send and receive steps are timed."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.outbox = DiscardingOutbox(loop, WINDOW_BYTES, Origin("peer", "peer:1:me:"), "me:1:peer:")  # type: ignore[abstract]
+        origin = Origin("peer", "peer:1:me:")
+        self.outbox = DiscardingOutbox(loop, WINDOW_BYTES, origin, "me:1:peer:")  # type: ignore[abstract]  # no other method is called
         self.starter = EagerStarter(loop)
-        handlers = RunningHandlers(self.starter, {}, monotonic, Timers(asyncio.get_running_loop(), monotonic, print))
+        handlers = RunningHandlers(self.starter, {}, monotonic, Timers(loop, monotonic, print))
         statistics = Counters()
         losses = Losses("me", statistics, lambda: 0)
-        terms = MailboxLimits(
-            DEFAULT_LIMIT, Overflow.BLOCK, BufferedBytes(4 * 1024 * 1024), BufferedBytes(4 * 1024 * 1024)
-        )
+        limits = MailboxLimits(DEFAULT_LIMIT, Overflow.BLOCK, BufferedBytes(4 << 20), BufferedBytes(4 << 20))
         tracing = Tracing("me")
+
+        def mailbox(agent_id: int, handler: Any, concurrency: int) -> Mailbox:
+            return Mailbox(agent_id, handler, handlers, statistics, losses, concurrency, limits, monotonic, tracing)
+
         self.received = 0
-        self.plain = Mailbox(RECEIVER, self.count, handlers, statistics, losses, 1024, terms, monotonic, tracing)
-        self.coroutine = Mailbox(
-            RECEIVER, self.count_later, handlers, statistics, losses, 1024, terms, monotonic, tracing
-        )
+        self.plain = mailbox(RECEIVER, self.count, 1024)
+        self.coroutine = mailbox(RECEIVER, self.count_later, 1024)
         sending: dict[str, Any] = {"groups": None, "thread": LoopThread(loop), "routing": {}, "tracing": tracing}
         requesting = {"requester_of": lambda _agent: None, "request_timeout_s": 30.0, "max_message_bytes": WINDOW_BYTES}
         # Make the agent batch its messages, as it does under load.
         sending["pacer"] = SimpleNamespace(batching_thread=sending["thread"].ident)
         messenger = cast("Any", SimpleNamespace(durable=None, **sending, **requesting))
-        mailbox = Mailbox(SENDER, None, handlers, statistics, losses, 1, terms, monotonic, tracing)
-        self.agent = Agent(messenger, mailbox, (), {})
+        self.agent = Agent(messenger, mailbox(SENDER, None, 1), (), {})
         usual = MessageType.COMMAND, MessagePriority.NORMAL, 0
         self.agent._routes.remember(Route(self.outbox, Kind.MESSAGE, RECEIVER, SENDER, *usual))
         self.sending, self.receiving = SendSession(WINDOW_BYTES), ReceiveSession(4 * 1024 * 1024)
@@ -226,12 +226,11 @@ def whole_run(count: int, loop: str) -> Iterator[tuple[str, str, float]]:
     """Run the ``one-way/64`` benchmark, and yield the sender's and the receiver's CPU time per message."""
     load = ONE_WAY[0]
     sides = (Job(f"mesh.{role}", count, load.size, load.warmup, loop=loop) for role in ("receive", "send"))
-    sent, received = run_one_way(*sides)
+    sent, [received] = run_one_way(*sides)
     for side, report in (("sender", sent), ("receiver", received)):
-        yield side, "whole: event loop's thread", float(report["thread_cpu_ns"]) / count
-        yield side, "whole: process, all threads", float(report["cpu_ns"]) / count
-    elapsed_ns = float(received["last_ns"]) - float(sent["first_ns"])
-    yield "both", "whole: first send to last handled", elapsed_ns / count
+        yield side, "whole: event loop's thread", report["thread_cpu_ns"] / count
+        yield side, "whole: process, all threads", report["cpu_ns"] / count
+    yield "both", "whole: first send to last handled", (received["last_ns"] - sent["first_ns"]) / count
 
 
 def main(argv: list[str]) -> int:

@@ -8,7 +8,6 @@ On a busy machine, compare results only within one run.
 
 from __future__ import annotations
 
-import statistics
 import tempfile
 import threading
 import time
@@ -16,7 +15,7 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from harness.runner import run_script, script_parser
+from harness.runner import run_script, script_parser, spread
 
 from zmesh.base.model import now_ms
 from zmesh.base.sqlite.journal import Journal
@@ -33,8 +32,7 @@ STORED = 20_000
 
 def show(what: str, unit: str, measure: Callable[[], float]) -> None:
     """Print the median, minimum and maximum of several rounds."""
-    found = sorted(measure() for _ in range(ROUNDS))
-    print(f"{what:58} {statistics.median(found):12,.1f} {unit:10} [{found[0]:,.1f} - {found[-1]:,.1f}]", flush=True)
+    print(f"{what:58} {spread([measure() for _ in range(ROUNDS)]):>30} {unit}", flush=True)
 
 
 def per_call(work: Callable[[], object], count: int) -> float:

@@ -21,15 +21,15 @@ import argparse
 import os
 import signal
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from pathlib import Path
 
+from harness import runner
 from harness.launcher import SideFailed
-from harness.runner import Contender, Goal, Measured, Results, above_zero, benchmark_parser, run_script
+from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, run_script
+from harness.servers import temporary_directory
 from harness.usage import latency_values
 
 from tests.support.residents import CONNECTION, Resident, Residents, both_ways, soon
@@ -44,18 +44,18 @@ WARMUP_SHARE = 0.1
 SLEEP_S = 10.0
 FORGETS_AFTER_S = 3
 
-# The speed benchmarks send messages to a node behind a NAT. These names say who sends:
-# - "its-relay": the receiver's relay
-# - "one-hidden": another node with a public address
-# - "both-hidden": a node behind a second NAT
 PEERS = ("its-relay", "one-hidden", "both-hidden")
 
 
+def require_root() -> None:
+    if os.geteuid() != 0:
+        sys.exit(f"{sys.argv[0]}: only root may make network namespaces")
+
+
 @contextmanager
-def world(options: argparse.Namespace) -> Iterator[tuple[Internet, Residents]]:
-    with ExitStack() as stack:
-        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="zmesh-perf-"))
-        yield Internet(stack, options.round_trip_ms / 1000), Residents(stack, Path(directory), preset=options.preset)
+def world(round_trip_s: float, **settings: object) -> Iterator[tuple[Internet, Residents]]:
+    with temporary_directory() as directory, ExitStack() as stack:
+        yield Internet(stack, round_trip_s), Residents(stack, directory, **settings)
 
 
 def behind_nat(internet: Internet, mesh: Residents, name: str, *, is_mapped: bool = False) -> Resident:
@@ -73,7 +73,7 @@ def speed(peer_kind: str, options: argparse.Namespace, *, is_direct: bool) -> Me
 
     The opposite direction is not measured, because the laptop may reach the peer without a relay.
     """
-    with world(options) as (internet, mesh):
+    with world(options.round_trip_ms / 1000, preset=options.preset) as (internet, mesh):
         peer = server = mesh.start("server", internet.machine())
         laptop = behind_nat(internet, mesh, "laptop", is_mapped=is_direct)
         if peer_kind == "one-hidden":
@@ -206,22 +206,16 @@ GOALS = (
 
 
 def timed(event: Event, options: argparse.Namespace) -> Measured:
-    with world(options) as (internet, mesh):
+    with world(options.round_trip_ms / 1000, preset=options.preset) as (internet, mesh):
         return {"took_s": event(internet, mesh)}
 
 
 def main(argv: list[str]) -> int:
     parser = benchmark_parser(__doc__)
-    parser.add_argument(
-        "--round-trip-ms",
-        type=above_zero,
-        default=0.0,
-        help="round trip from each router to the relays (default: no delay)",
-    )
+    runner.add_number(parser, "--round-trip-ms", 0.0, "round trip from each router to the relays")
     parser.add_argument("--preset", choices=["lan", "wan"], default="lan", help="timing preset (default: lan)")
     options = parser.parse_args(argv)
-    if os.geteuid() != 0:
-        sys.exit(f"{sys.argv[0]}: only root may make network namespaces")
+    require_root()
     results = Results(GOALS, options)
     # Skip the speed cases if latency is simulated, because they would only measure that latency.
     for peer in () if options.round_trip_ms else PEERS:

@@ -19,6 +19,8 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
+from harness.launcher import Job
+from harness.mesh import local_config
 from harness.runner import add_number, at_least, run_script, script_parser
 from harness.usage import duration_values
 
@@ -57,10 +59,7 @@ async def times_until(nodes: list[zmesh.AgentNetwork], condition: Callable[[zmes
 
 async def start(home: Path, name: str, join: str | None, address: str) -> zmesh.AgentNetwork:
     """Start a node with its own home directory. zmesh treats each home directory as a separate machine."""
-    config = zmesh.NetworkConfig(
-        home=home / name, node_id=name, listen="tcp://127.0.0.1:0", mdns=False, join=join, mesh="measured"
-    )
-    network = zmesh.AgentNetwork(config)
+    network = zmesh.AgentNetwork(local_config(Job("", home=str(home / name)), name, join=join, mesh="measured"))
     await network.join_network([address] if address else [])
     return network
 

@@ -13,14 +13,17 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
+from itertools import product
+from typing import Any
 
-from harness.launcher import Channel, Job
-from harness.mesh import Tally, announce, ready_agent, send_all, side, timed
-from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, loop_names, run_script
-from harness.usage import latency_values
-from latency import latency_of, rate_of, run_requests
+from harness import mesh
+from harness.launcher import Channel, Job, measure_client
+from harness.mesh import DEADLINE_S, Tally, echo_payload, side, warm_up_and_report
+from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, loop_names, paired, run_script
+from harness.usage import Stopwatch, latency_values
 from throughput import measure_one_way
 
 import zmesh
@@ -33,7 +36,6 @@ SENDER = 1000
 BY_ID = "by-id"
 HEDGED = "round-robin,hedged"
 WORK = "work"
-DEADLINE_S = 10.0
 # In the case ``tail/16``, agent 1 takes ``SLOW_S`` per request, and the other agents take ``USUAL_S``.
 USUAL_S, SLOW_S = 0.005, 0.2
 HEDGE_AFTER_S = 0.03
@@ -53,138 +55,85 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
     tally = Tally(channel, job)
     for agent_id in range(1, AGENTS + 1):
         await network.register_agent(agent_id, [WORK], handler=tally.handle)
-    announce(network, channel)
+    mesh.announce(network, channel)
     await tally.report()
-    await channel.until_ended()
 
 
 @side
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Send all messages, and wait until the last is acknowledged."""
-    agent = await ready_agent(network, AGENTS, SENDER)
-    await send_all(network, agent, destination(job), channel, job)
+    agent = await mesh.ready_agent(network, AGENTS, SENDER)
+    await mesh.send_all(network, agent, destination(job), channel, job)
 
 
 @side
 async def serve(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Run eight echo agents. A nonzero ``job.number`` makes them delay their replies, to measure tail latency."""
 
-    async def answer(message: zmesh.AgentMessage) -> bytes:
+    async def answer_later(message: zmesh.AgentMessage) -> bytes:
+        await asyncio.sleep(SLOW_S if message.to_agent == 1 else USUAL_S)
         return message.payload
 
-    def answer_later(wait_s: float) -> Callable[[zmesh.AgentMessage], Awaitable[bytes]]:
-        async def answer(message: zmesh.AgentMessage) -> bytes:
-            await asyncio.sleep(wait_s)
-            return message.payload
-
-        return answer
-
     for agent_id in range(1, AGENTS + 1):
-        later = answer_later(SLOW_S if agent_id == 1 else USUAL_S)
-        await network.register_agent(agent_id, [WORK], handler=later if job.number else answer)
-    announce(network, channel)
-    await channel.wait_async()
+        await network.register_agent(agent_id, [WORK], handler=answer_later if job.number else echo_payload)
+    mesh.announce(network, channel)
 
 
 @side
 async def ask(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Send requests from ``job.in_flight`` tasks, and report their rate and latency."""
-    agent = await ready_agent(network, AGENTS, SENDER)
-    await _ask_all(agent, job, job.warmup)
-    async with timed(network, job.transport) as watch:
-        samples_ns = await _ask_all(agent, job, job.count)
-        elapsed_s = watch.elapsed_s
-    channel.tell(
-        sent=job.count, received=len(samples_ns), elapsed_s=elapsed_s, **latency_values(samples_ns), **watch.values()
-    )
+    agent = await mesh.ready_agent(network, AGENTS, SENDER)
+    await warm_up_and_report(network, channel, job, partial(_ask_all, agent, job))
 
 
-async def _ask_all(agent: zmesh.Agent, job: Job, count: int) -> list[int]:
-    each = await asyncio.gather(*(_ask_some(agent, job, share) for share in job.shares(count)))
-    return [sample for samples in each for sample in samples]
-
-
-async def _ask_some(agent: zmesh.Agent, job: Job, count: int) -> list[int]:
-    now, payload, to = time.monotonic_ns, bytes(job.size), destination(job)
-    hedge = {"idempotent": True, "hedge_after_s": HEDGE_AFTER_S} if job.pattern == HEDGED else {}
+async def _ask_all(agent: zmesh.Agent, job: Job, count: int) -> Measured:
+    now, payload = time.monotonic_ns, bytes(job.size)
+    hedge: dict[str, Any] = {"idempotent": True, "hedge_after_s": HEDGE_AFTER_S} if job.pattern == HEDGED else {}
     samples_ns = []
-    for _ in range(count):
-        started = now()
-        try:
-            await agent.request(to, payload, timeout_s=DEADLINE_S, **hedge)  # type: ignore[arg-type]  # mixed value types
-        except zmesh.RequestTimeout:
-            # ``ask`` counts this request as sent, but not as received.
-            continue
-        samples_ns.append(now() - started)
-    return samples_ns
+
+    async def ask_some(share: int) -> None:
+        to = destination(job)
+        for _ in range(share):
+            started = now()
+            try:
+                await agent.request(to, payload, timeout_s=DEADLINE_S, **hedge)
+            except zmesh.RequestTimeout:
+                continue  # The request counts as lost.
+            samples_ns.append(now() - started)
+
+    watch = Stopwatch()
+    await asyncio.gather(*map(ask_some, job.shares(count)))
+    return watch.rate(count, len(samples_ns)) | latency_values(samples_ns)
 
 
 SENDS, BY_STRATEGY, REQUESTS, TAIL = "sends/64", "sends-by-strategy/64", "requests/1000", "tail/16"
-STRATEGIES = (
-    "least-outstanding",
-    "power-of-two",
-    "round-robin",
-    "random",
-    "weighted",
-    "rendezvous",
-    "sticky",
-    "nearest",
-)
+STRATEGIES = [choice.value for choice in zmesh.Choice]
 GOALS = (Goal(SENDS, "messages_per_second", BY_ID, at_least=0.6),)
 
 
-def contender(pattern: str, loop: str, measure: partial[Measured]) -> Contender:
-    """Return the contender for ``pattern``, which is a load-balancing strategy or ``BY_ID``."""
-    if pattern == BY_ID:
-        return Contender("id", f"{BY_ID},{loop}", measure, loop)
-    return Contender("zmesh", f"{pattern},{loop}", measure, loop)
-
-
-def sends(scale: float, loop: str, strategies: Sequence[str] = ("least-outstanding",)) -> Iterator[Contender]:
-    """Yield the contenders that measure one-way throughput."""
-    job = partial(Job, count=max(2, int(400_000 * scale)), size=64, warmup=2_000, loop=loop)
-    for pattern in (*strategies, BY_ID):
-        sides = (job("receive", pattern=pattern), job("send", pattern=pattern))
-        yield contender(pattern, loop, partial(measure_one_way, *sides))
-
-
-def requests(scale: float, loop: str) -> Iterator[Contender]:
-    """Yield the contenders that measure request throughput."""
-    job = partial(Job, count=max(1000, int(100_000 * scale)), size=64, warmup=5_000, in_flight=1000, loop=loop)
-    for pattern in (*STRATEGIES, BY_ID):
-        sides = (job("serve", pattern=pattern), job("ask", pattern=pattern))
-        yield contender(pattern, loop, partial(measure_requests, *sides, ("requests_per_second", "lost")))
-
-
-def tail(scale: float, loop: str) -> Iterator[Contender]:
-    """Yield the contenders that measure tail latency with one slow agent."""
-    job = partial(Job, count=max(320, int(3_000 * scale)), size=64, warmup=200, in_flight=16, number=1, loop=loop)
-    for pattern in ("round-robin", HEDGED, "power-of-two", "least-outstanding"):
-        sides = (job("serve", pattern=pattern), job("ask", pattern=pattern))
-        metrics = ("p50_us", "p99_us", "p999_us", "requests_per_second", "lost")
-        yield contender(pattern, loop, partial(measure_requests, *sides, metrics))
-
-
-def measure_requests(server: Job, client: Job, metrics: tuple[str, ...]) -> Measured:
-    report = run_requests(server, client)
-    values = {**latency_of(report), **rate_of(report)}
-    return {name: values[name] for name in metrics}
-
-
-CASES: dict[str, Callable[[float, str], Iterator[Contender]]] = {
-    SENDS: sends,
-    BY_STRATEGY: partial(sends, strategies=STRATEGIES),
-    REQUESTS: requests,
-    TAIL: tail,
-}
+def contenders(case: str, scale: float, loop: str) -> Iterator[Contender]:
+    """Yield a contender for each strategy of a case. ``BY_ID`` is the baseline."""
+    measure: Callable[..., Measured] = measure_one_way
+    roles = ("receive", "send") if case in (SENDS, BY_STRATEGY) else ("serve", "ask")
+    patterns = ["least-outstanding", BY_ID] if case == SENDS else [*STRATEGIES, BY_ID]
+    job = Job("", max(2, int(400_000 * scale)), 64, warmup=2_000)
+    if case == REQUESTS:
+        job = Job("", max(1000, int(100_000 * scale)), 64, warmup=5_000, in_flight=1000)
+        measure = partial(measure_client, metrics=("requests_per_second", "lost"))
+    elif case == TAIL:
+        job = Job("", max(320, int(3_000 * scale)), 64, warmup=200, in_flight=16, number=1)
+        measure = partial(measure_client, metrics=("p50_us", "p99_us", "p999_us", "requests_per_second", "lost"))
+        patterns = ["round-robin", HEDGED, "power-of-two", "least-outstanding"]
+    for pattern in patterns:
+        system = "id" if pattern == BY_ID else ""
+        yield paired(measure, f"{pattern},{loop}", replace(job, pattern=pattern, loop=loop), *roles, system=system)
 
 
 def main(argv: list[str]) -> int:
     options = benchmark_parser(__doc__).parse_args(argv)
     results = Results(GOALS, options)
-    for case, contenders in CASES.items():
-        for loop in loop_names(options.loop):
-            results.measure(case, contenders(options.scale, loop))
+    for case, loop in product((SENDS, BY_STRATEGY, REQUESTS, TAIL), loop_names(options.loop)):
+        results.measure(case, contenders(case, options.scale, loop))
     return results.finish()
 
 

@@ -10,21 +10,19 @@ Run as root: ``python perf/slow_links.py``. Nodes run in network namespaces, wit
 from __future__ import annotations
 
 import argparse
-import os
-import sys
-import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from statistics import median
 
+import relay
 from harness.runner import Contender, Goal, Measured, Results, benchmark_parser, run_script
 from msgspec import Struct
 
-from tests.support.residents import ROOT, Resident, Residents, both_ways
-from tests.support.routers import Internet, Router
+from tests.support.residents import ROOT, Resident, both_ways
+from tests.support.routers import Router
 
 TRANSFER_BYTES = 5_000_000
 URGENT_FOR_S = 6.0
@@ -59,10 +57,7 @@ GOALS = tuple(Goal(case, "max_s", "", at_most=1.0) for case in SLOW_CASES)
 @contextmanager
 def world(source: Path, case: SlowCase, round_trip_s: float = 0.0) -> Iterator[tuple[Router, Resident, Resident]]:
     """Start a server node, and a "robot" node behind a NAT router. Yields ``(router, robot, server)``."""
-    with ExitStack() as stack:
-        directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="zmesh-perf-"))
-        internet = Internet(stack, round_trip_s)
-        mesh = Residents(stack, Path(directory), preset="wan", tls=case.uses_tls)
+    with relay.world(round_trip_s, preset="wan", tls=case.uses_tls) as (internet, mesh):
         server = mesh.start("public", internet.machine(), source)
         if case.is_relayed:
             server = mesh.start("hidden", internet.machine(internet.router()), source)
@@ -97,8 +92,7 @@ def main(argv: list[str]) -> int:
     parser = benchmark_parser(__doc__)
     parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="compare with the zmesh in this directory")
     options = parser.parse_args(argv)
-    if os.geteuid() != 0:
-        sys.exit(f"{sys.argv[0]}: only root may make network namespaces")
+    relay.require_root()
     sources = {"zmesh": ROOT} if options.against is None else {"zmesh": ROOT, "other": options.against.resolve()}
     results = Results(GOALS, options)
     for name, case in SLOW_CASES.items():

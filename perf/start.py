@@ -4,7 +4,8 @@ Run: ``python perf/start.py``.
 
 The case ``node`` runs ``zmesh-node`` alone until it prints its banner, and also measures its resident memory.
 The case ``bare`` is Python alone, ``hello`` joins with an ``AgentNetwork``, and ``connect`` uses ``zmesh.connect()``.
-Each round runs every case once. A time is compared only with other times from the same round.
+``answer_s`` is the time until a program's first line of output, and ``end_s`` until its exit. Each round runs every
+case once, and a time is compared only with others from the same round.
 
 ``--against`` names another checkout of zmesh, and measures ``node`` and ``hello`` with that version too. All nodes use
 the default settings, unless ``ZMESH_*`` variables override them.
@@ -12,20 +13,19 @@ the default settings, unless ``ZMESH_*`` variables override them.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import statistics
 import subprocess
-import tempfile
 import time
-from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
 
+from harness import runner
 from harness.launcher import SideFailed
-from harness.programs import HERE, first_line, running_node, start_python
-from harness.runner import add_json_option, at_least, checkout, run_script, script_parser, write_json
+from harness.programs import HERE, Samples, first_line, running_node, start_python, workplace
+from harness.runner import Measured, checkout, run_script, spread, verdict, write_json
 from harness.usage import memory_kib
 
 NODE = "import sys; from zmesh.tools.start import zmesh_node; sys.exit(zmesh_node())"
@@ -54,123 +54,88 @@ import zmesh
 def shout(text: str) -> str:
     return text.upper()
 """
-GOALS = (("--version", "bare", 3.0), ("hello", "hello, against", 0.6), ("connect", "hello, against", 0.6))
-NODE_GOALS = {"ready_s": 0.6, "resident_mb": 0.7}
+
+PROGRAMS = {"bare": BARE, "--version": VERSION, "hello": HELLO, "connect": CONNECT}
+# Each goal limits the ratio of a metric in two cases.
+GOALS = (
+    ("ready_s", "node", "node, against", 0.6),
+    ("resident_mb", "node", "node, against", 0.7),
+    ("answer_s", "--version", "bare", 3.0),
+    ("answer_s", "hello", "hello, against", 0.6),
+    ("answer_s", "connect", "hello, against", 0.6),
+)
 # A node's memory is read this long after its banner, so that it includes what the node loads in the background.
 SETTLING_S = 1.5
 
 
-class Place(NamedTuple):
-    """A checkout of zmesh, and the working directory to run it in. ``ZMESH_HOME`` is inside that directory."""
-
-    checkout: Path
-    directory: Path
-
-    def start(self, *arguments: str) -> subprocess.Popen[str]:
-        return start_python(self.directory, {"PYTHONPATH": str(self.checkout)}, *arguments)
+Start = Callable[..., subprocess.Popen[str]]
 
 
-class Times(NamedTuple):
-    # This is the time from launch until the process prints its first line.
-    answer_s: float
-    # This is the time from launch until the process exits.
-    end_s: float
-    cpu_s: float
+def _python_of(checkout: Path, stack: ExitStack) -> Start:
+    """Return a function that starts Python with this checkout of zmesh, and with a home directory of its own."""
+    return partial(start_python, workplace(stack, shout=SHOUT), {"PYTHONPATH": str(checkout)})
 
 
-class NodeStart(NamedTuple):
-    ready_s: float
-    resident_mb: float
-
-
-def _start_node(place: Place) -> NodeStart:
+def _measure_node(start: Start) -> Measured:
     began = time.perf_counter()
-    with place.start("-c", NODE) as node:
+    with start("-c", NODE) as node:
         try:
             if not first_line(node):
-                raise SideFailed(f"the node of {place.checkout} did not start")
+                raise SideFailed("a node did not start")
             ready_s = time.perf_counter() - began
             time.sleep(SETTLING_S)
-            return NodeStart(ready_s, memory_kib(node.pid, "VmRSS") / 1024)
+            return {"ready_s": ready_s, "resident_mb": memory_kib(node.pid, "VmRSS") / 1024}
         finally:
             node.terminate()
             node.communicate()
 
 
-def _measure_nodes(checkouts: dict[str, Path], runs: int) -> dict[str, list[NodeStart]]:
-    """Start the checkouts' nodes in turn. The first round, which creates keys and bytecode, is not counted."""
-    with contextlib.ExitStack() as stack:
-        places = [Place(each, Path(stack.enter_context(tempfile.TemporaryDirectory()))) for each in checkouts.values()]
-        rounds = [[_start_node(place) for place in places] for _ in range(1 + runs)]
-    starts = dict(zip(checkouts, map(list, zip(*rounds[1:], strict=True)), strict=True))
-    for field, goal in NODE_GOALS.items():
-        columns = [[getattr(start, field) for start in each] for each in starts.values()]
-        for name, column in zip(starts, columns, strict=True):
-            print(f"{field}, {name}: {_spread(column)}")
-        if len(columns) == 2:
-            _print_ratio(f"{field}, node / node, against", columns[0], columns[1], goal)
-    return starts
-
-
-@contextlib.contextmanager
-def _running_node(checkout: Path, *arguments: str) -> Iterator[Place]:
-    with tempfile.TemporaryDirectory() as directory:
-        place = Place(checkout, Path(directory))
-        (place.directory / "shout.py").write_text(SHOUT, encoding="utf-8")
-        with running_node(place.start, *arguments):
-            yield place
-
-
-def _measure(place: Place, program: str) -> Times:
+def _measure_program(start: Start, program: str) -> Measured:
     began = time.perf_counter()
-    with place.start("-c", program) as process:
-        line, answered = first_line(process), time.perf_counter()
+    with start("-c", program) as process:
+        line = first_line(process)
+        answer_s = time.perf_counter() - began
         _, status, usage = os.wait4(process.pid, 0)
     if status or not line:
-        raise SideFailed(f"a program of {place.checkout} has failed")
-    return Times(answered - began, time.perf_counter() - began, usage.ru_utime + usage.ru_stime)
+        raise SideFailed(f"this program has failed: {program}")
+    return {"answer_s": answer_s, "end_s": time.perf_counter() - began, "cpu_s": usage.ru_utime + usage.ru_stime}
 
 
-def _spread(values: list[float]) -> str:
-    return f"{statistics.median(values):.3f} [{min(values):.3f} - {max(values):.3f}]"
-
-
-def _print_ratio(label: str, ours: list[float], theirs: list[float], goal: float) -> None:
-    ratios = [our / their for our, their in zip(ours, theirs, strict=True)]
-    print(f"{label}: {_spread(ratios)}  goal <= {goal:g}: {'met' if statistics.median(ratios) <= goal else 'MISSED'}")
+def _measure_rounds(cases: Mapping[str, Callable[[], Measured]], runs: int) -> dict[str, list[Measured]]:
+    """Run the cases in turn. The first round, which creates keys and bytecode, is not counted."""
+    rounds = [{name: measure() for name, measure in cases.items()} for _ in range(1 + runs)]
+    return {name: [each[name] for each in rounds[1:]] for name in cases}
 
 
 def main(argv: list[str]) -> int:
-    parser = script_parser(__doc__)
-    parser.add_argument("--runs", type=at_least(1), default=11, help="default: 11")
+    parser = runner.script_parser(__doc__)
+    parser.add_argument("--runs", type=runner.at_least(1), default=11, help="default: 11")
     parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="a checkout of another version")
-    add_json_option(parser)
+    runner.add_json_option(parser)
     options = parser.parse_args(argv)
-    # No other node may run yet, because it would offer to pair with the measured one.
-    nodes = _measure_nodes(
-        {"node": HERE} | ({"node, against": options.against} if options.against else {}), options.runs
-    )
-    times: dict[str, list[Times]] = defaultdict(list)
-    with contextlib.ExitStack() as stack:
-        here = stack.enter_context(_running_node(HERE, "--agent", "shout"))
-        cases = {"bare": (here, BARE), "--version": (here, VERSION), "hello": (here, HELLO), "connect": (here, CONNECT)}
-        if options.against is not None:
-            cases["hello, against"] = (stack.enter_context(_running_node(options.against)), HELLO)
-        for case in cases.values():
-            # Run each case once beforehand, so that compiling the modules to bytecode is not measured.
-            _measure(*case)
-        for _ in range(options.runs):
-            for name, case in cases.items():
-                times[name].append(_measure(*case))
-    print(f"seconds, median [minimum - maximum] of {options.runs} runs")
-    print(f"{'':16}{'until first output':25}{'until exit':25}CPU time")
-    for name, runs in times.items():
-        print(f"{name:16}" + "    ".join(_spread(list(column)) for column in zip(*runs, strict=True)))
-    for name, base, goal in GOALS:
-        if base in times:
-            ours, theirs = ([run.answer_s for run in times[each]] for each in (name, base))
-            _print_ratio(f"until first output, {name} / {base}", ours, theirs, goal)
-    write_json(options.json, {name: [run._asdict() for run in runs] for name, runs in (nodes | times).items()})
+    checkouts = {"": HERE} | ({", against": options.against} if options.against else {})
+    with ExitStack() as stack:
+        # No other node may run yet, because it would offer to pair with the measured one.
+        cases = {f"node{label}": partial(_measure_node, _python_of(path, stack)) for label, path in checkouts.items()}
+        results = _measure_rounds(cases, options.runs)
+        here = _python_of(HERE, stack)
+        stack.enter_context(running_node(here, "--agent", "shout"))
+        cases = {name: partial(_measure_program, here, program) for name, program in PROGRAMS.items()}
+        if options.against:
+            other = _python_of(options.against, stack)
+            stack.enter_context(running_node(other))
+            cases["hello, against"] = partial(_measure_program, other, HELLO)
+        results |= _measure_rounds(cases, options.runs)
+    samples = Samples()
+    for name, runs in results.items():
+        for metric, value in (item for run in runs for item in run.items()):
+            samples.add(metric, name, value)
+    samples.show()
+    for metric, name, base, goal in GOALS:
+        if base in results:
+            ratios = samples.ratios(metric, name, base)
+            print(f"{metric}, {name} / {base}: {spread(ratios)}  {verdict(statistics.median(ratios), goal)}")
+    write_json(options.json, results)
     return 0
 
 

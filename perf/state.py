@@ -27,18 +27,19 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import product
 from typing import Any
 
 from harness import runner, state_nodes
-from harness.launcher import RUN_S, TCP, Channel, Group, Job
+from harness.launcher import RUN_S, TCP, Channel, Group, Job, measure_client
 from harness.rivals import etcd_cluster
 from harness.runner import Contender, Goal, Measured, Results, loop_names, measure_against, run_script
 from harness.servers import binary_of, free_port, install, library
 from harness.state_nodes import LEADER, OUTSIDE, PLACES, VOTERS, clients_of, node, run_clients, started, writing
-from harness.usage import Stopwatch, cpu_s, duration_values, latency_values, profiled
+from harness.usage import Stopwatch, cpu_s, duration_values, latency_values, only, profiled
 
 import zmesh
 
@@ -53,12 +54,13 @@ TICK_S = 0.05  # PySyncObj's default poll timeout
 QUICK_TICK_S, QUICK_APPEND_S = 0.001, 0.01
 
 
-def measure_etcd(job: Job) -> dict[str, Any]:
+def measure_etcd(job: Job) -> Measured:
     """Run the client against a new etcd cluster, and return its report with the CPU time of all processes."""
-    with Group() as group, etcd_cluster(VOTERS) as (port, pids):
+    with etcd_cluster(VOTERS) as (port, pids):
         before_s = sum(map(cpu_s, pids))
-        report = group.launch(replace(job, address=str(port))).ask(RUN_S)
-        return {**report, "all_cpu_us": (sum(map(cpu_s, pids)) - before_s) * 1e6 + report["cpu_ns"] / 1000}
+        report = measure_client(replace(job, address=str(port)))
+        used_us = (sum(map(cpu_s, pids)) - before_s) * 1e6 + report.get("cpu_ns", 0) / 1000
+        return report | {"cpu_us_per_request": used_us / (job.count + job.warmup)}
 
 
 # -- PySyncObj ---------------------------------------------------------------------------------------------------------
@@ -84,8 +86,7 @@ def pysyncobj(channel: Channel, job: Job) -> None:
         log.doTick(tick_s)
     _put_all(log, tick_s, job, job.warmup)
     watch = Stopwatch()
-    done = _put_all(log, tick_s, job, job.count)
-    channel.tell(done=done, elapsed_s=watch.elapsed_s, **watch.values())
+    channel.tell(**watch.rate(job.count, _put_all(log, tick_s, job, job.count)))
     while True:
         log.doTick(tick_s)
 
@@ -148,8 +149,7 @@ def profile_writes(job: Job) -> None:
             asking = clients_of(group)
             for process in group.processes:
                 process.tell()
-            report = asking.ask()
-            print(f"\n{job.count / float(report['elapsed_s']):,.0f} writes per second", file=sys.stderr)
+            print(f"\n{asking.ask()['requests_per_second']:,.0f} writes per second", file=sys.stderr)
             for process in group.processes:
                 if process is not asking:
                     process.order()
@@ -165,21 +165,19 @@ async def write_profiled(network: zmesh.AgentNetwork, channel: Channel, job: Job
     await channel.wait_async()
     member = state_nodes.own_replica()
     name = "client" if member is None else "leader" if member.is_leader else "follower"
-    elapsed_s = 0.0
+    report = {}
     with profiled(name, "write", job.count, uses_cprofile=bool(job.subscribers)):
         if is_asking:
-            _, elapsed_s = await state_nodes.run_concurrently(writing(network, job), job, job.count)
+            report = await state_nodes.run_concurrently(writing(network, job), job, job.count)
         else:
             await channel.wait_async()
-    channel.tell(elapsed_s=elapsed_s)
-    await channel.wait_async()
+    channel.tell(**report)
 
 
 PAYLOAD_BYTES = 100
 IN_FLIGHT = 64
 WRITES, READS, ONE = "strong-writes/64", "strong-reads/64", "strong-write/1"
 KILLED, COUNTER, CHANGE, APART = "leader-killed", "counter", "change", "apart"
-MEMORY = "memory"
 GOALS = (
     Goal(WRITES, "requests_per_second", "etcd", at_least=1.5),
     Goal(WRITES, "requests_per_second", "pysyncobj", at_least=10),
@@ -196,30 +194,16 @@ GOALS = (
 Measure = Callable[[Job], Measured]
 
 
-def group_result(job: Job) -> dict[str, float]:
-    """Start the nodes for one run, and return the clients' report."""
+RATE = ("requests_per_second", "lost", "cpu_us_per_request")
+
+
+def measure_zmesh(job: Job) -> Measured:
     with started(job) as group:
         return run_clients(group)
 
 
-def measure_many(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
-    """Measure the rate and the CPU time of concurrent operations."""
-    report = run(job)
-    done = float(report["done"] if "done" in report else report["received"])
-    rate = done / float(report["elapsed_s"])
-    cpu_us = report["all_cpu_us"] / (job.count + job.warmup)
-    measured = {"requests_per_second": rate, "lost": job.count - done, "cpu_us_per_request": cpu_us}
-    if "writes_per_second" in report:
-        # The read benchmark also runs writes, for comparison. Omit its CPU time, which includes those writes.
-        del measured["cpu_us_per_request"]
-        measured["times_the_writes"] = rate / report["writes_per_second"]
-    return measured
-
-
-def measure_one(run: Callable[[Job], dict[str, float]], job: Job) -> Measured:
-    """Measure the latency of one operation at a time."""
-    report = run(job)
-    return {name: report[name] for name in ("p50_us", "p99_us")}
+def selected(metrics: Sequence[str], measure: Measure, job: Job) -> Measured:
+    return only(measure(job), *metrics)
 
 
 def measure_killed(job: Job) -> Measured:
@@ -258,8 +242,8 @@ def measure_change(job: Job) -> Measured:
         changed = writer.order()["changed"]
         seen = [other.ask(RUN_S)["seen"] for other in group.processes if other is not writer]
     last = [max(times) for times in zip(*map(_with_merged, seen), strict=True)]
-    values = latency_values([after - before for before, after in zip(changed, last, strict=True)])
-    return {name: values[name] for name in ("p50_us", "p99_us")}
+    delays_ns = [after - before for before, after in zip(changed, last, strict=True)]
+    return only(latency_values(delays_ns), "p50_us", "p99_us")
 
 
 def _with_merged(seen_ns: list[int]) -> list[int]:
@@ -291,72 +275,51 @@ def measure_apart(job: Job) -> Measured:
     }
 
 
-def measure_memory(job: Job) -> Measured:
-    """Measure the memory per key in a single node."""
-    with started(job, 1) as group:
-        return {"bytes_per_key": group.processes[0].ask(RUN_S)["bytes_per_key"]}
-
-
 # -- cases -------------------------------------------------------------------------------------------------------------
 
 
 def strong(case: str, options: argparse.Namespace, loops: list[str]) -> Iterator[Contender]:
     """Yield the configurations to compare in a Raft benchmark: first those of zmesh, then etcd and PySyncObj."""
-    role, count, in_flight, measure = {
-        WRITES: ("state_nodes.write", 20_000, IN_FLIGHT, measure_many),
-        READS: ("state_nodes.read", 50_000, IN_FLIGHT, measure_many),
-        ONE: ("state_nodes.write_one", 1000, 1, measure_one),
+    role, count, in_flight, metrics = {
+        WRITES: ("write", 20_000, IN_FLIGHT, RATE),
+        # The CPU time of the reads is omitted, because it includes the writes that they are compared with.
+        READS: ("read", 50_000, IN_FLIGHT, ("requests_per_second", "lost", "times_the_writes")),
+        ONE: ("write_one", 1000, 1, ("p50_us", "p99_us")),
     }[case]
-    job = scaled(Job(role, count, PAYLOAD_BYTES, count // 10, in_flight), options.scale)
+    job = scaled(Job(f"state_nodes.{role}", count, PAYLOAD_BYTES, count // 10, in_flight), options.scale)
+    measure = partial(selected, metrics)
     own_measure = partial(measure_against, options.against if case == WRITES else None, "cpu_us_per_request", measure)
-    for loop in loops:
-        for place in options.clients or ([LEADER, OUTSIDE] if "etcd" in options.rival else [LEADER]):
-            ours = replace(job, loop=loop, pattern=place)
-            variant = f"clients:{place},{ours.transport},{loop}"
-            yield Contender("zmesh", variant, partial(own_measure, group_result, ours), loop, ours.transport)
-    if case != READS:
-        yield from rivals(job, measure, options.rival)
+    for loop, place in product(loops, options.clients or ([LEADER, OUTSIDE] if "etcd" in options.rival else [LEADER])):
+        run = partial(own_measure, measure_zmesh, replace(job, loop=loop, pattern=place))
+        yield Contender("zmesh", f"clients:{place},{job.transport},{loop}", run, loop, job.transport)
+    if "etcd" in options.rival and case != READS:
+        run = partial(measure, measure_etcd, replace(job, role="rivals.etcd", subscribers=1))
+        yield Contender("etcd", "etcd,3-servers,tcp", run, transport=TCP)
+    for kind in KINDS if "pysyncobj" in options.rival and case == WRITES else ():
+        # PySyncObj is slow, so it gets a fifth of the writes.
+        run = partial(measure, measure_pysyncobj, scaled(replace(job, role="pysyncobj", pattern=kind), 0.2))
+        yield Contender("pysyncobj", f"pysyncobj,{kind},tcp", run, transport=TCP)
 
 
-def rivals(job: Job, measure: Callable[..., Measured], names: list[str]) -> Iterator[Contender]:
-    """Yield a ``Contender`` for each variant of etcd and PySyncObj. ``names`` selects the systems."""
-    if "etcd" in names:
-        client = "rivals.etcd" if job.in_flight > 1 else "rivals.etcd_one"
-        one = replace(job, role=client, subscribers=1)
-        yield Contender("etcd", "etcd,3-servers,tcp", partial(measure, measure_etcd, one), transport=TCP)
-    if "pysyncobj" in names and job.in_flight > 1:
-        for kind in KINDS:
-            # PySyncObj is slow, so it gets a fifth of the writes.
-            one = scaled(replace(job, role="pysyncobj", pattern=kind), 0.2)
-            run = partial(measure, measure_pysyncobj, one)
-            yield Contender("pysyncobj", f"pysyncobj,{kind},tcp", run, transport=TCP)
+def measure_memory(job: Job) -> Measured:
+    with started(job, 1) as group:
+        return group.processes[0].ask(RUN_S)
 
 
-def zmesh_only(measure: Measure, job: Job, options: argparse.Namespace, loops: list[str]) -> Iterator[Contender]:
-    """Yield one ``Contender`` per event loop, for a benchmark that measures only zmesh."""
-    for loop in loops:
-        ours = scaled(replace(job, loop=loop), options.scale)
-        yield Contender("zmesh", f"{job.pattern or 'defaults'},{loop}", partial(measure, ours), loop)
+ZMESH_ONLY: dict[str, tuple[Measure, Job]] = {
+    KILLED: (measure_killed, Job("state_nodes.report_leadership", 200, PAYLOAD_BYTES, 0)),
+    COUNTER: (partial(selected, RATE, measure_zmesh), Job("state_nodes.count", 1_000_000, 0, 100_000)),
+    CHANGE: (measure_change, Job("state_nodes.spread", 1000, 0, 0)),
+    APART: (measure_apart, Job("state_nodes.write_apart", 100_000, 0, 0)),
+    "memory/weak": (measure_memory, Job("state_nodes.fill", 100_000, PAYLOAD_BYTES, 0, pattern="weak")),
+    "memory/strong": (measure_memory, Job("state_nodes.fill", 100_000, PAYLOAD_BYTES, 0, pattern="strong")),
+}
 
 
 def scaled(job: Job, scale: float) -> Job:
     """Return a copy of ``job`` with its operation counts multiplied by ``scale``."""
     least = job.in_flight
     return replace(job, count=max(least, int(job.count * scale)), warmup=max(least, int(job.warmup * scale)))
-
-
-def cases(options: argparse.Namespace, loops: list[str]) -> dict[str, Iterator[Contender]]:
-    """Map the name of each case to its contenders."""
-    weak: dict[str, tuple[Measure, Job]] = {
-        KILLED: (measure_killed, Job("state_nodes.report_leadership", 200, PAYLOAD_BYTES, 0)),
-        COUNTER: (partial(measure_many, group_result), Job("state_nodes.count", 1_000_000, 0, 100_000)),
-        CHANGE: (measure_change, Job("state_nodes.spread", 1000, 0, 0)),
-        APART: (measure_apart, Job("state_nodes.write_apart", 100_000, 0, 0)),
-        f"{MEMORY}/weak": (measure_memory, Job("state_nodes.fill", 100_000, PAYLOAD_BYTES, 0, pattern="weak")),
-        f"{MEMORY}/strong": (measure_memory, Job("state_nodes.fill", 100_000, PAYLOAD_BYTES, 0, pattern="strong")),
-    }
-    found = {case: strong(case, options, loops) for case in (WRITES, READS, ONE)}
-    return found | {case: zmesh_only(*what, options, loops) for case, what in weak.items()}
 
 
 def parse(argv: list[str]) -> argparse.Namespace:
@@ -385,8 +348,11 @@ def main(argv: list[str]) -> int:
     results = Results(GOALS, options)
     for name in options.rival:
         (install if name == "pysyncobj" else binary_of)(name)
-    for case, contenders in cases(options, loops).items():
-        results.measure(case, contenders)
+    for case in (WRITES, READS, ONE):
+        results.measure(case, strong(case, options, loops))
+    for case, (measure, job) in ZMESH_ONLY.items():
+        runs = {loop: partial(measure, scaled(replace(job, loop=loop), options.scale)) for loop in loops}
+        results.measure(case, [Contender("zmesh", f"{job.pattern or 'defaults'},{each}", runs[each]) for each in loops])
     return results.finish()
 
 

@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from functools import partial
 
-from harness.launcher import Channel, Job
-from harness.mesh import LISTENING, announce, ready_agent, side, timed
-from harness.runner import Contender, Measured, Results, benchmark_parser, loop_names, run_script
-from harness.usage import latency_values, throughput_values
-from latency import run_requests
+from harness.launcher import Channel, Job, measure_client
+from harness.mesh import LISTENING, announce, ready_agent, side, timed, warm_up_and_report
+from harness.runner import Measured, Results, benchmark_parser, loop_names, paired, run_script
+from harness.usage import Stopwatch, latency_values, only, throughput_values
 from throughput import measure_one_way
 
 import zmesh
@@ -47,21 +46,21 @@ async def produce(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
     await network.register_agent(LISTENING, handler=items)
     await network.register_agent(LISTENING + 100, handler=waits)
     announce(network, channel)
-    await channel.wait_async()
 
 
 @side
 async def take(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Measure how long it takes to request and read a whole stream, after a warm-up."""
+    """Measure how long it takes to request and read a whole stream."""
     agent = await ready_agent(network)
-    async for _ in agent.stream(LISTENING, b"%d" % job.warmup, idle_timeout_s=30):
-        pass
-    taken = 0
-    async with timed(network, job.transport) as watch:
-        async for _ in agent.stream(LISTENING, b"%d" % job.count, idle_timeout_s=30):
+
+    async def read(count: int) -> Measured:
+        watch = Stopwatch()
+        taken = 0
+        async for _ in agent.stream(LISTENING, b"%d" % count, idle_timeout_s=30):
             taken += 1
-        elapsed_s = watch.elapsed_s
-    channel.tell(received=taken, elapsed_s=elapsed_s, **watch.values())
+        return throughput_values(count, taken, job.size, watch.elapsed_s)
+
+    await warm_up_and_report(network, channel, job, read)
 
 
 @side
@@ -88,42 +87,24 @@ async def _cancellation_ns(agent: zmesh.Agent, waiting: int) -> int:
 
 
 SIZES = {64: 300_000, 1024: 100_000, 65_536: 5_000}
-CANCEL = "cancel/1"
-
-
-def streams(size: int, scale: float, loop: str) -> Iterator[Contender]:
-    """Yield two contenders. One uses ``agent.stream``, and the other uses ``agent.send``."""
-    job = partial(Job, count=max(100, int(SIZES[size] * scale)), size=size, warmup=200, loop=loop)
-    measure = partial(measure_stream, job("produce"), job("take"))
-    yield Contender("zmesh", f"stream,{loop}", measure, loop)
-    sides = (job("mesh.receive"), job("mesh.send"))
-    yield Contender("sends", f"sends,{loop}", partial(measure_sends, *sides), loop)
-
-
-def measure_stream(producer: Job, consumer: Job) -> Measured:
-    report = run_requests(producer, consumer)
-    return throughput_values(consumer.count, float(report["received"]), consumer.size, float(report["elapsed_s"]))
 
 
 def measure_sends(receiver: Job, sender: Job) -> Measured:
-    measured = measure_one_way(receiver, sender)
-    return {name: measured[name] for name in ("messages_per_second", "megabytes_per_second", "lost")}
-
-
-def measure_cancel(producer: Job, consumer: Job) -> Measured:
-    report = run_requests(producer, consumer)
-    return {name: float(report[name]) for name in ("p50_us", "p99_us")}
+    return only(measure_one_way(receiver, sender), "messages_per_second", "megabytes_per_second", "lost")
 
 
 def main(argv: list[str]) -> int:
     options = benchmark_parser(__doc__).parse_args(argv)
     results = Results((), options)
     for loop in loop_names(options.loop):
-        for size in SIZES:
-            results.measure(f"stream/{size}", streams(size, options.scale, loop))
-        job = partial(Job, count=max(20, int(1000 * options.scale)), size=64, loop=loop)
-        measure = partial(measure_cancel, job("produce"), job("cancel"))
-        results.measure(CANCEL, [Contender("zmesh", f"cancel,{loop}", measure, loop)])
+        for size, count in SIZES.items():
+            job = Job("", max(100, int(count * options.scale)), size, warmup=200, loop=loop)
+            stream = paired(measure_client, f"stream,{loop}", job, "produce", "take")
+            sends = paired(measure_sends, f"sends,{loop}", job, "mesh.receive", "mesh.send", system="sends")
+            results.measure(f"stream/{size}", [stream, sends])
+        job = Job("", max(20, int(1000 * options.scale)), 64, loop=loop)
+        measure = partial(measure_client, metrics=("p50_us", "p99_us"))
+        results.measure("cancel/1", [paired(measure, f"cancel,{loop}", job, "produce", "cancel")])
     return results.finish()
 
 

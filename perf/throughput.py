@@ -15,7 +15,7 @@ at the first received message instead.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import product
@@ -24,7 +24,7 @@ from typing import NamedTuple
 from harness import mesh, summary, two_machines
 from harness.launcher import CURVE, RUN_S, TCP, TRANSPORTS, UNIX, Group, Job, Values, forking
 from harness.runner import Contender, Goal, Measured, at_least, benchmark_parser, loop_names, paired, run_script
-from harness.summary import Summary, Table, Workload, size_label
+from harness.summary import Summary, Table, Workload
 from harness.two_machines import RemoteCase
 
 
@@ -49,6 +49,7 @@ POLICY = Load("policy/64", 64, 1_000_000, 2_000)
 RULES = 1_000
 FAN_OUT = Load("fan-out/64", 64, 200_000, 1)
 BASELINES = (("push-pull", UNIX), ("push-pull", TCP), ("push-pull", CURVE), ("dealer-router", CURVE))
+FAN_OUT_BASELINES = (("pub-sub", UNIX), ("pub-sub", TCP), ("pub-sub", CURVE))
 # TLS is not listed, because broadcasts between machines always use PUB/SUB with CURVE.
 FAN_OUT_TRANSPORTS = (UNIX, CURVE)
 METRICS = ("messages_per_second", "megabytes_per_second")
@@ -65,97 +66,66 @@ GOALS = (
 )
 
 
-def measure_one_way(receiver: Job, sender: Job) -> Measured:
-    sent, received = run_one_way(receiver, sender)
-    return throughput_of(receiver, sent, [received])
-
-
-def run_one_way(receiver: Job, sender: Job) -> tuple[Values, Values]:
-    """Run a receiver and a sender once, and return the sender's report and the receiver's report."""
+def run_one_way(receiver: Job, sender: Job) -> tuple[Values, list[Values]]:
+    """Run a sender, and a receiver or ``subscribers`` of them. Return their reports, the sender's first."""
     with Group() as group:
-        receiving = group.start(receiver)
-        sending = group.launch(sender)
-        # Wait until the receiver has handled the warm-up.
-        receiving.ask()
+        if sender.subscribers:
+            sending = group.start(sender)
+            receiving = [group.launch(receiver.numbered(number)) for number in range(sender.subscribers)]
+        else:
+            receiving = [group.start(receiver)]
+            sending = group.launch(sender)
+        # Wait until every receiver has handled the warm-up.
+        for process in receiving:
+            process.ask()
         sending.tell()
-        received = receiving.ask(RUN_S)
+        received: list[Values] = [process.ask(RUN_S) for process in receiving]
         return sending.order(), received
 
 
-def measure_fan_out(publisher: Job, subscriber: Job) -> Measured:
-    """Measure one fan-out run. The clock starts after every subscriber has received a warm-up message."""
-    with Group() as group:
-        publishing = group.start(publisher)
-        subscribing = [group.launch(subscriber.numbered(number)) for number in range(subscriber.subscribers)]
-        for process in subscribing:
-            process.ask()
-        publishing.tell()
-        received = [process.ask(RUN_S) for process in subscribing]
-        sent = publishing.order()
-        # Subscribers exit only now, because exiting would take CPU time from those that are still receiving.
-        for process in subscribing:
-            process.tell()
-        return throughput_of(subscriber, sent, received)
-
-
-def throughput_of(job: Job, sent: Values, received: Sequence[Values]) -> Measured:
-    """Compute the metrics of one run from the reports of the sender and the receivers."""
-    first_received_ns = min(float(side["first_ns"]) for side in received)
-    last_ns = max(float(side["last_ns"]) for side in received)
-    messages = sum(float(side["received"]) for side in received)
-    per_second = messages / (last_ns - float(sent["first_ns"])) * 1e9
+def measure_one_way(receiver: Job, sender: Job) -> Measured:
+    sent, received = run_one_way(receiver, sender)
+    first_received_ns = min(side["first_ns"] for side in received)
+    last_ns = max(side["last_ns"] for side in received)
+    messages = sum(side["received"] for side in received)
+    per_second = messages / (last_ns - sent["first_ns"]) * 1e9
     return {
         "messages_per_second": per_second,
         "messages_per_second_receiver": (messages - len(received)) / (last_ns - first_received_ns) * 1e9,
-        "megabytes_per_second": per_second * job.size / 1e6,
-        "lost": float(sent["sent"]) * len(received) - messages,
-        "cpu_percent_sender": float(sent["cpu_percent"]),
-        "cpu_percent_receiver": sum(float(side["cpu_percent"]) for side in received),
+        "megabytes_per_second": per_second * sender.size / 1e6,
+        "lost": float(sent["sent"] * len(received) - messages),
+        "cpu_percent_sender": sent["cpu_percent"],
+        "cpu_percent_receiver": sum(side["cpu_percent"] for side in received),
     }
 
 
-def _jobs(load: Load, scale: float) -> partial[Job]:
-    count = max(2, int(load.messages * scale))
-    return partial(Job, count=count, size=load.size, warmup=load.warmup, duration_s=DURATION_S * scale)
+def _job(load: Load, scale: float) -> Job:
+    return Job("", max(2, int(load.messages * scale)), load.size, load.warmup, duration_s=DURATION_S * scale)
 
 
-def one_way_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
-    """Yield the one-way contenders: zmesh, blocking pyzmq, and pyzmq on each event loop."""
-    job = partial(_jobs(load, scale), "")
-    for loop, transport in product(loops, TRANSPORTS):
+def contenders(load: Load, scale: float, loops: list[str], subscribers: int = 0) -> Iterator[Contender]:
+    """Yield zmesh, and pyzmq both with blocking calls and on each event loop. Unencrypted TCP is only a detail."""
+    job = partial(replace, _job(load, scale), subscribers=subscribers)
+    sender = "mesh.publish" if subscribers else "mesh.send"
+    for loop, transport in product(loops, FAN_OUT_TRANSPORTS if subscribers else TRANSPORTS):
         ours = job(loop=loop, transport=transport)
-        yield paired(measure_one_way, f"{transport},acked,{loop}", ours, "mesh.receive", "mesh.send")
-    for pattern, transport in BASELINES:
-        raw = job(pattern=pattern, transport=transport)
-        yield from _baselines(measure_one_way, raw, loops, "baselines.receive_one_way", "baselines.send_one_way")
+        yield paired(measure_one_way, f"{transport},acked,{loop}", ours, "mesh.receive", sender)
+    for pattern, transport in FAN_OUT_BASELINES if subscribers else BASELINES:
+        for loop in [""] if transport == TCP else ["", *loops]:
+            variant = f"add-reader,{pattern},{transport},{loop}" if loop else f"{pattern},{transport}"
+            raw = job(pattern=pattern, transport=transport, loop=loop)
+            yield paired(
+                measure_one_way, variant, raw, "baselines.receive", "baselines.send", is_detail=transport == TCP
+            )
 
 
-def _baselines(measure: Callable[[Job, Job], Measured], job: Job, loops: list[str], *roles: str) -> Iterator[Contender]:
-    """Yield pyzmq with blocking calls, and on each event loop. Unencrypted TCP is only a detail."""
-    variant = f"{job.pattern},{job.transport}"
-    yield paired(measure, variant, job, *roles, is_detail=job.transport == TCP)
-    for loop in [] if job.transport == TCP else loops:
-        yield paired(measure, f"add-reader,{variant},{loop}", replace(job, loop=loop), *roles)
-
-
-def policy_contenders(load: Load, scale: float, loops: list[str]) -> Iterator[Contender]:
+def policy_contenders(scale: float, loops: list[str]) -> Iterator[Contender]:
     """Yield the configurations to compare: zmesh with a large access policy, and zmesh with no policy."""
-    job = _jobs(load, scale)
     for system, variant, rules in (("zmesh", f"{RULES} rules", RULES), ("unrestricted", "no policy", 0)):
         for loop in loops:
-            sides = (job(role, rules=rules, loop=loop) for role in ("mesh.receive", "mesh.send"))
+            job = replace(_job(POLICY, scale), rules=rules, loop=loop)
+            sides = (replace(job, role=role) for role in ("mesh.receive", "mesh.send"))
             yield Contender(system, f"{variant},{loop}", partial(measure_one_way, *sides), loop)
-
-
-def fan_out_contenders(load: Load, subscribers: int, scale: float, loops: list[str]) -> Iterator[Contender]:
-    """Yield the fan-out contenders: zmesh, blocking PUB/SUB, and PUB/SUB on each event loop."""
-    job = partial(_jobs(load, scale), "", subscribers=subscribers)
-    for loop, transport in product(loops, FAN_OUT_TRANSPORTS):
-        ours = job(loop=loop, transport=transport)
-        yield paired(measure_fan_out, f"{transport},acked,{loop}", ours, "mesh.publish", "mesh.subscribe")
-    for transport in (UNIX, TCP, CURVE):
-        raw = job(pattern="pub-sub", transport=transport)
-        yield from _baselines(measure_fan_out, raw, loops, "baselines.publish", "baselines.subscribe")
 
 
 def fan_out_case(subscribers: int) -> RemoteCase:
@@ -167,12 +137,11 @@ def workloads(fan_out: int | None, scale: float, loops: list[str]) -> Iterator[W
     """Yield the cases that run on one machine."""
     if fan_out:
         case = fan_out_case(fan_out)
-        contenders = list(fan_out_contenders(FAN_OUT, fan_out, scale, loops))
-        yield Workload(case.case, size_label(case.size), case.table, contenders)
+        yield Workload(case.case, case.size, case.table, list(contenders(FAN_OUT, scale, loops, fan_out)))
         return
     for load in ONE_WAY:
-        yield Workload(load.case, size_label(load.size), ONE_WAY_TABLE, list(one_way_contenders(load, scale, loops)))
-    yield Workload(POLICY.case, size_label(POLICY.size), POLICY_TABLE, list(policy_contenders(POLICY, scale, loops)))
+        yield Workload(load.case, load.size, ONE_WAY_TABLE, list(contenders(load, scale, loops)))
+    yield Workload(POLICY.case, POLICY.size, POLICY_TABLE, list(policy_contenders(scale, loops)))
 
 
 def main(argv: list[str]) -> int:

@@ -16,25 +16,13 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections import defaultdict
-from pathlib import Path
 
-import msgspec
+from harness import programs
 from harness.durable_events import measure_durable
 from harness.launcher import SideFailed
-from harness.programs import (
-    HERE,
-    Samples,
-    System,
-    first_line,
-    number_from,
-    print_values,
-    private_mb,
-    running_node,
-    start_nats,
-)
+from harness.programs import Samples, System, first_line, number_from, private_mb, running_node
 from harness.runner import add_json_option, add_number, run_script, script_parser, write_json
-from harness.servers import SERVERS, broker, install, temporary_directory
+from harness.servers import SERVERS, broker, install
 
 # If a subscriber has not received all events within this time, the run fails.
 TIMEOUT_S = 120
@@ -210,10 +198,10 @@ def _measure_frames(zmesh: System, node_pid: int, count: int, values: Samples) -
                 time.sleep(0.05)
         if publisher.returncode or subscriber.wait(TIMEOUT_S):
             raise SideFailed("the arrays have not arrived")
-        values["720p arrays per second"]["zmesh"].append((count - 1) / float(first_line(subscriber)))
-    memory = values["720p arrays, peak private memory of all three processes, MB"]
-    memory["first half"].append(max(samples[: len(samples) // 2 + 1]))
-    memory["second half"].append(max(samples[len(samples) // 2 :]))
+        values.add("720p arrays per second", "zmesh", (count - 1) / float(first_line(subscriber)))
+    metric = "720p arrays, peak private memory of all three processes, MB"
+    values.add(metric, "first half", max(samples[: len(samples) // 2 + 1]))
+    values.add(metric, "second half", max(samples[len(samples) // 2 :]))
 
 
 def main(argv: list[str]) -> int:
@@ -227,31 +215,23 @@ def main(argv: list[str]) -> int:
     parser.add_argument("--rival", choices=("all", "nats", "mosquitto", "none"), default="all", help="default: all")
     add_json_option(parser)
     options = parser.parse_args(argv)
-    values: Samples = defaultdict(lambda: defaultdict(list))
+    values = Samples()
     with contextlib.ExitStack() as stack:
-        directory = stack.enter_context(temporary_directory())
-        msgspec_package = Path(msgspec.__file__).parent
-        zmesh = System("zmesh", directory, (HERE, msgspec_package.parent))
+        zmesh = programs.zmesh_system(stack)
         (node_pid,) = stack.enter_context(running_node(zmesh.start))
-        systems = [zmesh]
-        if options.rival in ("all", "nats"):
-            address = start_nats(stack)
-            (directory / "packages").mkdir()
-            (directory / "packages/msgspec").symlink_to(msgspec_package)
-            packages = (SERVERS / "nats-py", directory / "packages")
-            systems.append(System("nats-py", directory, packages, (address,)))
+        systems = [zmesh, programs.nats_system(stack)] if options.rival in ("all", "nats") else [zmesh]
         for system in systems:
             # Run once beforehand, so that compiling the modules to bytecode is not measured.
             _exchange(system, READING, 1, 100)
         for system in systems * options.runs * 3:
-            values["one script publishes and exits, s"][system.name].append(_exchange(system, NUMBER, 1, 1)[0])
+            values.add("one script publishes and exits, s", system.name, _exchange(system, NUMBER, 1, 1)[0])
         for system in systems * options.runs:
             seconds, _ = _exchange(system, NUMBER, options.scripts, 1)
-            values[f"{options.scripts} scripts at once, s"][system.name].append(seconds)
-            values["64-byte events per second"][system.name].append(_exchange(system, READING, 1, options.events)[1])
+            values.add(f"{options.scripts} scripts at once, s", system.name, seconds)
+            values.add("64-byte events per second", system.name, _exchange(system, READING, 1, options.events)[1])
             if system is zmesh:
                 _, rate = _exchange(zmesh, READING, 1, options.events, ZMESH_RETAINING_PUBLISHER)
-                values["64-byte events per second"]["zmesh, retained"].append(rate)
+                values.add("64-byte events per second", "zmesh, retained", rate)
         measure_durable(systems, READING, options.durable, options.runs, values)
         _exchange(zmesh, FRAME, 1, 2)
         _measure_frames(zmesh, node_pid, options.frames, values)
@@ -259,14 +239,14 @@ def main(argv: list[str]) -> int:
         if options.rival in ("all", "mosquitto"):
             install("paho-mqtt")
             port = stack.enter_context(broker("mosquitto", MOSQUITTO_SETTINGS))
-            packages = (SERVERS / "paho-mqtt", msgspec_package.parent)
-            late.append((System("paho-mqtt", directory, packages, (str(port),)), MQTT_LATE_SUBSCRIBER))
+            packages = (SERVERS / "paho-mqtt", programs.MSGSPEC.parent)
+            late.append((System("paho-mqtt", zmesh.directory, packages, (str(port),)), MQTT_LATE_SUBSCRIBER))
         for system, program in late * options.runs:
             with system.running(READING + program, options.retained) as script:
                 seconds = number_from(script, TIMEOUT_S, f"{system.name} has not received all retained values")
                 script.wait(TIMEOUT_S)
-            values[f"a late subscriber gets {options.retained} retained values, s"][system.name].append(seconds)
-    print_values(values)
+            values.add(f"a late subscriber gets {options.retained} retained values, s", system.name, seconds)
+    values.show()
     write_json(options.json, values)
     return 0
 

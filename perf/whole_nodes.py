@@ -48,7 +48,7 @@ Settings = Mapping[str, Any]
 
 def _timed(mesh: WholeMesh, command: Callable[..., Any], *arguments: object) -> float:
     began = time.monotonic()
-    took_s: float = max(mesh.ask(command, *arguments)) - began
+    took_s: float = max(mesh.call(command, *arguments)) - began
     print(f"  {mesh.nodes} nodes, {command.__name__}: {took_s:.1f} s", flush=True)
     return took_s
 
@@ -76,7 +76,7 @@ def run_phases(mesh: WholeMesh) -> dict[str, float]:
     measured = {"lost": 0.0}
     for phase, steps in PHASES.items():
         began = time.monotonic()
-        lost = sum(sum(mesh.ask(Host.run_step, step.__name__, mesh.nodes)) for step in steps)
+        lost = sum(sum(mesh.call(Host.run_step, step.__name__, mesh.nodes)) for step in steps)
         measured[f"{phase}_s"] = time.monotonic() - began
         measured["lost"] += lost
         hub, robot, mean = mesh.descriptors()
@@ -95,7 +95,7 @@ def use(mesh: WholeMesh) -> dict[str, float]:
     }
     mesh.remove(mesh.processes[-1])
     times["told_s"] = _timed(mesh, Host.detect_death, mesh.nodes)
-    return times | {"healthy_removed": len(set().union(*mesh.ask(Host.dead_nodes)) - {f"node-{mesh.nodes - 1}"})}
+    return times | {"healthy_removed": len(set().union(*mesh.call(Host.dead_nodes)) - {f"node-{mesh.nodes - 1}"})}
 
 
 def rest(mesh: WholeMesh) -> Measured:

@@ -8,15 +8,17 @@ from __future__ import annotations
 
 import asyncio
 import math
+import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import partial
 
 import zmq
 
-from harness.launcher import BATCH_REQUESTS, CURVE, STALL_S, UNIX, Channel, Job, done_or_stalled, runner_for
-from harness.usage import Stopwatch, latency_values, time_awaits
+from harness import launcher
+from harness.launcher import BATCH_REQUESTS, CURVE, STALL_S, UNIX, Channel, Job, Values, done_or_stalled
+from harness.usage import Stopwatch, time_awaits
 
 RawSocket = zmq.Socket[bytes]
 
@@ -31,7 +33,7 @@ END = b""
 
 
 # This maps each pattern to the socket types of its sender and its receiver.
-PATTERNS = {"push-pull": (zmq.PUSH, zmq.PULL), "dealer-router": (zmq.DEALER, zmq.ROUTER)}
+PATTERNS = {"push-pull": (zmq.PUSH, zmq.PULL), "dealer-router": (zmq.DEALER, zmq.ROUTER), "pub-sub": (zmq.PUB, zmq.SUB)}
 
 
 @contextmanager
@@ -74,71 +76,66 @@ def connected(kind: int, job: Job) -> Iterator[RawSocket]:
         yield socket
 
 
-# --- one way -----------------------------------------------------------------------------------------------------
+# -- one way and fan-out -----------------------------------------------------------------------------------------------
 
 
-def send_one_way(channel: Channel, job: Job) -> None:
-    """Send up to ``job.count`` messages as fast as possible, with one ``send`` call each."""
+def send(channel: Channel, job: Job) -> None:
+    """Warm up, and then send up to ``job.count`` messages as fast as possible, with one ``send`` call each."""
     with opened(PATTERNS[job.pattern][0]) as socket:
-        _limit_queue(socket, job)
-        connect(socket, job)
-        if job.size >= LARGE_BYTES:
-            # pyzmq starts a thread for its first zero-copy frame. Trigger that now, before the clock starts.
-            zmq.Frame(bytes(job.size), copy=False)
-        for _ in range(job.warmup):
-            socket.send(bytes(job.size - 1))
-        channel.wait()
+        if job.duration_s:
+            socket.sndhwm = min(QUEUED_MESSAGES, QUEUED_BYTES // job.size)
+        if job.subscribers:
+            socket.set(zmq.XPUB_NODROP, 1)
+            bind(socket, job, channel)
+            # A publisher cannot know when every subscriber is connected.
+            while not channel.told_within(0.01):
+                socket.send(bytes(job.size - 1))
+        else:
+            connect(socket, job)
+            if job.size >= LARGE_BYTES:
+                # pyzmq starts a thread for its first zero-copy frame. Trigger that now, before the clock starts.
+                zmq.Frame(bytes(job.size), copy=False)
+            for _ in range(job.warmup):
+                socket.send(bytes(job.size - 1))
+            channel.wait()
         watch = Stopwatch()
-        sent = _send_all(socket, job)
+        send = socket.send
+        payload = bytes(job.size)
+        copy = job.size < LARGE_BYTES
+        sent = 0
+        for batch in job.batches(job.count):
+            for _ in range(batch):
+                send(payload, 0, copy)
+            sent += batch
+        send(END)
         channel.wait()
-        channel.tell(sent=sent, first_ns=watch.started_ns, **watch.values())
+        channel.tell(sent=sent, **watch.values())
 
 
-def _limit_queue(socket: RawSocket, job: Job) -> None:
-    if job.duration_s:
-        socket.sndhwm = min(QUEUED_MESSAGES, QUEUED_BYTES // job.size)
-
-
-def _send_all(socket: RawSocket, job: Job) -> int:
-    send = socket.send
-    payload = bytes(job.size)
-    copy = job.size < LARGE_BYTES
-    sent = 0
-    for batch in job.batches(job.count):
-        for _ in range(batch):
-            send(payload, 0, copy)
-        sent += batch
-    send(END)
-    return sent
-
-
-def receive_one_way(channel: Channel, job: Job) -> None:
-    """Count messages, and measure the time from the first to the last."""
-    with opened(PATTERNS[job.pattern][1]) as socket:
-        bind(socket, job, channel)
-        _receive_counted(socket, job, channel)
-
-
-def _receive_counted(socket: RawSocket, job: Job, channel: Channel) -> None:
+def receive(channel: Channel, job: Job) -> None:
     """Count the messages of a run: in an ``add_reader`` callback if ``job.loop`` is set, or with blocking calls."""
-    with runner_for(job.loop) if job.loop else nullcontext() as runner:
-        routed = socket.type == zmq.ROUTER  # A ROUTER receives a routing id before each message.
+    with (
+        opened(PATTERNS[job.pattern][1]) as socket,
+        launcher.runner_for(job.loop) if job.loop else nullcontext() as runner,
+    ):
+        if job.subscribers:
+            connect(socket, job)
+            socket.subscribe(b"")
+        else:
+            bind(socket, job, channel)
         warmed = 0
         # Warm-up messages are one byte shorter than ``job.size``. The first full-size message starts the clock.
-        while len(_receive_one(socket, routed)) != job.size:
+        while len(socket.recv_multipart()[-1]) != job.size:
             warmed += 1
             if warmed == job.warmup:
                 channel.tell(warm=1)
         watch = Stopwatch()
-        drain = partial(_drain_routed if routed else _drain, socket, job.size < LARGE_BYTES)
+        # A ROUTER receives a routing id before each message.
+        drain = partial(_drain_routed if socket.type == zmq.ROUTER else _drain, socket, job.size < LARGE_BYTES)
         received = 1 + (runner.run(_drain_on_loop(socket, drain)) if runner else drain(0)[0])
-        channel.tell(received=received, first_ns=watch.started_ns, last_ns=time.monotonic_ns(), **watch.values())
-
-
-def _receive_one(socket: RawSocket, routed: bool) -> bytes:
-    if routed:
-        socket.recv()
-    return socket.recv()
+        channel.tell(received=received, last_ns=time.monotonic_ns(), **watch.values())
+        # Exiting now would take CPU time from the subscribers that are still receiving.
+        sys.stdin.read()
 
 
 def _drain(socket: RawSocket, copy: bool, flags: int) -> tuple[int, bool]:
@@ -175,36 +172,15 @@ async def _drain_on_loop(socket: RawSocket, drain: Callable[[int], tuple[int, bo
         if has_ended:
             done.set()
 
-    asyncio.get_running_loop().add_reader(socket.fileno(), on_readable)
-    on_readable()
-    await done_or_stalled(done, lambda: received)
-    asyncio.get_running_loop().remove_reader(socket.fileno())
+    await _watch(socket, on_readable, partial(done_or_stalled, done, lambda: received))
     return received
 
 
-# --- fan-out -----------------------------------------------------------------------------------------------------
-
-
-def publish(channel: Channel, job: Job) -> None:
-    """Publish warm-up messages until every subscriber is connected, and then the measured messages."""
-    with opened(zmq.PUB) as socket:
-        _limit_queue(socket, job)
-        socket.set(zmq.XPUB_NODROP, 1)
-        bind(socket, job, channel)
-        while not channel.told_within(0.01):
-            socket.send(bytes(job.size - 1))
-        watch = Stopwatch()
-        sent = _send_all(socket, job)
-        channel.wait()
-        channel.tell(sent=sent, first_ns=watch.started_ns, **watch.values())
-
-
-def subscribe(channel: Channel, job: Job) -> None:
-    """Subscribe to everything, and count the messages."""
-    with connected(zmq.SUB, job) as socket:
-        socket.subscribe(b"")
-        _receive_counted(socket, job, channel)
-        channel.wait()
+async def _watch(socket: RawSocket, on_readable: Callable[[], None], until: Callable[[], Awaitable[None]]) -> None:
+    asyncio.get_running_loop().add_reader(socket.fileno(), on_readable)
+    on_readable()
+    await until()
+    asyncio.get_running_loop().remove_reader(socket.fileno())
 
 
 # -- request and reply -------------------------------------------------------------------------------------------------
@@ -220,41 +196,44 @@ SNDMORE = int(zmq.SNDMORE)
 DEADLINE_S = 10.0
 ID_BYTES = 8  # the request id at the start of a payload
 
-# --- request and reply, one at a time ----------------------------------------------------------------------------
 
-
-def echo_blocking(channel: Channel, job: Job) -> None:
-    """Run a ROUTER that echoes each request, with blocking calls."""
+def echo(channel: Channel, job: Job) -> None:
+    """Run a ROUTER that echoes each request: from a callback if ``job.loop`` is set, or with blocking calls."""
     with opened(zmq.ROUTER) as socket:
         bind(socket, job, channel)
-        recv, send = socket.recv, socket.send
+        if job.loop:
+            launcher.run_on_loop(job.loop, _watch(socket, partial(_echo_all, socket, NOBLOCK), channel.until_ended))
+        else:
+            _echo_all(socket, 0)
+
+
+def _echo_all(socket: RawSocket, flags: int) -> None:
+    recv, send = socket.recv, socket.send
+    try:
         while True:
-            peer = recv()
-            body = recv()
+            peer = recv(flags)
+            body = recv(flags)
             send(peer, SNDMORE)
             send(body)
-            if not body:
-                break
-        channel.wait()
+    except zmq.Again:
+        return
 
 
-def request_blocking(channel: Channel, job: Job) -> None:
-    """Measure the latency of sequential requests, using a blocking DEALER."""
+def request(channel: Channel, job: Job) -> None:
+    """Measure the latency of one request at a time on a DEALER, or the throughput with ``job.in_flight`` open."""
     with connected(zmq.DEALER, job) as socket:
-        _round_trips(socket, job, job.warmup)
-        watch = Stopwatch()
-        samples_ns = _round_trips(socket, job, job.count)
-        channel.tell(**latency_values(samples_ns), **watch.values())
-        _end_echo(socket)
+        if job.loop:
+            channel.tell(**launcher.run_on_loop(job.loop, _request_on_loop(socket, job)))
+        else:
+            _request_blocking(socket, job, job.warmup)
+            channel.tell(**_request_blocking(socket, job, job.count))
 
 
-def _end_echo(socket: RawSocket) -> None:
-    """Tell ``echo_blocking`` to stop. Wait for its reply, so that closing the socket cannot discard the message."""
-    socket.send(END)
-    socket.recv()
-
-
-def _round_trips(socket: RawSocket, job: Job, count: int) -> list[int]:
+def _request_blocking(socket: RawSocket, job: Job, count: int) -> Values:
+    watch = Stopwatch()
+    if job.in_flight > 1:
+        answered = job.pipeline(socket.send, socket.recv, count)
+        return watch.rate(answered, answered)
     send, recv, now, payload = socket.send, socket.recv, time.monotonic_ns, bytes(job.size)
     samples_ns = []
     for batch in job.batches(count, BATCH_REQUESTS):
@@ -263,79 +242,17 @@ def _round_trips(socket: RawSocket, job: Job, count: int) -> list[int]:
             send(payload)
             recv()
             samples_ns.append(now() - started)
-    return samples_ns
+    return watch.latency(samples_ns)
 
 
-def request_pipelined(channel: Channel, job: Job) -> None:
-    """Keep ``job.in_flight`` requests open on a blocking DEALER, and count the replies."""
-    with connected(zmq.DEALER, job) as socket:
-        _pipeline(socket, job, job.warmup)
-        watch = Stopwatch()
-        answered = _pipeline(socket, job, job.count)
-        channel.tell(sent=answered, received=answered, elapsed_s=watch.elapsed_s, **watch.values())
-        _end_echo(socket)
-
-
-def _pipeline(socket: RawSocket, job: Job, count: int) -> int:
-    payload = bytes(job.size)
-    send = socket.send
-    recv = socket.recv
-    for _ in range(job.in_flight):
-        send(payload)
-    sent = job.in_flight
-    for batch in job.batches(count - sent):
-        for _ in range(batch):
-            recv()
-            send(payload)
-        sent += batch
-    for _ in range(job.in_flight):
-        recv()
-    return sent
-
-
-# --- request and reply, many in flight, on an event loop ---------------------------------------------------------
-
-
-async def echo_add_reader(channel: Channel, job: Job) -> None:
-    """Run a ROUTER that echoes each request from an ``add_reader`` callback."""
-    with opened(zmq.ROUTER) as socket:
-        bind(socket, job, channel)
-        recv, send = socket.recv, socket.send
-
-        def on_readable() -> None:
-            try:
-                while True:
-                    peer = recv(NOBLOCK)
-                    body = recv(NOBLOCK)
-                    send(peer, SNDMORE)
-                    send(body)
-            except zmq.Again:
-                return
-
-        asyncio.get_running_loop().add_reader(socket.fileno(), on_readable)
-        on_readable()
-        await channel.wait_async()
-
-
-async def request_on_loop(channel: Channel, job: Job) -> None:
-    """Measure the latency of sequential requests, using a DEALER on an event loop."""
-    with connected(zmq.DEALER, job) as socket:
-        client = _FutureClient(socket, job)
-        await client.run(job.warmup)
-        watch = Stopwatch()
-        batches = job.batches(job.count, BATCH_REQUESTS)
-        samples_ns = [sample for batch in batches for sample in await time_awaits(client.request, batch)]
-        channel.tell(**latency_values(samples_ns), **watch.values())
-
-
-async def request_many(channel: Channel, job: Job) -> None:
-    """Measure the throughput of concurrent requests. ``job.pattern`` is "window" or "futures"."""
-    with connected(zmq.DEALER, job) as socket:
-        client = _WindowClient(socket, job) if job.pattern == "window" else _FutureClient(socket, job)
-        await client.run(job.warmup)
-        watch = Stopwatch()
-        sent, answered = await client.run(job.count)
-        channel.tell(sent=sent, received=answered, elapsed_s=watch.elapsed_s, **watch.values())
+async def _request_on_loop(socket: RawSocket, job: Job) -> Values:
+    client = _WindowClient(socket, job) if job.pattern == "window" else _FutureClient(socket, job)
+    await client.run(job.warmup)
+    watch = Stopwatch()
+    if isinstance(client, _WindowClient) or job.in_flight > 1:
+        return watch.rate(*await client.run(job.count))
+    batches = job.batches(job.count, BATCH_REQUESTS)
+    return watch.latency([sample for batch in batches for sample in await time_awaits(client.request, batch)])
 
 
 class _WindowClient:

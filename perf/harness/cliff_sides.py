@@ -13,8 +13,8 @@ from functools import partial
 from typing import Any
 
 import zmesh
-from harness.launcher import START_S, TLS, Channel, Job, Role
-from harness.mesh import Side, announce, side, timed
+from harness.launcher import START_S, TLS, Channel, Job
+from harness.mesh import announce, config_of, side_with, timed
 from zmesh import AgentMessage, Capability, Choice, MessagePriority
 
 PAYLOAD = bytes(64)
@@ -107,22 +107,18 @@ class Counting:
         return b"%d" % time.process_time_ns()
 
 
-def node(main: Side) -> Role:
-    """Like ``side``, but first install the OpenTelemetry SDK if the setup needs it."""
+def _config(job: Job) -> zmesh.NetworkConfig:
+    """Return a node's settings, after installing the OpenTelemetry SDK if the setup needs it."""
+    if job.pattern in (UNSAMPLED, SAMPLED):
+        from opentelemetry import trace
+        from opentelemetry.sdk.trace import TracerProvider, sampling
 
-    def play(channel: Channel, job: Job) -> Any:
-        if job.pattern in (UNSAMPLED, SAMPLED):
-            from opentelemetry import trace
-            from opentelemetry.sdk.trace import TracerProvider, sampling
-
-            sampler = sampling.ALWAYS_ON if job.pattern == SAMPLED else sampling.DEFAULT_OFF
-            trace.set_tracer_provider(TracerProvider(sampler))
-        return side(main)(channel, job)
-
-    return play
+        sampler = sampling.ALWAYS_ON if job.pattern == SAMPLED else sampling.DEFAULT_OFF
+        trace.set_tracer_provider(TracerProvider(sampler))
+    return config_of(job, "side-0" if job.address else "listening")
 
 
-@node
+@side_with(_config)
 async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Run one agent for each kind of handler and subscription."""
     counting, register = Counting(), network.register_agent
@@ -424,7 +420,7 @@ TABLES = {
 # -- the sender --------------------------------------------------------------------------------------------------------
 
 
-@node
+@side_with(_config)
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Run the sender process. For each command from ``cliffs.py``, send a burst and report its CPU cost."""
     sender = Sender(network, await network.register_agent(SENDER))

@@ -9,13 +9,14 @@ from pathlib import Path
 from typing import Any
 
 from harness import chart
-from harness.launcher import CURVE, ENCRYPTED, TCP, TLS, TRANSPORTS, UNIX
-from harness.runner import OURS
+from harness.launcher import CURVE, ENCRYPTED, TCP, TLS, TRANSPORTS, UNIX, Job
+from harness.runner import OURS, spread
 
 # -- the systems and the cases -----------------------------------------------------------------------------------------
 
 IN_FLIGHT = 1000
 SUBSCRIBERS = 8
+LARGE_BYTES = 65_536
 NOBODY = "nobody"
 TRANSPORT_NAMES = {UNIX: "Unix socket", TCP: "TCP", TLS: "TLS", CURVE: "CURVE"}
 
@@ -103,101 +104,70 @@ SYSTEMS = {
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """One workload that the systems run."""
+    """One workload that the systems run. The role of its ``job`` is "send" or "request"."""
 
     name: str
-    kind: str
     title: str
-    metric: str  # the metric by which systems are ranked
-    size: int
-    warmup: int
-    # The page shows this explanation if another system is faster than zmesh.
-    bottleneck: str
+    job: Job
+    bottleneck: str  # The page shows this explanation if another system is faster than zmesh.
+
+    @property
+    def metric(self) -> str:
+        """The metric by which systems are ranked."""
+        if self.job.role == "request":
+            return "requests_per_second" if self.job.in_flight > 1 else "p50_us"
+        return "megabytes_per_second" if self.job.size >= LARGE_BYTES else "messages_per_second"
 
     @property
     def less_is_better(self) -> bool:
         return self.metric.endswith("_us")
 
-    @property
-    def counts(self) -> dict[str, int]:
-        """The number of messages per run, for each system that takes part in this case."""
-        number = [case.name for case in CASES].index(self.name)
-        return {key: counts[number] for key, counts in COUNTS.items() if counts[number]}
-
-    def transports_of(self, key: str) -> list[str]:
-        """Return the transports to measure for the system ``key``.
-
-        The fan-out case omits TLS for zmesh, because zmesh does not send these broadcasts over TLS.
-        """
-        return [each for each in SYSTEMS[key].transports if (key, self.kind, each) != (OURS, "fan-out", TLS)]
-
 
 CASES = (
     Case(
         "one-way/64",
-        "one-way",
         "One way, 64 B: messages per second",
-        "messages_per_second",
-        64,
-        1000,
+        Job("send", size=64, warmup=1000),
         "zmesh is limited by the sender's thread, which handles an `await` and a receipt for each message.",
     ),
     Case(
         "one-way/1024",
-        "one-way",
         "One way, 1 KiB: messages per second",
-        "messages_per_second",
-        1024,
-        500,
+        Job("send", size=1024, warmup=500),
         "zmesh is limited by the CPU time of both cores. Encryption, where it is used, takes a third of that.",
     ),
     Case(
         "one-way/65536",
-        "one-way",
         "One way, 64 KiB: megabytes per second",
-        "megabytes_per_second",
-        65_536,
-        50,
+        Job("send", size=65_536, warmup=50),
         "zmesh is limited by Python's overhead per message, and by copying each payload for the receiver's handler. "
         "With TLS, each side encrypts and copies on a single core. CURVE's cipher has no hardware acceleration.",
     ),
     Case(
         "one-way/1048576",
-        "one-way",
         "One way, 1 MiB: megabytes per second",
-        "megabytes_per_second",
-        1 << 20,
-        5,
+        Job("send", size=1 << 20, warmup=5),
         "zmesh is limited by memory bandwidth: each payload is copied into shared memory, and out again for the "
         "handler. With TLS and CURVE, each side encrypts and copies on a single core.",
     ),
     Case(
         "request-reply/1",
-        "request-reply",
         "Request and reply, 64 B, one at a time: median latency in microseconds",
-        "p50_us",
-        64,
-        500,
+        Job("request", size=64, warmup=500),
         "zmesh makes about 80 Python calls per round trip, and runs an event loop at each end. In this case pyzmq, "
         "pynng, redis-py and eclipse-zenoh use blocking calls, and can do nothing else while they wait.",
     ),
     Case(
         f"request-reply/{IN_FLIGHT}",
-        "requests",
         "Request and reply, 64 B, 1,000 in flight: requests per second",
-        "requests_per_second",
-        64,
-        2000,
+        Job("request", size=64, warmup=2000, in_flight=IN_FLIGHT),
         "zmesh is limited by the client's thread, which handles a coroutine, a future, a task wake-up and a deadline "
         "for each request.",
     ),
     Case(
         f"fan-out-{SUBSCRIBERS}/64",
-        "fan-out",
         f"Fan-out to {SUBSCRIBERS}, 64 B: total messages delivered per second",
-        "messages_per_second",
-        64,
-        1,
+        Job("send", size=64, warmup=1, subscribers=SUBSCRIBERS),
         "zmesh is limited by the CPU time that nine processes share. With CURVE, each message is encrypted and "
         "decrypted once per subscriber.",
     ),
@@ -223,21 +193,8 @@ COUNTS = {
 KINDS = {"unencrypted": (UNIX, TCP), "encrypted": ENCRYPTED}
 
 
-@dataclass(frozen=True, slots=True)
-class Spread:
-    """The median, minimum and maximum of several runs."""
-
-    value: float
-    minimum: float
-    maximum: float
-
-    @classmethod
-    def of(cls, row: Mapping[str, Any]) -> Spread:
-        return cls(row["value"], row["minimum"], row["maximum"])
-
-    def text(self, number: Callable[[float], str]) -> str:
-        """Return "median [minimum - maximum]", with each value formatted by ``number``."""
-        return f"{number(self.value)} [{number(self.minimum)} - {number(self.maximum)}]"
+# A stored ``runner.Row`` has the median as its "value", and the "minimum" and "maximum" of the runs.
+StoredRow = Mapping[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -246,11 +203,10 @@ class Standing:
 
     key: str  # the system's key in ``SYSTEMS``
     transport: str
-    figure: Spread
-    # This is the percentage of messages that were lost in the worst run.
-    lost_percent: float
+    figure: StoredRow
+    lost_percent: float  # in the worst run
     # This maps each of zmesh's transports to a ratio: zmesh's result divided by this contender's in the same round.
-    ratios: Mapping[str, Spread]
+    ratios: Mapping[str, StoredRow | None]
 
     @property
     def label(self) -> str:
@@ -275,9 +231,8 @@ def standings(case: Case, rows: Iterable[Mapping[str, Any]], kind: str) -> list[
         if metric == case.metric and transport in KINDS[kind]:
             delivered = by_name.get((variant, "delivered_percent"), {"minimum": 100})
             ratios = {ours: by_name.get((f"{ours},{OURS} / {variant}", ratio)) for ours in KINDS[kind]}
-            spreads = {ours: Spread.of(each) for ours, each in ratios.items() if each}
-            found.append(Standing(key, transport, Spread.of(row), 100 - delivered["minimum"], spreads))
-    return sorted(found, key=lambda each: each.figure.value, reverse=not case.less_is_better)
+            found.append(Standing(key, transport, row, 100 - delivered["minimum"], ratios))
+    return sorted(found, key=lambda each: each.figure["value"], reverse=not case.less_is_better)
 
 
 # -- the chart ---------------------------------------------------------------------------------------------------------
@@ -288,7 +243,9 @@ def draw(report: Mapping[str, Any], stem: Path) -> None:
     panels = []
     for case, kind in product(measured_cases(report), KINDS):
         bars = [
-            chart.Bar(each.label, each.figure.value, each.key != OURS, (each.figure.minimum, each.figure.maximum))
+            chart.Bar(
+                each.label, each.figure["value"], each.key != OURS, (each.figure["minimum"], each.figure["maximum"])
+            )
             for each in standings(case, report["cases"][case.name]["rows"], kind)
         ]
         title = case.title.replace(": ", f", {kind}: ") + (" (lower is better)" if case.less_is_better else "")
@@ -324,10 +281,14 @@ QUIET_PERCENT = 10
 
 def page(report: Mapping[str, Any], figure: Path | None) -> str:
     """Return the comparison as Markdown. ``figure`` is the chart's path, relative to the page and without a suffix."""
-    parts = [INTRODUCTION, *_warning(report)]
+    parts = [INTRODUCTION]
+    busiest = max((measured["busy_percent"] for measured in report["cases"].values()), default=0)
+    if busiest > QUIET_PERCENT:
+        parts.append(f"**These results are unreliable: other processes used up to {busiest} % of the CPU.**\n")
     if figure:
         parts.append(f"![Bar charts of all cases]({figure.as_posix()}.svg)\n")
-    parts += [_systems_table(report), METHOD, _environment(report)]
+    versions = "; ".join(text if name in text else f"{name} {text}" for name, text in report["versions"].items())
+    parts += [_systems_table(report), METHOD, f"Hardware: {report['machine']}. Versions: {versions}.\n"]
     parts += [_section(case, report["cases"][case.name]) for case in measured_cases(report)]
     return "\n".join(parts)
 
@@ -338,12 +299,6 @@ def put_into(text: str, written: str) -> str:
         return written
     before, rest = text.split(BEGIN, 1)
     return before + BEGIN + written + END + rest.split(END, 1)[1]
-
-
-def _warning(report: Mapping[str, Any]) -> Iterator[str]:
-    busiest = max((measured["busy_percent"] for measured in report["cases"].values()), default=0)
-    if busiest > QUIET_PERCENT:
-        yield f"**These results are unreliable: other processes used up to {busiest} % of the CPU.**\n"
 
 
 def _table(head: Iterable[str], lines: Iterable[Iterable[str]]) -> str:
@@ -359,11 +314,6 @@ def _systems_table(report: Mapping[str, Any]) -> str:
     systems = (system for key, system in SYSTEMS.items() if key in keys)
     lines = ((each.name, each.one_way, each.requests, each.fan_out, each.acknowledged) for each in systems)
     return _table(head, lines).replace("---:", "---")
-
-
-def _environment(report: Mapping[str, Any]) -> str:
-    versions = "; ".join(text if name in text else f"{name} {text}" for name, text in report["versions"].items())
-    return f"Hardware: {report['machine']}. Versions: {versions}.\n"
 
 
 def _section(case: Case, measured: Mapping[str, Any]) -> str:
@@ -385,10 +335,13 @@ def _kind_table(kind: str, found: list[Standing]) -> str:
 
 def _cells(each: Standing, our_transports: list[str]) -> Iterator[str]:
     yield f"**{each.label}**" if each.key == OURS else each.label
-    yield each.figure.text(_number)
-    for transport in our_transports:
-        yield each.ratios[transport].text(_ratio) if transport in each.ratios else ""
+    yield _spread(each.figure, _number)
+    yield from (_spread(each.ratios[transport], _ratio) for transport in our_transports)
     yield f"{each.lost_percent:.2g} %" if each.lost_percent else "0"
+
+
+def _spread(row: StoredRow | None, number: Callable[[float], str]) -> str:
+    return spread([row["minimum"], row["value"], row["maximum"]], number) if row else ""
 
 
 def _ratio(value: float) -> str:

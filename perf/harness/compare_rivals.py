@@ -17,13 +17,14 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from harness.launcher import TCP, TLS, UNIX, Channel, Job, Role
 from harness.servers import free_port, library
-from harness.usage import Stopwatch, latency_values, time_awaits
+from harness.usage import Stopwatch, time_awaits
 
 # -- the adapter interface ---------------------------------------------------------------------------------------------
 
@@ -36,16 +37,6 @@ REQUEST_TIMEOUT_S = 10.0  # the same as for zmesh and pyzmq
 Take = Callable[[int], None]
 
 
-def client_tls_context(identity: str) -> ssl.SSLContext:
-    """Return a client TLS context that trusts the certificate in the file ``identity``."""
-    return ssl.create_default_context(cafile=identity)
-
-
-def new_address(job: Job) -> str:
-    """Return a socket path or a free port, for a library that cannot choose its own address."""
-    return f"{job.home}/socket" if job.transport == UNIX else str(free_port())
-
-
 class Adapter(ABC):
     """A common interface to the messaging libraries that are compared with zmesh.
 
@@ -56,31 +47,31 @@ class Adapter(ABC):
 
     def __init__(self, job: Job) -> None:
         self.job = job
-        self.address = job.address
+        # Some libraries cannot choose their own address.
+        self.address = job.address or (f"{job.home}/socket" if job.transport == UNIX else str(free_port()))
 
     @abstractmethod
     async def open(self) -> None:
         """Listen or connect."""
 
-    @abstractmethod
-    async def close(self) -> None:
-        """Release everything that would keep the process from exiting."""
+    def close(self) -> None:  # noqa: B027 - few libraries have anything to release
+        """Release whatever would outlive the process."""
 
     @abstractmethod
     async def send(self, payload: bytes, count: int) -> None:
         """Send ``count`` messages as fast as possible."""
 
+    @abstractmethod
     async def listen(self, take: Take) -> None:
         """Start receiving in the background, and call ``take`` with the length of each message."""
-        raise NotImplementedError
 
+    @abstractmethod
     async def echo(self) -> None:
         """Answer each request with its payload from now on."""
-        raise NotImplementedError
 
+    @abstractmethod
     async def request(self, payload: bytes) -> None:
         """Send one request, and wait for its reply. Raises ``TimeoutError``."""
-        raise NotImplementedError
 
     async def request_all(self, payload: bytes, count: int) -> int:
         """Send ``count`` requests, ``job.in_flight`` at a time, and return how many were answered."""
@@ -99,25 +90,22 @@ def import_grpc() -> Any:
     return library("grpcio", "grpc")
 
 
+def read_identity(job: Job) -> bytes:
+    return Path(job.server_key).read_bytes() if job.server_key else b""
+
+
 class Grpc(Adapter):
     """Sends one-way messages on a stream, and requests as unary calls."""
 
-    def __init__(self, job: Job) -> None:
-        super().__init__(job)
+    async def open(self) -> None:
         self._grpc = import_grpc()
-        self._identity = Path(job.server_key).read_bytes() if job.server_key else b""
+        self._identity = read_identity(self.job)
         # A client has one stream. A server has one stream per client.
         self._streams: list[Any] = []
-        self._reading: list[asyncio.Future[None]] = []
         self._opened = asyncio.Event()
-        self._closed = asyncio.Event()
-        self._attend: Callable[[Any], Awaitable[object]] = lambda _stream: self._closed.wait()
-
-    async def open(self) -> None:
-        if self.job.address:
-            await self._connect()
-        else:
-            await self._serve()
+        never_set = asyncio.Event()
+        self._attend: Callable[[Any], Awaitable[object]] = lambda _stream: never_set.wait()
+        await (self._connect() if self.job.address else self._serve())
 
     async def _connect(self) -> None:
         target, channel = f"{'unix' if self.job.transport == UNIX else 'localhost'}:{self.address}", self._grpc.aio
@@ -128,7 +116,8 @@ class Grpc(Adapter):
             self._end = channel.insecure_channel(target, options=OPTIONS)
         await self._end.channel_ready()
         self._ask = self._end.unary_unary("/compare/Ask")
-        self._add(self._end.stream_stream("/compare/Stream")())
+        self._streams.append(self._end.stream_stream("/compare/Stream")())
+        self._opened.set()
 
     async def _serve(self) -> None:
         handlers = {
@@ -141,30 +130,17 @@ class Grpc(Adapter):
             credentials = self._grpc.ssl_server_credentials([(self._identity, self._identity)])
             self.address = str(self._end.add_secure_port("localhost:0", credentials))
         else:
-            self.address = new_address(self.job)
             self._end.add_insecure_port(f"unix:{self.address}")
         await self._end.start()
-
-    def _add(self, stream: Any) -> None:
-        self._streams.append(stream)
-        self._opened.set()
 
     async def _answer(self, payload: bytes, _context: Any) -> bytes:
         return payload
 
     async def _keep(self, _requests: Any, context: Any) -> None:
-        self._add(context)
+        self._streams.append(context)
+        self._opened.set()
         # gRPC ends the stream when this handler returns, so wait for as long as the stream is in use.
         await self._attend(context)
-
-    async def close(self) -> None:
-        self._closed.set()
-        for task in self._reading:
-            task.cancel()
-        if self.job.address:
-            await self._end.close()
-        else:
-            await self._end.stop(None)
 
     async def send(self, payload: bytes, count: int) -> None:
         await self._opened.wait()
@@ -231,7 +207,7 @@ UNLIMITED = 0
 
 
 async def connect_to_nats(job: Job) -> Any:
-    options: dict[str, Any] = {"tls": client_tls_context(job.server_key)} if job.server_key else {}
+    options: dict[str, Any] = {"tls": ssl.create_default_context(cafile=job.server_key)} if job.server_key else {}
     # Keep uvloop from logging a warning for every closed TLS connection.
     logging.getLogger("asyncio").setLevel(logging.ERROR)
     return await library("nats-py", "nats").connect(f"nats://127.0.0.1:{job.address}", **options)
@@ -242,9 +218,6 @@ class Nats(Adapter):
 
     async def open(self) -> None:
         self._client = await connect_to_nats(self.job)
-
-    async def close(self) -> None:
-        await self._client.close()
 
     async def send(self, payload: bytes, count: int) -> None:
         publish = self._client.publish
@@ -275,14 +248,8 @@ class Nats(Adapter):
 
 # -- nng: a direct connection, with a socket type for each role --------------------------------------------------------
 
-KINDS = {
-    "send": "Pair0",
-    "receive": "Pair0",
-    "publish": "Pub0",
-    "subscribe": "Sub0",
-    "echo": "Rep0",
-    "request_one": "Req0",
-}
+# Fan-out and sequential requests have a socket type for each role. All other cases use Pair0.
+KINDS = {"send": "Pub0", "receive": "Sub0", "echo": "Rep0", "request": "Req0"}
 # This is the longest queue that nng allows, in messages. Pub0 and Sub0 drop messages that do not fit.
 QUEUE = 8192
 
@@ -294,19 +261,15 @@ class Pynng(Adapter):
     time.
     """
 
-    def __init__(self, job: Job) -> None:
-        super().__init__(job)
-        self.address = job.address or new_address(job)
-        self._pynng = library("pynng")
-
     async def open(self) -> None:
-        kind = "Pair0" if self.job.in_flight > 1 else KINDS[self.job.role.partition(".")[2]]
-        self._socket: Any = getattr(self._pynng, kind)(tls_config=self._tls(), recv_max_size=0)
+        self._pynng = library("pynng")
+        role = self.job.role.partition(".")[2]
+        has_own_kind = self.job.in_flight == 1 if role in ("echo", "request") else self.job.subscribers
+        kind = KINDS[role] if has_own_kind else "Pair0"
+        self._socket = getattr(self._pynng, kind)(tls_config=self._tls(), recv_max_size=0)
         for queue in ("send_buffer_size", "recv_buffer_size"):
-            try:
+            with suppress(self._pynng.NotSupported):  # Some kinds of socket have no such queue.
                 setattr(self._socket, queue, QUEUE)
-            except self._pynng.NotSupported:
-                continue  # this kind of socket has no such queue
         url = {UNIX: "ipc://", TLS: "tls+tcp://localhost:"}[self.job.transport] + self.address
         if self.job.address:
             self._socket.dial(url, block=True)
@@ -320,9 +283,6 @@ class Pynng(Adapter):
         if self.job.address:
             return config(config.MODE_CLIENT, server_name="localhost", ca_files=identity)
         return config(config.MODE_SERVER, cert_key_file=identity)
-
-    async def close(self) -> None:
-        self._socket.close()
 
     async def send(self, payload: bytes, count: int) -> None:
         send = self._socket.send
@@ -338,14 +298,9 @@ class Pynng(Adapter):
         self._start(lambda: self._socket.send(self._socket.recv()))
 
     def _start(self, step: Callable[[], None]) -> None:
-        """Call ``step`` repeatedly in a thread, until the socket is closed."""
-
         def repeat() -> None:
-            try:
-                while True:
-                    step()
-            except self._pynng.Closed:
-                return
+            while True:
+                step()
 
         threading.Thread(target=repeat, daemon=True).start()
 
@@ -354,16 +309,7 @@ class Pynng(Adapter):
         self._socket.recv()
 
     async def request_all(self, payload: bytes, count: int) -> int:
-        send, recv = self._socket.send, self._socket.recv
-        first = min(count, self.job.in_flight)
-        for _ in range(first):
-            send(payload)
-        for _ in range(count - first):
-            recv()
-            send(payload)
-        for _ in range(first):
-            recv()
-        return count
+        return self.job.pipeline(self._socket.send, self._socket.recv, count)
 
 
 # -- Redis: publish and subscribe through a redis-server, with pipelines -----------------------------------------------
@@ -385,9 +331,6 @@ class Redis(Adapter):
         else:
             self._client = redis.Redis("127.0.0.1", int(self.address), ssl=True, ssl_ca_certs=self.job.server_key)
         self._heard = self._client.pubsub(ignore_subscribe_messages=True)
-
-    async def close(self) -> None:
-        self._client.connection_pool.disconnect()
 
     async def send(self, payload: bytes, count: int) -> None:
         at_once = max(1, min(PIPELINE_MESSAGES, PIPELINE_BYTES // len(payload)))
@@ -469,21 +412,13 @@ class Zenoh(Adapter):
     To match zmesh, this adapter enables shared memory only for Unix sockets.
     """
 
-    def __init__(self, job: Job) -> None:
-        super().__init__(job)
-        self.address = job.address or new_address(job)
-        self._zenoh = library("eclipse-zenoh", "zenoh")
-
     async def open(self) -> None:
-        config = self._zenoh.Config.from_json5(json.dumps(self._config()))
-        self._session = self._zenoh.open(config)
-
-    def _config(self) -> dict[str, Any]:
+        self._zenoh = library("eclipse-zenoh", "zenoh")
         identity = self.job.server_key
         prefixes = {UNIX: "unixsock-stream/", TCP: "tcp/127.0.0.1:", TLS: "tls/localhost:"}
         endpoint = prefixes[self.job.transport] + self.address
         files = ("root_ca_certificate", "listen_certificate", "listen_private_key")
-        return {
+        config = {
             "mode": "peer",
             "connect": {"endpoints": [endpoint] if self.job.address else []},
             "listen": {"endpoints": [] if self.job.address else [endpoint]},
@@ -493,8 +428,9 @@ class Zenoh(Adapter):
                 "link": {"tls": dict.fromkeys(files, identity) if identity else {}},
             },
         }
+        self._session = self._zenoh.open(self._zenoh.Config.from_json5(json.dumps(config)))
 
-    async def close(self) -> None:
+    def close(self) -> None:
         self._session.close()
 
     @functools.cached_property
@@ -557,14 +493,14 @@ Side = Callable[[Adapter, Channel, Job], Coroutine[Any, Any, None]]
 def side(main: Side) -> Role:
     """Turn ``main`` into the entry point of a child process. The wrapper passes an open ``Adapter`` to ``main``."""
 
-    @functools.wraps(main)
     async def opened(channel: Channel, job: Job) -> None:
         adapter = ADAPTERS[job.pattern](job)
         await adapter.open()
-        try:
-            await main(adapter, channel, job)
-        finally:
-            await adapter.close()
+        await main(adapter, channel, job)
+        await channel.until_ended()
+        adapter.close()
+        # The libraries' threads would keep the process from exiting.
+        os._exit(0)
 
     return opened
 
@@ -602,39 +538,24 @@ class Count:
             if self._received != before:
                 before, last_ns = self._received, time.monotonic_ns()
             await asyncio.sleep(POLL_S)
-        first_ns = self._watch.started_ns
-        self._channel.tell(
-            received=self._received, first_ns=first_ns, last_ns=self._last_ns or last_ns, **self._watch.values()
-        )
+        self._channel.tell(received=self._received, last_ns=self._last_ns or last_ns, **self._watch.values())
 
 
 @side
 async def receive(adapter: Adapter, channel: Channel, job: Job) -> None:
-    """Count one-way messages."""
+    """Count one-way messages, or those of a fan-out."""
     count = Count(channel, job)
     await adapter.listen(count.take)
-    channel.tell(address=adapter.address, server_key=job.server_key)
+    if not job.subscribers:
+        channel.tell(address=adapter.address, server_key=job.server_key)
     await count.report()
 
 
 @side
-async def subscribe(adapter: Adapter, channel: Channel, job: Job) -> None:
-    """Count the messages of a fan-out."""
-    count = Count(channel, job)
-    await adapter.listen(count.take)
-    await count.report()
-    await channel.wait_async()
-
-
-@side
-async def publish(adapter: Adapter, channel: Channel, job: Job) -> None:
-    """Announce the publisher's address, and send the messages of a fan-out."""
-    channel.tell(address=adapter.address, server_key=job.server_key)
-    await _send(adapter, channel, job)
-
-
-async def _send(adapter: Adapter, channel: Channel, job: Job) -> None:
+async def send(adapter: Adapter, channel: Channel, job: Job) -> None:
     """Warm up, and then send the measured messages as fast as possible."""
+    if job.subscribers:
+        channel.tell(address=adapter.address, server_key=job.server_key)
     go = asyncio.ensure_future(channel.wait_async())
     # Repeat the warm-up, because messages that are published before the subscription takes effect are lost.
     while not go.done():
@@ -643,33 +564,24 @@ async def _send(adapter: Adapter, channel: Channel, job: Job) -> None:
     watch = Stopwatch()
     await adapter.send(bytes(job.size), job.count)
     await channel.wait_async()
-    channel.tell(sent=job.count, first_ns=watch.started_ns, **watch.values())
-
-
-send = side(_send)
+    channel.tell(sent=job.count, **watch.values())
 
 
 @side
 async def echo(adapter: Adapter, channel: Channel, job: Job) -> None:
     await adapter.echo()
     channel.tell(address=adapter.address, server_key=job.server_key)
-    await channel.wait_async()
 
 
 @side
-async def request_one(adapter: Adapter, channel: Channel, job: Job) -> None:
-    """Measure the latency of one request at a time."""
-    request = partial(adapter.request, bytes(job.size))
-    await time_awaits(request, job.warmup)
-    watch = Stopwatch()
-    samples_ns = await time_awaits(request, job.count)
-    channel.tell(**latency_values(samples_ns), **watch.values())
+async def request(adapter: Adapter, channel: Channel, job: Job) -> None:
+    """Measure the latency of one request at a time, or the throughput with ``job.in_flight`` concurrent requests."""
 
+    async def run(count: int) -> dict[str, float]:
+        watch = Stopwatch()
+        if job.in_flight == 1:
+            return watch.latency(await time_awaits(partial(adapter.request, bytes(job.size)), count))
+        return watch.rate(count, await adapter.request_all(bytes(job.size), count))
 
-@side
-async def request_many(adapter: Adapter, channel: Channel, job: Job) -> None:
-    """Measure the throughput with ``job.in_flight`` concurrent requests."""
-    await adapter.request_all(bytes(job.size), job.warmup)
-    watch = Stopwatch()
-    answered = await adapter.request_all(bytes(job.size), job.count)
-    channel.tell(sent=job.count, received=answered, elapsed_s=watch.elapsed_s, **watch.values())
+    await run(job.warmup)
+    channel.tell(**await run(job.count))

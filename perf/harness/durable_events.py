@@ -10,10 +10,8 @@ zmesh is measured in two arrangements. As *nodes*, the publisher and a decorated
 from __future__ import annotations
 
 import contextlib
-import tempfile
-from pathlib import Path
 
-from harness.programs import Samples, System, first_line, number_from, running_node
+from harness.programs import Samples, System, first_line, number_from, running_node, workplace
 
 TIMEOUT_S = 300
 IN_FLIGHT = (1, 100)  # how many tasks publish at a time, each of which waits for its event to be stored
@@ -120,14 +118,14 @@ def measure_durable(systems: list[System], value: str, count: int, runs: int, va
         for arrangement, programs in (("nodes", AS_NODES), ("clients", AS_CLIENTS)):
             with contextlib.ExitStack() as stack:
                 # Each run has a new mesh, and shares the compiled modules.
-                directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=zmesh.directory)))
+                directory = workplace(stack)
                 (directory / "bytecode").symlink_to(zmesh.directory / "bytecode")
                 system = zmesh._replace(directory=directory)
                 if programs is AS_CLIENTS:
                     stack.enter_context(running_node(system.start))
                 rates = {zmesh.name: _rate(system, value, programs, count, in_flight), **theirs}
             for name, rate in rates.items():
-                values[f"zmesh as {arrangement}, {in_flight} in flight: durable events per second"][name].append(rate)
+                values.add(f"zmesh as {arrangement}, {in_flight} in flight: durable events per second", name, rate)
 
 
 def _rate(system: System, value: str, programs: tuple[str, str], count: int, in_flight: int) -> float:

@@ -13,9 +13,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 import zmesh
-from harness.functions_rivals import ASYNC, MAX_CHARS, TEXT, Summary, calls_per_second, report_rates
+from harness.functions_rivals import ASYNC, MAX_CHARS, TEXT, Summary, calls_per_second, measure_rates
 from harness.launcher import START_S, Channel, Job
-from harness.mesh import announce, config_of, side, timed
+from harness.mesh import announce, config_of, echo_payload, side, timed
 
 # -- the comparison with other systems ---------------------------------------------------------------------------------
 
@@ -33,7 +33,6 @@ async def zmesh_server(network: zmesh.AgentNetwork, channel: Channel, job: Job) 
     """Serve the ``async def`` or the plain ``def``, as ``job.pattern`` selects."""
     await network.serve(shorten if job.pattern == ASYNC else shorten_plainly, name="shorten")
     announce(network, channel)
-    await channel.until_ended()
 
 
 @side
@@ -43,8 +42,8 @@ async def zmesh_client(network: zmesh.AgentNetwork, channel: Channel, job: Job) 
     remote = network.remote(shorten)
     await calls_per_second([remote], 1, 0)
     async with timed(network, job.transport):
-        await report_rates([remote], channel, job)
-    channel.tell(transport=job.transport)
+        rates = await measure_rates([remote], job)
+    channel.tell(**rates)
 
 
 # -- the overhead over untyped requests --------------------------------------------------------------------------------
@@ -124,13 +123,10 @@ class Note:
 async def serve_costs(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Serve trivial functions and handlers, and an agent that reports this process's CPU time."""
 
-    async def echo_bytes(message: zmesh.AgentMessage) -> bytes:
-        return message.payload
-
     async def size_of_bytes(message: zmesh.AgentMessage) -> bytes:
         return b"%d" % len(message.payload)
 
-    await network.register_agent(ECHO, handler=echo_bytes)
+    await network.register_agent(ECHO, handler=echo_payload)
     await network.register_agent(SIZE, handler=size_of_bytes)
     await network.serve(echo, agent_id=TYPED)
     await network.serve(size, agent_id=ARRAY)
@@ -143,7 +139,6 @@ async def serve_costs(network: zmesh.AgentNetwork, channel: Channel, job: Job) -
         await network.remote(Note.write, key="note")(TEXT)
     await network.register_agent(METER, handler=lambda _message: b"%d" % time.process_time_ns())
     announce(network, channel)
-    await channel.until_ended()
 
 
 Burst = Callable[[Job], Awaitable[object]]
@@ -234,7 +229,6 @@ async def work(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
     await network.serve(wait, concurrency=1, agent_id=1 + job.number)
     announce(network, channel)
-    await channel.until_ended()
 
 
 @side

@@ -7,18 +7,19 @@ server validates the arguments, and the caller validates the result. Each call h
 from __future__ import annotations
 
 import asyncio
+import os
+import ssl
 import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
 from functools import partial
+from inspect import Parameter, Signature
 from itertools import cycle, islice
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from harness.compare_rivals import REQUEST_TIMEOUT_S, client_tls_context, connect_to_nats, import_grpc
+from harness.compare_rivals import REQUEST_TIMEOUT_S, connect_to_nats, import_grpc, read_identity
 from harness.launcher import Channel, Job
 from harness.servers import free_port, library
 
@@ -61,17 +62,32 @@ async def calls_per_second(calls: list[Call], in_flight: int, milliseconds: int)
     return sum(counts) / (time.monotonic() - began)
 
 
-async def report_rates(calls: list[Call], channel: Channel, job: Job) -> None:
-    """Report the rate at each concurrency in ``IN_FLIGHT``. ``job.warmup`` and ``job.count`` are milliseconds."""
+async def measure_rates(calls: list[Call], job: Job) -> dict[str, float]:
+    """Return the rate at each concurrency in ``IN_FLIGHT``. ``job.warmup`` and ``job.count`` are milliseconds."""
+    rates = {}
     for in_flight in IN_FLIGHT:
         # Warm up. Every task makes at least one call, so all connections are open before the measurement.
         await calls_per_second(calls, in_flight, job.warmup)
-        channel.tell(requests_per_second=await calls_per_second(calls, in_flight, job.count))
+        rates[str(in_flight)] = await calls_per_second(calls, in_flight, job.count)
+    return rates
 
 
 async def _serve_until_ended(address: str, channel: Channel, job: Job) -> None:
     channel.tell(address=address, server_key=job.server_key)
     await channel.until_ended()
+    os._exit(0)  # The servers have nothing to save.
+
+
+def _shortening(summary_class: Any, job: Job) -> Callable[..., Any]:
+    """Return the function to serve. FastAPI passes only the request's body, and gRPC also a context."""
+
+    async def shorten(body: Any, _context: Any = None) -> Any:
+        return summary_class(text=body.text[: body.max_chars], is_cut=len(body.text) > body.max_chars)
+
+    def shorten_plainly(body: Any, _context: Any = None) -> Any:
+        return summary_class(text=body.text[: body.max_chars], is_cut=len(body.text) > body.max_chars)
+
+    return shorten if job.pattern == ASYNC else shorten_plainly
 
 
 # -- FastAPI on uvicorn with httptools, called by httpx ----------------------------------------------------------------
@@ -89,15 +105,9 @@ async def fastapi_server(channel: Channel, job: Job) -> None:
     """
     uvicorn, app = library("fastapi", "uvicorn"), library("fastapi").FastAPI()
     arguments_model, summary_model = _models()
-
-    async def shorten(body: Any) -> Any:
-        return summary_model(text=body.text[: body.max_chars], is_cut=len(body.text) > body.max_chars)
-
-    def shorten_plainly(body: Any) -> Any:
-        return summary_model(text=body.text[: body.max_chars], is_cut=len(body.text) > body.max_chars)
-
-    function = shorten if job.pattern == ASYNC else shorten_plainly
-    function.__annotations__ = {"body": arguments_model, "return": summary_model}
+    function: Any = _shortening(summary_model, job)
+    body = Parameter("body", Parameter.POSITIONAL_OR_KEYWORD, annotation=arguments_model)
+    function.__signature__ = Signature([body], return_annotation=summary_model)
     app.post("/shorten")(function)
     lean = {"access_log": False, "proxy_headers": False, "server_header": False, "date_header": False}
     tls = {"ssl_certfile": job.server_key, "ssl_keyfile": job.server_key}
@@ -109,17 +119,13 @@ async def fastapi_server(channel: Channel, job: Job) -> None:
     while not (server.started or serving.done()):  # noqa: ASYNC110  # uvicorn has no event to await.
         await asyncio.sleep(POLL_S)
     await _serve_until_ended(str(config.port), channel, job)
-    server.should_exit = True
-    await serving
 
 
 async def fastapi_client(channel: Channel, job: Job) -> None:
     """Use one client per task, because a shared httpx pool scans all its connections on every call."""
-    httpx, trust, url = (
-        library("fastapi", "httpx"),
-        client_tls_context(job.server_key),
-        f"https://127.0.0.1:{job.address}/shorten",
-    )
+    httpx = library("fastapi", "httpx")
+    trust = ssl.create_default_context(cafile=job.server_key)
+    url = f"https://127.0.0.1:{job.address}/shorten"
     read = _models()[1].model_validate_json
 
     async def call(client: Any, text: str, max_chars: int) -> Any:
@@ -128,9 +134,7 @@ async def fastapi_client(channel: Channel, job: Job) -> None:
 
     limits = httpx.Limits(keepalive_expiry=None)
     made = partial(httpx.AsyncClient, verify=trust, timeout=REQUEST_TIMEOUT_S, limits=limits, trust_env=False)
-    async with AsyncExitStack() as stack:
-        calls: list[Call] = [partial(call, await stack.enter_async_context(made())) for _ in range(max(IN_FLIGHT))]
-        await report_rates(calls, channel, job)
+    channel.tell(**await measure_rates([partial(call, made()) for _ in range(max(IN_FLIGHT))], job))
 
 
 # -- a service of nats-py's micro, through a nats-server ---------------------------------------------------------------
@@ -169,7 +173,7 @@ async def nats_client(channel: Channel, job: Job) -> None:
             reply = await client.request("shorten", write(Arguments(text, max_chars)), timeout=REQUEST_TIMEOUT_S)
             return read(reply.data)
 
-        await report_rates([call], channel, job)
+        channel.tell(**await measure_rates([call], job))
 
 
 # -- gRPC: unary calls with protobuf's messages ------------------------------------------------------------------------
@@ -193,40 +197,27 @@ def _messages() -> tuple[Any, Any]:
 
 async def grpc_server(channel: Channel, job: Job) -> None:
     """Run ``grpc.aio.server`` for the ``async def``, or ``grpc.server`` with a thread pool for the plain ``def``."""
-    grpc, identity, is_async = (
-        import_grpc(),
-        await asyncio.to_thread(Path(job.server_key).read_bytes),
-        job.pattern == ASYNC,
-    )
+    grpc = import_grpc()
+    identity = read_identity(job)
     arguments_class, summary_class = _messages()
-
-    async def shorten(body: Any, _context: Any) -> Any:
-        return summary_class(text=body.text[: body.max_chars], is_cut=len(body.text) > body.max_chars)
-
-    def shorten_plainly(body: Any, _context: Any) -> Any:
-        return summary_class(text=body.text[: body.max_chars], is_cut=len(body.text) > body.max_chars)
-
     handler = grpc.unary_unary_rpc_method_handler(
-        shorten if is_async else shorten_plainly, arguments_class.FromString, summary_class.SerializeToString
+        _shortening(summary_class, job), arguments_class.FromString, summary_class.SerializeToString
     )
-    server = grpc.aio.server() if is_async else grpc.server(ThreadPoolExecutor(THREADS))
+    server = grpc.aio.server() if job.pattern == ASYNC else grpc.server(ThreadPoolExecutor(THREADS))
     server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("Texts", {"Shorten": handler}),))
     # Add the handler a second time, as a registered method. The code that protoc generates also makes both calls.
     server.add_registered_method_handlers("Texts", {"Shorten": handler})
     address = str(server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(identity, identity)])))
-    if is_async:
+    if job.pattern == ASYNC:
         await server.start()
-        await _serve_until_ended(address, channel, job)
-        await server.stop(None)
     else:
         server.start()
-        await _serve_until_ended(address, channel, job)
-        server.stop(None)
+    await _serve_until_ended(address, channel, job)
 
 
 async def grpc_client(channel: Channel, job: Job) -> None:
     """All tasks share one gRPC channel and one stub."""
-    grpc, identity = import_grpc(), await asyncio.to_thread(Path(job.server_key).read_bytes)
+    grpc, identity = import_grpc(), read_identity(job)
     arguments_class, summary_class = _messages()
     async with grpc.aio.secure_channel(f"127.0.0.1:{job.address}", grpc.ssl_channel_credentials(identity)) as link:
         await link.channel_ready()
@@ -237,4 +228,4 @@ async def grpc_client(channel: Channel, job: Job) -> None:
         def call(text: str, max_chars: int) -> Any:
             return stub(arguments_class(text=text, max_chars=max_chars), timeout=REQUEST_TIMEOUT_S)
 
-        await report_rates([call], channel, job)
+        channel.tell(**await measure_rates([call], job))

@@ -10,20 +10,18 @@ from __future__ import annotations
 
 import itertools
 import os
-import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
-from pathlib import Path
-from typing import NamedTuple
+from functools import partial
 
-from harness.jobs_loads import END_TIMES_VARIABLE, JOBS_BY_LOAD, end_times
-from harness.jobs_nodes import Nodes, order, started
-from harness.launcher import CURVE, RUN_S, Group, Job, Process, SideFailed
-from harness.runner import OURS, Measured
+from harness.jobs_loads import JOBS_BY_LOAD, end_times, log_ends_in
+from harness.jobs_ours import Nodes, order, started
+from harness.launcher import CURVE, RUN_S, Group, Job, Process, wait_until
+from harness.runner import OURS, Contender, Measured
 from harness.servers import free_port, redis_server
-from harness.usage import cpu_s, loopback_bytes
+from harness.usage import cpu_s, find_processes, loopback_bytes
 
 FEW_WORKERS = 4
 MANY_WORKERS = 32
@@ -44,68 +42,30 @@ SETTLE_S = 0.5
 POLL_S = 0.05
 
 
-class Usage(NamedTuple):
-    cpu_s: float
-    wire_bytes: float
+def _usage() -> tuple[float, int]:
+    """Return the CPU time so far of all child processes (servers, workers and caller), and the traffic so far."""
+    children = find_processes(lambda path: f"\nPPid:\t{os.getpid()}\n" in (path / "status").read_text())
+    return sum(map(cpu_s, children)), loopback_bytes()
 
 
-def _children_cpu_s() -> float:
-    """The CPU time of all running child processes, which are the servers, the workers and the caller."""
-    tasks = Path("/proc").glob("[0-9]*/stat")
-    total_s = 0.0
-    for stat in tasks:
-        try:
-            parent = int(stat.read_text().rpartition(")")[2].split()[1])
-        except OSError:
-            continue
-        if parent == os.getpid():
-            total_s += cpu_s(int(stat.parent.name))
-    return total_s
+def _used_by(action: Callable[[], None], idle_per_second: Sequence[float] = (0, 0)) -> list[float]:
+    """Return the CPU time and the traffic during ``action``, without those of the idle processes."""
+    before = _usage()
+    began = time.monotonic()
+    action()
+    elapsed_s = time.monotonic() - began
+    return [end - start - idle * elapsed_s for start, end, idle in zip(before, _usage(), idle_per_second, strict=True)]
 
 
-class Meter:
-    """Measures the CPU time and the traffic since its creation."""
-
-    def __init__(self) -> None:
-        self._start = Usage(_children_cpu_s(), loopback_bytes())
-        self._started_at = time.monotonic()
-
-    def read(self, idle_per_second: Usage) -> Usage:
-        elapsed_s = time.monotonic() - self._started_at
-        return Usage(
-            _children_cpu_s() - self._start.cpu_s - idle_per_second.cpu_s * elapsed_s,
-            loopback_bytes() - self._start.wire_bytes - idle_per_second.wire_bytes * elapsed_s,
-        )
-
-
-def _idle_per_second(scale: float) -> Usage:
-    """Return the CPU time and the traffic per second of the idle processes.
-
-    Each value is the lowest of three samples, because processes that have just started are not idle yet.
-    """
+def _idle_per_second(scale: float) -> list[float]:
+    """Each value is the lowest of three samples, because processes that have just started are not idle yet."""
     sample_s = IDLE_SAMPLE_S * min(1.0, scale)
-    samples = []
-    for _ in range(3):
-        meter = Meter()
-        time.sleep(sample_s)
-        samples.append(meter.read(Usage(0, 0)))
-    return Usage(*(min(column) / sample_s for column in zip(*samples, strict=True)))
-
-
-@contextmanager
-def _end_times_file() -> Iterator[None]:
-    """Create the file in which jobs log their end times."""
-    with tempfile.NamedTemporaryFile(prefix="zmesh-") as file:
-        os.environ[END_TIMES_VARIABLE] = file.name
-        yield
+    samples = [_used_by(partial(time.sleep, sample_s)) for _ in range(3)]
+    return [min(column) / sample_s for column in zip(*samples, strict=True)]
 
 
 def _wait_for_ends(count: int) -> None:
-    deadline = time.monotonic() + RUN_S
-    while len(end_times()) < count:
-        if time.monotonic() > deadline:
-            raise SideFailed(f"only {len(end_times())} of {count} jobs have ended after {RUN_S:g} s")
-        time.sleep(POLL_S)
+    wait_until(lambda: len(end_times()) >= count, f"fewer than {count} jobs have ended", POLL_S)
 
 
 def _run_jobs(caller: Process, command: str, jobs: int) -> None:
@@ -129,14 +89,15 @@ def _start_celery(stack: ExitStack, workers: int) -> Process:
     port = free_port()
     stack.enter_context(redis_server(port))
     group = stack.enter_context(Group(ends_by_kill=True))
+    log_ends_in(group.home)
     job = Job("jobs_rivals.celery_work_on_loads", workers, address=f"redis://127.0.0.1:{port}")
     for process in [group.launch(job.numbered(number)) for number in range(workers)]:
         process.ask(RUN_S)
     return group.launch(replace(job, role="jobs_rivals.celery_spawn_loads"))
 
 
-def _costs_by_load(system: str, workers: int, loads: list[str], loop: str, scale: float) -> dict[str, dict[str, float]]:
-    with _end_times_file(), ExitStack() as stack:
+def _costs_by_load(system: str, workers: int, loads: list[str], loop: str, scale: float) -> Iterator[Measured]:
+    with ExitStack() as stack:
         caller, claimants = (
             _start_zmesh(stack, loop, workers) if system == OURS else (_start_celery(stack, workers), [])
         )
@@ -147,32 +108,28 @@ def _costs_by_load(system: str, workers: int, loads: list[str], loop: str, scale
         # The first burst only warms the processes up.
         _run_jobs(caller, f"load burst {2 * workers} {workers}", 2 * workers)
         idle = _idle_per_second(scale)
-        costs = {}
         for load in loads:
             jobs = max(2, int(JOBS_BY_LOAD[load] * scale))
             failed_before = failed_claims()
-            meter = Meter()
-            _run_jobs(caller, f"load {load} {jobs} {workers}", jobs)
-            usage = meter.read(idle)
-            costs[load] = {
-                "cpu_us_per_job": usage.cpu_s * 1e6 / jobs,
-                "kilobytes_per_job": usage.wire_bytes / 1000 / jobs,
+            used_s, wire_bytes = _used_by(partial(_run_jobs, caller, f"load {load} {jobs} {workers}", jobs), idle)
+            yield {
+                "cpu_us_per_job": used_s * 1e6 / jobs,
+                "kilobytes_per_job": wire_bytes / 1000 / jobs,
                 "failed_claims_per_job": (failed_claims() - failed_before) / jobs,
             }
-        return costs
 
 
-def measure_workers(system: str, loads: list[str], loop: str, scale: float) -> dict[str, Measured]:
+def measure_workers(loads: list[str], loop: str, scale: float, contender: Contender) -> list[Measured]:
     """Return the cost per job with many workers, for each of the loads.
 
     ``times_the_other`` is the CPU time per job with many workers, divided by the CPU time with few workers.
     """
-    few = _costs_by_load(system, max(1, int(FEW_WORKERS * min(1.0, scale))), loads, loop, scale)
-    many = _costs_by_load(system, max(2, int(MANY_WORKERS * min(1.0, scale))), loads, loop, scale)
-    return {
-        load: {**cost, "times_the_other": cost["cpu_us_per_job"] / few[load]["cpu_us_per_job"]}
-        for load, cost in many.items()
-    }
+    few = list(_costs_by_load(contender.system, max(1, int(FEW_WORKERS * min(1.0, scale))), loads, loop, scale))
+    many = list(_costs_by_load(contender.system, max(2, int(MANY_WORKERS * min(1.0, scale))), loads, loop, scale))
+    return [
+        {**cost, "times_the_other": cost["cpu_us_per_job"] / base["cpu_us_per_job"]}
+        for cost, base in zip(many, few, strict=True)
+    ]
 
 
 def measure_copies(loop: str, scale: float) -> Measured:
@@ -182,7 +139,7 @@ def measure_copies(loop: str, scale: float) -> Measured:
     and to the worker.
     """
     jobs = max(1, int(LARGE_VALUES * scale))
-    with _end_times_file(), started(loop, 3, 2, CURVE) as nodes:
+    with started(loop, 3, 2, CURVE) as nodes:
         worker, caller = nodes.processes[-2:]
         order(worker, "serve unlimited")
         before = loopback_bytes()
@@ -203,7 +160,7 @@ def _start_queue(nodes: Nodes, jobs: int) -> tuple[Process, Process]:
 
 
 def measure_queue_memory(loop: str, scale: float) -> Measured:
-    with _end_times_file(), started(loop, 3, 1, CURVE) as nodes:
+    with started(loop, 3, 1, CURVE) as nodes:
         dispatcher, worker = _start_queue(nodes, max(1000, int(LONG_QUEUE * scale)))
         return {
             "worker_megabytes": order(worker, "usage")["peak_megabytes"],
@@ -217,7 +174,7 @@ def measure_dispatcher_failover(loop: str, scale: float) -> Measured:
     The interruption is measured as the longest gap between two consecutive job completions. That is not always the
     first gap, because a job that was dispatched before the kill can still finish.
     """
-    with _end_times_file(), started(loop, 3, 1, CURVE) as nodes:
+    with started(loop, 3, 1, CURVE) as nodes:
         dispatcher, _ = _start_queue(nodes, max(1000, int(FAILOVER_QUEUE * scale)))
         ended = len(end_times())
         dispatcher.kill()
@@ -228,7 +185,7 @@ def measure_dispatcher_failover(loop: str, scale: float) -> Measured:
 def measure_stored(loop: str, scale: float) -> Measured:
     """Return the peak memory of a voter while it stores one gigabyte of arguments."""
     jobs = max(1, int(STORED_JOBS_PER_FUNCTION * scale))
-    with _end_times_file(), started(loop, 1, 1, CURVE) as nodes:
+    with started(loop, 1, 1, CURVE) as nodes:
         for number in range(STORED_FUNCTIONS):
             nodes.run(f"queue_tasks stored_{number} {jobs} 0 {STORED_JOB_BYTES}")
         return {"store_megabytes": order(nodes.leader, "usage")["peak_megabytes"]}
@@ -237,6 +194,6 @@ def measure_stored(loop: str, scale: float) -> Measured:
 def measure_output(loop: str, scale: float) -> Measured:
     """Measure how long a job's output (``context.emit``) takes to reach a reader on another node."""
     jobs = max(2, int(EMITTING_JOBS * min(1.0, scale)))
-    with _end_times_file(), started(loop, 3, 2, CURVE) as nodes:
+    with started(loop, 3, 2, CURVE) as nodes:
         order(nodes.processes[-2], "serve emits")
         return order(nodes.processes[-1], f"read_output {jobs} {max(2, int(TOKENS_PER_JOB * scale))}")

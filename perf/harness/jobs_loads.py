@@ -31,6 +31,12 @@ def _end_times_descriptor() -> int:
     return os.open(os.environ[END_TIMES_VARIABLE], os.O_WRONLY | os.O_APPEND)
 
 
+def log_ends_in(directory: Path) -> None:
+    """Create the file of end times for the processes that start from now on."""
+    (directory / "ends").touch()
+    os.environ[END_TIMES_VARIABLE] = str(directory / "ends")
+
+
 def record_end() -> None:
     os.write(_end_times_descriptor(), array.array("d", [time.monotonic()]))
 

@@ -6,13 +6,15 @@ import asyncio
 import os
 import resource
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
 from typing import Any
 
 import zmesh
 from harness import jobs_rivals
-from harness.jobs_loads import SLOW_RATE, record_end, spawn_load
-from harness.launcher import Channel, Job
+from harness.jobs_loads import SLOW_RATE, log_ends_in, record_end, spawn_load
+from harness.launcher import RUN_S, UNIX, Channel, Group, Job, Process
 from harness.mesh import announce, config_of, side_with
 from harness.usage import latency_values, memory_kib
 from zmesh.functions.jobs.workers.claim_request import ClaimRequest
@@ -205,12 +207,8 @@ class Commands:
 
         await _many(one, int(count))
 
-    async def queue(self, count: str) -> None:
-        remote = self._network.remote(nothing)
-        self._last = (await _many(remote.spawn, int(count)))[-1]
-
-    async def queue_delayed(self, count: str, delay_s: str) -> None:
-        remote = self._network.remote(nothing, delay_s=float(delay_s))
+    async def queue(self, count: str, delay_s: str = "") -> None:
+        remote = self._network.remote(nothing, delay_s=float(delay_s)) if delay_s else self._network.remote(nothing)
         self._last = (await _many(remote.spawn, int(count)))[-1]
 
     async def queue_keyed(self, keys: str) -> None:
@@ -236,7 +234,7 @@ async def _many(call: Callable[[int], Awaitable[Any]], count: int) -> list[Any]:
     return results
 
 
-@side_with(lambda job: config_of(job, f"side-{job.number}").with_changes(voter=job.pattern == "voter"))
+@side_with(lambda job: config_of(job, f"side-{job.number}", voter=job.pattern == "voter"))
 async def node(network: zmesh.AgentNetwork, channel: Channel, _job: Job) -> None:
     commands = Commands(network)
     announce(network, channel)
@@ -248,3 +246,45 @@ def spawn(channel: Channel, job: Job) -> None:
     with zmesh.connect(config_of(job, "spawner")) as mesh:
         remote = mesh.remote(began_ns)
         jobs_rivals.report_rate_and_latency(lambda: remote.spawn().result, channel, job)
+
+
+# -- controlling the nodes from the script -----------------------------------------------------------------------------
+
+
+class Nodes(Group):
+    """Nodes of one machine, each in its own process."""
+
+    def __init__(self, loop: str, transport: str) -> None:
+        super().__init__(ends_by_kill=True)
+        self.job = Job("jobs_ours.node", loop=loop, transport=transport)
+        self.leader: Process
+        log_ends_in(self.home)
+
+    def add(self, *, is_voter: bool = False) -> Process:
+        return self.start(replace(self.job, number=len(self.processes), pattern="voter" if is_voter else ""))
+
+    def run(self, *commands: str) -> float:
+        """Run the commands in the last node. Return the CPU time that all nodes used meanwhile, in microseconds."""
+        before_s = self.cpu_s()
+        for words in commands:
+            order(self.processes[-1], words)
+        return (self.cpu_s() - before_s) * 1e6
+
+
+@contextmanager
+def started(loop: str, voters: int, others: int, transport: str = UNIX) -> Iterator[Nodes]:
+    """Start Raft voters and then other nodes, and wait until the Raft group is complete."""
+    with Nodes(loop, transport) as nodes:
+        for number in range(voters + others):
+            nodes.add(is_voter=number < voters)
+        leader = order(nodes.processes[-1], f"voters {voters}")["leader"]
+        nodes.leader = nodes.processes[int(leader.rpartition("-")[2])]
+        yield nodes
+
+
+def order(node: Process, words: str) -> dict[str, Any]:
+    """Run a command in the node's process, and return the result.
+
+    ``words`` is the name of a method of ``Commands``, followed by its arguments.
+    """
+    return node.order(words, 5 * RUN_S)

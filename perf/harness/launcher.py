@@ -4,7 +4,7 @@
 - A *role* is the function or coroutine function that a side executes, and a ``Job`` holds its name and parameters.
   ``mesh.side`` gives a role a node.
 
-The script starts each side by running itself with the hidden option ``--role JOB``, or by forking (see ``forking``).
+A side runs the script, or this package if the role is in it, with the hidden option ``--role JOB``; or it is forked.
 The script controls the sides over pipes, so the network carries only the measured messages. All local processes share
 ``time.monotonic_ns``, so a sender's timestamp can be subtracted from a receiver's.
 """
@@ -32,7 +32,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import IO, Any, Final, NoReturn, Self, TypeVar, cast
 
-from harness.usage import cpu_s
+from harness.usage import cpu_s, only
 
 # After this long without a message, the run ends, and the remaining messages count as lost.
 STALL_S = 15.0
@@ -44,7 +44,7 @@ BATCH_BYTES = 64 * 1024
 BATCH_REQUESTS = 5  # requests that a task sends between two checks of the time limit
 ROLE_FLAG = "--role"
 
-Values = Mapping[str, float | str]
+Values = Mapping[str, Any]
 T = TypeVar("T")
 
 # These are the transports that a benchmark can use. With UNIX, large payloads may go through shared memory.
@@ -120,9 +120,24 @@ class Job:
 
         return sum(await asyncio.gather(*map(repeat_share, self.shares(count))))
 
+    def pipeline(self, send: Callable[[bytes], object], receive: Callable[[], object], count: int) -> int:
+        """Make up to ``count`` requests with blocking calls, ``in_flight`` at a time. Return how many were made."""
+        payload = bytes(self.size)
+        sent = first = min(count, self.in_flight)
+        for _ in range(first):
+            send(payload)
+        for batch in self.batches(count - first):
+            for _ in range(batch):
+                receive()
+                send(payload)
+            sent += batch
+        for _ in range(first):
+            receive()
+        return sent
+
     def towards(self, peer: Values) -> Job:
         """Return a copy of these parameters with the address and server key from ``peer``."""
-        return replace(self, address=str(peer["address"]), server_key=str(peer.get("server_key", "")))
+        return replace(self, address=peer["address"], server_key=peer.get("server_key", ""))
 
 
 class Channel:
@@ -160,7 +175,7 @@ class Channel:
         return await asyncio.get_running_loop().run_in_executor(None, sys.stdin.readline)
 
     async def until_ended(self) -> None:
-        """Wait until the script stops this process. Exiting earlier could leave received messages unacknowledged."""
+        """Wait until the script stops this process."""
         await asyncio.get_running_loop().run_in_executor(None, sys.stdin.read)
 
 
@@ -191,6 +206,15 @@ async def done_or_stalled(done: asyncio.Event, progress: Callable[[], int]) -> N
         before = progress()
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(done.wait(), STALL_S if before else START_S)
+
+
+def wait_until(condition: Callable[[], object], failure: str, poll_s: float) -> None:
+    """Block until the condition holds. Raises ``SideFailed`` after ``RUN_S``."""
+    deadline = time.monotonic() + RUN_S
+    while not condition():
+        if time.monotonic() > deadline:
+            raise SideFailed(f"{failure} after {RUN_S:g} s")
+        time.sleep(poll_s)
 
 
 def runner_for(name: str) -> asyncio.Runner:
@@ -307,7 +331,8 @@ class Process:
         if _forked_roles:
             self._child = _ForkedSide(_forked_roles[-1], job)
         else:
-            command = [*inside, sys.executable, sys.argv[0], ROLE_FLAG, json.dumps(asdict(job))]
+            program = str(Path(__file__).parent) if job.role.count(".") == 1 else sys.argv[0]
+            command = [*inside, sys.executable, program, ROLE_FLAG, json.dumps(asdict(job))]
             self._child = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0)
         self.pid = self._child.pid
         self._input = cast("IO[bytes]", self._child.stdin)
@@ -379,7 +404,8 @@ class Group:
     closes the processes in reverse order. After an error, or with ``ends_by_kill``, they are killed instead.
     """
 
-    def __init__(self, *, ends_by_kill: bool = False) -> None:
+    def __init__(self, *, ends_by_kill: bool = False, call_timeout_s: float = RUN_S) -> None:
+        self._call_timeout_s = call_timeout_s
         self._ends_by_kill = ends_by_kill
         self._directory = TemporaryDirectory(prefix="zmesh-perf-")
         self.home = Path(self._directory.name)
@@ -408,20 +434,24 @@ class Group:
         self.processes[number] = Process(replace(old.job, **changes), old.inside)
         return self.processes[number]
 
-    def call(
-        self, method: Callable[..., object], *arguments: object, among: Sequence[Process] = (), timeout_s: float = RUN_S
-    ) -> list[Any]:
+    def call(self, method: Callable[..., object], *arguments: object, among: Sequence[Process] = ()) -> list[Any]:
         """Call a method concurrently in all processes, or in those of ``among``, and return its results.
 
         A process reads the JSON line ``[NAME, ARGUMENTS]``, and reports the ``result`` of its own method of that name.
         """
-        deadline = time.monotonic() + timeout_s
+        deadline = time.monotonic() + self._call_timeout_s
         for process in among or self.processes:
             process.tell(json.dumps([method.__name__, arguments]))
         try:
             return [process.ask(deadline - time.monotonic())["result"] for process in among or self.processes]
         except SideFailed as error:
             raise SideFailed(f"'{method.__name__}' has failed: {error}") from None
+
+    def start_all(self, *jobs: Job) -> Process:
+        """Start the servers in turn, and then launch the last job, which is their client. Return its process."""
+        for job in jobs[:-1]:
+            self.start(job)
+        return self.launch(jobs[-1])
 
     def remove(self, process: Process) -> None:
         """Kill a process, and forget it."""
@@ -442,3 +472,10 @@ class Group:
                 if kind is not None or self._ends_by_kill:
                     # Kill all processes before waiting for any, so that none spends time on detecting the deaths.
                     process.signal(signal.SIGKILL)
+
+
+def measure_client(*jobs: Job, metrics: Sequence[str] = (), ends_by_kill: bool = True) -> dict[str, float]:
+    """Run servers and their client once. Return the client's report, or only these metrics of it."""
+    with Group(ends_by_kill=ends_by_kill) as group:
+        report = group.start_all(*jobs).ask(RUN_S)
+    return only(report, *metrics or report)

@@ -15,14 +15,15 @@ import socket
 import struct
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import zmesh
-from harness.launcher import BATCH_REQUESTS, CURVE, STALL_S, START_S, TLS, UNIX, Channel, Job, Role, done_or_stalled
-from harness.usage import Stopwatch, latency_values
+from harness import launcher
+from harness.launcher import BATCH_REQUESTS, CURVE, STALL_S, START_S, TLS, UNIX, Channel, Job, Role, Values
+from harness.usage import Stopwatch
 
 # These are agent ids. One benchmark process listens for connections, and its agent has the id ``LISTENING``. The other
 # processes connect to it, and their agents are numbered from ``CONNECTING``.
@@ -43,28 +44,30 @@ NODE_MODULES = (
 Side = Callable[[zmesh.AgentNetwork, Channel, Job], Coroutine[Any, Any, None]]
 
 
-def config_of(job: Job, node_id: str) -> zmesh.NetworkConfig:
-    """Return the settings for a benchmark node that uses ``job.transport``."""
-    return zmesh.NetworkConfig(
-        mesh="perf",
-        node_id=node_id,
-        home=Path(job.home),
-        listen=job.listen,
-        mdns=False,
-        bootstrap=(job.address,) if job.address else (),
-        unix_sockets=job.transport == UNIX,
-        tls=job.transport != CURVE,
-    )
+def local_config(job: Job, node_id: str, **settings: Any) -> zmesh.NetworkConfig:
+    """Return the settings for a node on this machine. ``settings`` override them."""
+    bootstrap = (job.address,) if job.address else ()
+    settings = {"mesh": "perf", "home": Path(job.home), "listen": job.listen, "bootstrap": bootstrap, **settings}
+    return zmesh.NetworkConfig(node_id=node_id, mdns=False, **settings)
+
+
+def config_of(job: Job, node_id: str, **settings: Any) -> zmesh.NetworkConfig:
+    """Return the settings for a node that uses ``job.transport``."""
+    return local_config(job, node_id, unix_sockets=job.transport == UNIX, tls=job.transport != CURVE, **settings)
 
 
 def side_with(configure: Callable[[Job], zmesh.NetworkConfig]) -> Callable[[Side], Role]:
-    """Return a decorator that makes a role of a coroutine function. The role starts a node, and passes it on."""
+    """Return a decorator that makes a role of a coroutine function, to which the role passes a new node.
+
+    The node stays until the script ends the process. Leaving earlier could leave received messages unacknowledged.
+    """
 
     def decorate(main: Side) -> Role:
         @functools.wraps(main)
         async def joined(channel: Channel, job: Job) -> None:
             async with zmesh.AgentNetwork(configure(job)) as network:
                 await main(network, channel, job)
+                await channel.until_ended()
 
         return joined
 
@@ -197,17 +200,15 @@ class Tally:
         elif self._received and not message.payload:
             self._take_time()
         else:
-            self._count_warmup()
+            self._warmed += 1
+            if self._warmed == self._job.warmup:
+                self._channel.tell(warm=1)
 
     async def report(self) -> None:
         """Wait until the run ends or stalls, and report the message count and times to the parent process."""
-        await done_or_stalled(self._done, lambda: self._received + self._warmed)
-        self._channel.tell(
-            received=self._received,
-            first_ns=self._watch.started_ns,
-            last_ns=self._last_ns or time.monotonic_ns(),
-            **self._watch.values(),
-        )
+        await launcher.done_or_stalled(self._done, lambda: self._received + self._warmed)
+        last_ns = self._last_ns or time.monotonic_ns()
+        self._channel.tell(received=self._received, last_ns=last_ns, **self._watch.values())
 
     def _take_time(self) -> None:
         if self._received == 1:
@@ -216,11 +217,6 @@ class Tally:
         else:
             self._last_ns = time.monotonic_ns()
             self._done.set()
-
-    def _count_warmup(self) -> None:
-        self._warmed += 1
-        if self._warmed == self._job.warmup:
-            self._channel.tell(warm=1)
 
 
 def announce(network: zmesh.AgentNetwork, channel: Channel) -> None:
@@ -243,12 +239,12 @@ def policy_of(rules: int) -> bytes:
 
 @side
 async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Count one-way messages."""
+    """Count one-way messages or broadcasts."""
     tally = Tally(channel, job)
-    await network.register_agent(LISTENING, handler=tally.handle)
-    announce(network, channel)
+    await network.register_agent(CONNECTING + job.number if job.subscribers else LISTENING, handler=tally.handle)
+    if not job.subscribers:
+        announce(network, channel)
     await tally.report()
-    await channel.until_ended()
 
 
 @side
@@ -278,7 +274,7 @@ async def send_all(
             last = await agent.send(to, b"")
         await last.delivered(timeout_s=STALL_S)
         await channel.wait_async()
-    channel.tell(sent=sent, first_ns=watch.started_ns, **watch.values())
+    channel.tell(sent=sent, **watch.values())
 
 
 @side
@@ -300,63 +296,50 @@ async def publish(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
         if sent < job.count:
             await agent.broadcast(b"")
         await channel.wait_async()
-    channel.tell(sent=sent, first_ns=watch.started_ns, **watch.values())
-
-
-@side
-async def subscribe(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Count the broadcasts that this process receives, and report the count to the parent process."""
-    tally = Tally(channel, job)
-    await network.register_agent(CONNECTING + job.number, handler=tally.handle)
-    await tally.report()
-    await channel.wait_async()
+    channel.tell(sent=sent, **watch.values())
 
 
 @side
 async def echo(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-
-    async def handle(message: zmesh.AgentMessage) -> bytes:
-        return message.payload
-
-    await network.register_agent(LISTENING, handler=handle)
+    await network.register_agent(LISTENING, handler=echo_payload)
     announce(network, channel)
-    await channel.wait_async()
+
+
+async def echo_payload(message: zmesh.AgentMessage) -> bytes:
+    return message.payload
 
 
 @side
-async def request_one(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Measure the latency of one request at a time."""
+async def request(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    """Measure the latency of one request at a time, or the throughput of ``job.in_flight`` tasks."""
     agent = await ready_agent(network)
-    await _round_trips(agent, job, job.warmup)
-    async with timed(network, job.transport) as watch:
-        samples_ns = await _round_trips(agent, job, job.count)
-    channel.tell(**latency_values(samples_ns), **watch.values())
+    run = _round_trips if job.in_flight == 1 else _request_all
+    await warm_up_and_report(network, channel, job, functools.partial(run, agent, job))
 
 
-async def _round_trips(agent: zmesh.Agent, job: Job, count: int) -> list[int]:
+async def warm_up_and_report(
+    network: zmesh.AgentNetwork, channel: Channel, job: Job, run: Callable[[int], Awaitable[Values]]
+) -> None:
+    """``run(count)`` performs that many operations, and returns its results."""
+    await run(job.warmup)
+    async with timed(network, job.transport):
+        report = await run(job.count)
+    channel.tell(**report)
+
+
+async def _round_trips(agent: zmesh.Agent, job: Job, count: int) -> Values:
     now, payload = time.monotonic_ns, bytes(job.size)
     samples_ns = []
+    watch = Stopwatch()
     for batch in job.batches(count, BATCH_REQUESTS):
         for _ in range(batch):
             started = now()
             await agent.request(LISTENING, payload, timeout_s=DEADLINE_S)
             samples_ns.append(now() - started)
-    return samples_ns
+    return watch.latency(samples_ns)
 
 
-@side
-async def request_many(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Measure the throughput of ``job.in_flight`` tasks, each of which awaits one request at a time."""
-    agent = await ready_agent(network)
-    await _request_all(agent, job, job.warmup)
-    async with timed(network, job.transport) as watch:
-        sent, answered = await _request_all(agent, job, job.count)
-        elapsed_s = watch.elapsed_s
-    channel.tell(sent=sent, received=answered, elapsed_s=elapsed_s, **watch.values())
-
-
-async def _request_all(agent: zmesh.Agent, job: Job, count: int) -> tuple[int, int]:
-    """Returns how many requests were sent, and how many were answered."""
+async def _request_all(agent: zmesh.Agent, job: Job, count: int) -> Values:
     payload = bytes(job.size)
     sent = 0
     lost = 0
@@ -371,5 +354,6 @@ async def _request_all(agent: zmesh.Agent, job: Job, count: int) -> tuple[int, i
                 except zmesh.RequestTimeout:
                     lost += 1
 
+    watch = Stopwatch()
     await asyncio.gather(*map(request_some, job.shares(count)))
-    return sent, sent - lost
+    return watch.rate(sent, sent - lost)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import statistics
 import subprocess
 import sys
 import threading
@@ -13,14 +12,16 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+import msgspec
+
 from harness.launcher import SideFailed
-from harness.servers import JETSTREAM, broker, install
+from harness.runner import spread
+from harness.servers import JETSTREAM, SERVERS, broker, install, temporary_directory
 from harness.usage import memory_kib
 
 HERE = Path(__file__).parents[2]
+MSGSPEC = Path(msgspec.__file__).parent
 NODE_START_S = 180.0  # allows for a node with many workers
-# Measurements are stored as ``samples[metric][system]``.
-Samples = dict[str, dict[str, list[float]]]
 
 
 def start_python(directory: Path, variables: Mapping[str, str], *arguments: str) -> subprocess.Popen[str]:
@@ -113,26 +114,44 @@ def running_node(start: Callable[..., subprocess.Popen[str]], *arguments: str, w
         yield [node.pid, *(json.loads(line)["pid"] for line in lines if '"worker_started"' in line)]
 
 
-def start_nats(stack: ExitStack) -> str:
-    """Download NATS and print its versions. Run its server until the stack closes, and return its URL."""
+def workplace(stack: ExitStack, **modules: str) -> Path:
+    """Return a directory that contains these modules, and is removed when the stack closes."""
+    directory = stack.enter_context(temporary_directory())
+    for name, source in modules.items():
+        (directory / f"{name}.py").write_text(source, encoding="utf-8")
+    return directory
+
+
+def zmesh_system(stack: ExitStack, **modules: str) -> System:
+    return System("zmesh", workplace(stack, **modules), (HERE, MSGSPEC.parent))
+
+
+def nats_system(stack: ExitStack) -> System:
+    """Download NATS, and run its server until the stack closes. Its programs can also import msgspec."""
     print(install("nats-py"))
-    return f"nats://127.0.0.1:{stack.enter_context(broker('nats', JETSTREAM))}"
+    directory = workplace(stack)
+    (directory / "msgspec").symlink_to(MSGSPEC)
+    url = f"nats://127.0.0.1:{stack.enter_context(broker('nats', JETSTREAM))}"
+    return System("nats-py", directory, (SERVERS / "nats-py",), (url,))
 
 
 def private_mb(pid: int) -> float:
     return memory_kib(pid, "Private_Dirty") / 1024
 
 
-def _spread(values: list[float]) -> str:
-    return f"{statistics.median(values):.4g} [{min(values):.4g} - {max(values):.4g}]"
+class Samples(dict[str, dict[str, list[float]]]):
+    """The results of all runs, as ``samples[metric][system]``."""
 
+    def add(self, metric: str, system: str, value: float) -> None:
+        self.setdefault(metric, {}).setdefault(system, []).append(value)
 
-def print_values(values: Samples) -> None:
-    print("median [minimum - maximum]")
-    for metric, by_system in values.items():
-        print(metric)
-        for name, runs in by_system.items():
-            print(f"  {name:20} {_spread(runs)}")
-        if len(by_system) == 2 and metric.endswith((", s", ", us", "per second")):
-            ratios = [ours / theirs for ours, theirs in zip(*by_system.values(), strict=True)]
-            print(f"  {' / '.join(by_system):20} {_spread(ratios)}")
+    def ratios(self, metric: str, ours: str, theirs: str) -> list[float]:
+        return [our / their for our, their in zip(self[metric][ours], self[metric][theirs], strict=True)]
+
+    def show(self) -> None:
+        print("median [minimum - maximum]")
+        for metric, by_system in self.items():
+            rows = dict(by_system)
+            if len(rows) == 2 and metric.endswith((", s", ", us", "per second")):
+                rows[" / ".join(by_system)] = self.ratios(metric, *by_system)
+            print(metric, *(f"  {name:20} {spread(runs, '{:.4g}'.format)}" for name, runs in rows.items()), sep="\n")

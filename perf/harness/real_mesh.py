@@ -12,7 +12,7 @@ import math
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -21,7 +21,7 @@ from typing import Any
 import zmq
 from msgspec.structs import replace
 
-from harness.launcher import Channel, Group, Job, Process, SideFailed, forking
+from harness.launcher import Channel, Group, Job, SideFailed, forking
 from harness.runner import Measured
 from harness.usage import duration_values, loopback_bytes, memory_kib
 from zmesh.base.config import PRESETS, Timings
@@ -62,22 +62,11 @@ class HostedNode:
         )
         self._sockets = bind_port_block(self._context, identity, HOST, 0)
         self.port = self._sockets.base_port
-        self.plane.start(self._sockets, self._record(identity))
-
-    def _record(self, identity: Identity) -> NodeRecord:
-        return NodeRecord(
-            node_id=identity.node_id,
-            incarnation=now_ms(),
-            version=1,
-            certificate=identity.certificate,
-            machine="",
-            hosts=(HOST,),
-            introduction_port=self.port,
-            control_port=self.port + 1,
-            data_port=self.port + 2,
-            publish_port=self.port + 3,
-            agents=(AgentRecord(self.port, ("echo",), {"of": identity.node_id}),),
-        )
+        # The four ports are for introductions, control, data and publishing.
+        ports = (self.port, self.port + 1, self.port + 2, self.port + 3)
+        record = NodeRecord(identity.node_id, now_ms(), 1, identity.certificate, "", (HOST,), *ports)
+        agent = AgentRecord(self.port, ("echo",), {"of": identity.node_id})
+        self.plane.start(self._sockets, replace(record, agents=(agent,)))
 
     def _notice(self, notice: ControlNotice) -> None:
         if not isinstance(notice, PeerNotice):
@@ -100,17 +89,13 @@ class Hosting:
         self._nodes: list[HostedNode] = []
         self._sizes: set[int] = set()
 
-    def start(self, count: int, seed_ports: list[int]) -> dict[str, Any]:
-        """Start up to ``count`` more nodes, which connect to the seed nodes on these ports."""
-        began = time.monotonic()
-        ports = []
+    def start(self, count: int, seed_ports: list[int]) -> list[int]:
+        """Start up to ``count`` more nodes, which connect to the seed nodes on these ports. Return all nodes' ports."""
         for number, identity in itertools.islice(self._identities, count):
-            node = HostedNode(identity, self._timings, number)
-            node.plane.dial([(HOST, port) for port in seed_ports], True)
-            self._nodes.append(node)
-            ports.append(node.port)
+            self._nodes.append(HostedNode(identity, self._timings, number))
+            self._nodes[-1].plane.dial([(HOST, port) for port in seed_ports], True)
             self._look()
-        return {"began_at": began, "started_at": time.monotonic(), "ports": ports}
+        return [node.port for node in self._nodes]
 
     def agree(self, count: int, timeout_s: float) -> dict[str, Any]:
         """Wait until every node has ``count`` members in its view, and has received their membership records."""
@@ -166,7 +151,7 @@ def host(parts: Sequence[Sequence[tuple[int, Identity]]], preset: str, channel: 
 # This is the maximum number of processes to divide the nodes among. Nodes in the same process contend for the GIL.
 PROCESSES = 200
 VICTIMS = 10
-# A run is aborted after ``LIMIT_S``. The last ``SPARE_S`` of that time are reserved for reporting the timeout.
+# A call is aborted after ``LIMIT_S``. The last ``SPARE_S`` of that time are reserved for reporting the timeout.
 LIMIT_S = 150.0
 SPARE_S = 5.0
 SETTLE_S = 5.0
@@ -189,58 +174,49 @@ def identities(directory: Path, names: Sequence[str]) -> list[Identity]:
     for name in names:
         keys = NodeKeys.generate()
         certificate = authority.issue(name, keys.curve_public, keys.signing_public, now_ms())
-        made.append(
-            replace(
-                claim.identity,
-                node_id=name,
-                curve_public=keys.curve_public,
-                curve_secret=keys.curve_secret,
-                signing_seed=keys.signing_seed,
-                certificate=certificate,
-            )
-        )
+        own = {field: getattr(keys, field) for field in ("curve_public", "curve_secret", "signing_seed")}
+        made.append(replace(claim.identity, node_id=name, certificate=certificate, **own))
     claim.release()
     return made
 
 
-class RealMesh:
+class RealMesh(Group):
     """All processes of the mesh, each with ``job.count`` nodes. The first node is the seed of the others."""
 
-    def __init__(self, group: Group, nodes: int) -> None:
-        self.group = group
+    def __init__(self, nodes: int) -> None:
+        super().__init__(ends_by_kill=True, call_timeout_s=LIMIT_S)
         self.nodes = nodes
-        self._deadline = time.monotonic() + LIMIT_S
-        self.began_at = self.started_at = 0.0
 
-    def call(self, method: Callable[..., object], *arguments: object, among: Sequence[Process] = ()) -> list[Any]:
-        return self.group.call(method, *arguments, among=among, timeout_s=self._deadline - time.monotonic())
+    def start_nodes(self, at_once: int) -> tuple[float, float]:
+        """Start the nodes in ``at_once`` processes at a time, each batch after the one before has joined.
 
-    def start(self, at_once: int) -> None:
-        """Start the nodes in ``at_once`` processes at a time. Wait for each batch to join before starting the next."""
-        first, *others = self.group.processes
-        (seed,) = self.call(Hosting.start, 1, [], among=[first])
-        self.began_at = seed["began_at"]
-        self.call(Hosting.start, self.nodes, seed["ports"], among=[first])
+        Returns the times at which the first node began to start, and at which the last had started.
+        """
+        first, *others = self.processes
+        began_at = time.monotonic()
+        (seeds,) = self.call(Hosting.start, 1, [], among=[first])
+        self.call(Hosting.start, self.nodes, seeds, among=[first])
         known = first.job.count
         for at in range(0, len(others), at_once):
             some = others[at : at + at_once]
-            answers = self.call(Hosting.start, self.nodes, seed["ports"], among=some)
-            self.started_at = max(answer["started_at"] for answer in answers)
+            self.call(Hosting.start, self.nodes, seeds, among=some)
             known += sum(process.job.count for process in some)
             if known < self.nodes:
                 self.call(Hosting.agree, known, GROUP_S, among=[first])
+        return began_at, time.monotonic()
 
-    def agree(self) -> dict[str, Any]:
-        """Wait until all nodes have the same membership view, and know every member."""
-        answers = self.call(Hosting.agree, self.nodes, self._deadline - time.monotonic() - SPARE_S)
+    def agree(self) -> list[dict[str, Any]]:
+        """Wait until all nodes have the same membership view, and know every member. Return each process's report."""
+        answers = self.call(Hosting.agree, self.nodes, LIMIT_S - SPARE_S)
         views = {tuple(view) for answer in answers for view in answer["views"]}
         if len(views) != 1 or any(answer["known"] != [self.nodes] for answer in answers):
             raise SideFailed(f"no agreement: views {views}, known {[answer['known'] for answer in answers]}")
-        return {
-            "viewed_at": max(answer["viewed_at"] for answer in answers),
-            "told_at": max(answer["told_at"] for answer in answers),
-            "sizes": sorted({size for answer in answers for size in answer["sizes"]}),
-        }
+        return answers
+
+    def settle(self) -> None:
+        self.start_nodes(GROUP)
+        self.agree()
+        time.sleep(SETTLE_S)
 
     def usage(self) -> dict[str, Any]:
         """Return the total resource usage of all processes."""
@@ -253,16 +229,16 @@ class RealMesh:
 @contextmanager
 def mesh(nodes: int, preset: str, *, alone: int = 0) -> Iterator[RealMesh]:
     """Fork the processes of a mesh. Each of the last ``alone`` nodes gets its own process."""
-    with Group(ends_by_kill=True) as group:
-        made = list(enumerate(identities(group.home, [_name(number) for number in range(nodes)])))
+    with RealMesh(nodes) as real:
+        made = list(enumerate(identities(real.home, [_name(number) for number in range(nodes)])))
         shared = nodes - alone
         each = math.ceil(shared / PROCESSES)
         parts = [made[at : min(at + each, shared)] for at in range(0, shared, each)]
         parts += [[identity] for identity in made[shared:]]
         with forking(role=partial(host, parts, preset)):
             for number, part in enumerate(parts):
-                group.launch(Job("host", len(part), number=number))
-            yield RealMesh(group, nodes)
+                real.launch(Job("host", len(part), number=number))
+            yield real
 
 
 def _name(number: int) -> str:
@@ -272,24 +248,22 @@ def _name(number: int) -> str:
 def _connections() -> int:
     """How many TCP connections are open to servers of this machine."""
     rows = Path("/proc/net/tcp").read_text().splitlines() + Path("/proc/net/tcp6").read_text().splitlines()
-    fields = [row.split() for row in rows]
-    accepted = [row for row in fields if row[3] == ESTABLISHED and int(row[1].rpartition(":")[2], 16) < LAST_EPHEMERAL]
-    return len(accepted)
+    return len([row for row in map(str.split, rows) if row[3] == ESTABLISHED and int(row[1][-4:], 16) < LAST_EPHEMERAL])
 
 
 def real_join(nodes: int, preset: str) -> Measured:
     """Measure convergence when all nodes start at once with one seed node."""
     with mesh(nodes, preset) as real:
         before = real.usage()
-        real.start(len(real.group.processes))
-        agreed = real.agree()
+        began_at, started_at = real.start_nodes(len(real.processes))
+        answers = real.agree()
         after = real.usage()
         return {
-            "started_s": real.started_at - real.began_at,
-            "agreed_s": agreed["viewed_at"] - real.began_at,
-            "told_s": agreed["told_at"] - real.began_at,
+            "started_s": started_at - began_at,
+            "agreed_s": max(answer["viewed_at"] for answer in answers) - began_at,
+            "told_s": max(answer["told_at"] for answer in answers) - began_at,
             "cpu_s": after["cpu_s"] - before["cpu_s"],
-            "distinct_sizes": float(len(set(agreed["sizes"]) - {1})),
+            "distinct_sizes": float(len({size for answer in answers for size in answer["sizes"]} - {1})),
             "megabytes_per_node": (after["lo_bytes"] - before["lo_bytes"]) / nodes / 1e6,
             "false_deaths": float(len(after["dead"])),
         }
@@ -298,9 +272,7 @@ def real_join(nodes: int, preset: str) -> Measured:
 def real_idle(nodes: int, preset: str) -> Measured:
     """Measure the CPU time, traffic and memory of a converged, idle mesh."""
     with mesh(nodes, preset) as real:
-        real.start(GROUP)
-        real.agree()
-        time.sleep(SETTLE_S)
+        real.settle()
         before = real.usage()
         time.sleep(IDLE_S)
         after = real.usage()
@@ -318,13 +290,11 @@ def real_idle(nodes: int, preset: str) -> Measured:
 def real_kill(nodes: int, preset: str) -> Measured:
     """Kill ten processes in turn, and measure how long each survivor takes to detect each death."""
     with mesh(nodes, preset, alone=VICTIMS) as real:
-        real.start(GROUP)
-        real.agree()
-        time.sleep(SETTLE_S)
+        real.settle()
         times: list[float] = []
-        victims = {_name(nodes - at): real.group.processes[-at] for at in range(VICTIMS, 0, -1)}
+        victims = {_name(nodes - at): real.processes[-at] for at in range(VICTIMS, 0, -1)}
         for name, victim in victims.items():
             since = time.monotonic()
-            real.group.remove(victim)
+            real.remove(victim)
             times += [at - since for answer in real.call(Hosting.deaths, name, DEATH_S) for at in answer]
         return duration_values(times) | {"false_deaths": float(len(real.usage()["dead"] - victims.keys()))}

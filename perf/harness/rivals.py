@@ -14,21 +14,10 @@ import socket
 import struct
 import urllib.request
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from functools import partial
 
-from harness.launcher import RUN_S, START_S, Channel, Group, Job
-from harness.runner import Measured
-from harness.servers import (
-    JETSTREAM,
-    binary_of,
-    broker,
-    etcd_command,
-    free_port,
-    redis_server,
-    running,
-    temporary_directory,
-)
+from harness.launcher import START_S, Channel, Job
+from harness.servers import binary_of, etcd_command, free_port, running, temporary_directory
 from harness.usage import Stopwatch, latency_values, time_calls
 
 # -- enough of HTTP/2 and gRPC for etcd's Put at full speed (RFC 9113, RFC 7541) ---------------------------------------
@@ -40,7 +29,6 @@ FIRST_WINDOW = 65_535  # HTTP/2's initial flow-control window, in bytes
 # This is the client's receive window, in bytes. It is so large that a benchmark run never exhausts it.
 OUR_WINDOW = 1 << 30
 READ_BYTES = 1 << 20
-PATH = b"/etcdserverpb.KV/Put"
 
 
 def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
@@ -48,25 +36,21 @@ def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
     return struct.pack(">I", len(payload))[1:] + struct.pack(">BBI", kind, flags, stream) + payload
 
 
-def _literal(name: bytes, value: bytes) -> bytes:
-    """Encode an HPACK literal header field without indexing."""
-    return b"\x00" + bytes([len(name)]) + name + bytes([len(value)]) + value
+def _string(value: bytes) -> bytes:
+    return bytes([len(value)]) + value
 
 
-def _headers() -> bytes:
-    """Encode the headers of a ``Put`` call. The method and the scheme come from HPACK's static table."""
-    path = b"\x04" + bytes([len(PATH)]) + PATH
-    authority = b"\x01" + bytes([len(b"etcd")]) + b"etcd"
-    return (
-        b"\x83\x86" + path + authority + _literal(b"content-type", b"application/grpc") + _literal(b"te", b"trailers")
-    )
+# These are the HPACK fields of a ``Put`` call. The method, the scheme and two names come from HPACK's static table.
+PUT_HEADERS = b"\x83\x86\x04" + _string(b"/etcdserverpb.KV/Put") + b"\x01" + _string(b"etcd")
+PUT_HEADERS += b"\0" + _string(b"content-type") + _string(b"application/grpc")
+PUT_HEADERS += b"\0" + _string(b"te") + _string(b"trailers")
 
 
 def _message(key: bytes, value: bytes) -> bytes:
     """Encode a gRPC message: a five-byte prefix, followed by a protobuf ``PutRequest`` for ``key`` and ``value``."""
     size = len(value)
     length = bytes([size & 0x7F | 0x80, size >> 7]) if size > 127 else bytes([size])
-    request = b"\x0a" + bytes([len(key)]) + key + b"\x12" + length + value
+    request = b"\x0a" + _string(key) + b"\x12" + length + value
     return b"\x00" + struct.pack(">I", len(request)) + request
 
 
@@ -75,7 +59,6 @@ class _Connection:
 
     def __init__(self, peer: socket.socket, body: bytes) -> None:
         self._peer = peer
-        self._headers = _headers()
         self._body = body
         self._next_stream = 1
         self._window = FIRST_WINDOW
@@ -84,13 +67,21 @@ class _Connection:
         grant = struct.pack(">I", OUR_WINDOW)
         peer.sendall(PREFACE + frame(SETTINGS, 0, 0, b"") + frame(WINDOW_UPDATE, 0, 0, grant))
 
+    def put(self, in_flight: int, count: int) -> int:
+        """Make ``count`` calls, ``in_flight`` at a time, and return how many have ended."""
+        first, begun = self.ended, 0
+        while self.ended - first < count:
+            begun += self.call(min(count, self.ended - first + in_flight) - begun)
+            self.read()
+        return self.ended - first
+
     def call(self, count: int) -> int:
         """Start up to ``count`` calls, as flow control allows, and return how many were started."""
         passing = max(0, min(count, self._window // len(self._body)))
         streams = range(self._next_stream, self._next_stream + 2 * passing, 2)
         self._next_stream += 2 * passing
         self._window -= passing * len(self._body)
-        headers, body = self._headers, self._body
+        headers, body = PUT_HEADERS, self._body
         frames = (frame(HEADERS, END_HEADERS, s, headers) + frame(DATA, END_STREAM, s, body) for s in streams)
         if passing:
             self._peer.sendall(b"".join(frames))
@@ -123,21 +114,6 @@ class _Connection:
             self._peer.sendall(frame(SETTINGS, ACK, 0, b""))
         elif kind in (RESET, GOAWAY):
             raise ConnectionError(f"etcd ended the calls: {payload!r}")
-
-
-def put_all(peer: socket.socket, key: bytes, value: bytes, in_flight: int) -> Callable[[int], int]:
-    """Return a function ``put(count)`` that writes ``value`` to etcd ``count`` times, and returns the number done."""
-    connection = _Connection(peer, _message(key, value))
-
-    def put(count: int) -> int:
-        first, begun = connection.ended, 0
-        while connection.ended - first < count:
-            wanted = min(count, connection.ended - first + in_flight) - begun
-            begun += connection.call(wanted)
-            connection.read()
-        return connection.ended - first
-
-    return put
 
 
 # -- the servers and their clients -------------------------------------------------------------------------------------
@@ -177,30 +153,11 @@ def connect(job: Job) -> socket.socket:
     return peer
 
 
-def measure_rival(name: str, job: Job) -> Measured:
-    """Measure one run against a new, empty server."""
-    with Group() as group, contextlib.ExitStack() as stack:
-        if name == "redis":
-            port = free_port()
-            stack.enter_context(redis_server(port))
-        elif name == "nats":
-            port = stack.enter_context(broker("nats", JETSTREAM))
-        else:
-            port, _ = stack.enter_context(etcd_cluster(1))
-        report = group.launch(replace(job, role=f"rivals.{name}", address=str(port))).ask(RUN_S)
-    return {
-        "messages_per_second": float(report["received"]) / float(report["elapsed_s"]),
-        "lost": job.count // job.subscribers * job.subscribers - float(report["received"]),
-        "cpu_percent_sender": float(report["cpu_percent"]),
-        "cpu_percent_receiver": 0.0,  # The server's CPU time is not measured.
-    }
-
-
 def _timed(channel: Channel, job: Job, send: Callable[[int], int]) -> None:
+    """``job.subscribers`` is the number of connections, each of which sends the same number of messages."""
     send(job.warmup)
     watch = Stopwatch()
-    received = send(job.count)
-    channel.tell(received=received, elapsed_s=watch.elapsed_s, **watch.values())
+    channel.tell(**watch.rate(job.count - job.count % job.subscribers, send(job.count)), **watch.values())
 
 
 class _Pipeline:
@@ -285,16 +242,11 @@ def nats(channel: Channel, job: Job) -> None:
 
 
 def etcd(channel: Channel, job: Job) -> None:
-    """Time concurrent gRPC ``Put`` calls on one connection."""
+    """Time gRPC ``Put`` calls on one connection: concurrent ones, or one at a time."""
     with connect(job) as peer:
-        put = put_all(peer, b"log", bytes(job.size), job.in_flight)
-        _timed(channel, job, put)
-
-
-def etcd_one(channel: Channel, job: Job) -> None:
-    """Time one ``Put`` at a time."""
-    with connect(job) as peer:
-        put = put_all(peer, b"log", bytes(job.size), 1)
-        put(job.warmup)
-        watch = Stopwatch()
-        channel.tell(**latency_values(time_calls(partial(put, 1), job.count)), **watch.values())
+        put = partial(_Connection(peer, _message(b"log", bytes(job.size))).put, job.in_flight)
+        if job.in_flight > 1:
+            _timed(channel, job, put)
+        else:
+            put(job.warmup)
+            channel.tell(**latency_values(time_calls(partial(put, 1), job.count)))

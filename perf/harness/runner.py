@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 from harness.launcher import ENCRYPTED, ROLE_FLAG, Channel, Job, SideFailed, play_role
 from harness.servers import ServerMissing
@@ -93,7 +93,6 @@ RATIO_METRICS = ["jobs_per_second", "messages_per_second", "requests_per_second"
 RATIO_METRICS += ["cpu_us_per_job", "loop_cpu_us"]
 
 Measured = Mapping[str, float]
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +116,7 @@ class Contender:
 
     system: str
     variant: str
-    measure: Callable[[], Measured] = field(compare=False)
+    measure: Callable[[], Measured] = field(default=dict, compare=False)
     loop: str = ""  # the name of the event loop, or "" for none
     transport: str = ""  # may be empty if all contenders use the same transport
     # If this is true, the contender appears only with ``--details`` or ``--json``.
@@ -133,10 +132,10 @@ class Contender:
 
 
 def paired(
-    measure: Callable[[Job, Job], Measured], variant: str, job: Job, *roles: str, is_detail: bool = False
+    measure: Callable[..., Measured], variant: str, job: Job, *roles: str, system: str = "", is_detail: bool = False
 ) -> Contender:
-    """Return a contender for zmesh or pyzmq. Its two processes have these roles, and share the rest of ``job``."""
-    system = "pyzmq" if roles[0].startswith("baselines.") else OURS
+    """Return a contender whose processes have these roles, and share the rest of ``job``."""
+    system = system or ("pyzmq" if roles[0].startswith("baselines.") else OURS)
     sides = (replace(job, role=role) for role in roles)
     return Contender(system, variant, partial(measure, *sides), job.loop, job.transport, is_detail)
 
@@ -164,8 +163,7 @@ class Goal:
             return ""
         if self.at_least is not None:
             return f"goal >= {self.at_least:g}: {'met' if row.value >= self.at_least else 'MISSED'}"
-        met = self.at_most is not None and row.value <= self.at_most
-        return f"goal <= {self.at_most:g}: {'met' if met else 'MISSED'}"
+        return "" if self.at_most is None else verdict(row.value, self.at_most)
 
 
 class Results:
@@ -184,22 +182,32 @@ class Results:
 
     def measure(self, case: str, contenders: Iterable[Contender]) -> None:
         """If ``--case`` selects the case, measure its contenders in ``--runs`` rounds, and print the results."""
-        if not self.wants(case):
+        self.measure_together([case], contenders, lambda contender: [contender.measure()])
+
+    def measure_together(
+        self, cases: Sequence[str], contenders: Iterable[Contender], measure: Callable[[Contender], Sequence[Measured]]
+    ) -> None:
+        """Do the same for cases that share their runs. ``measure`` returns one result for each of them."""
+        wanted = [case for case in cases if self.wants(case)]
+        if not wanted:
             return
         contenders = list(contenders)
-        for order in rounds(contenders, self._options.runs):
+        for number in range(self._options.runs):
+            # Each round starts with the next contender.
+            first = number % len(contenders)
             measured = {}
-            for contender in order:
-                self.start_run(case, contender)
-                measured[contender] = contender.measure()
-            for contender in contenders:
-                self.add(case, contender, measured[contender])
-        self.print_case(case)
+            for contender in contenders[first:] + contenders[:first]:
+                self.start_run(cases[0], contender)
+                measured[contender] = measure(contender)
+            for contender, (index, case) in itertools.product(contenders, enumerate(cases)):
+                self.add(case, contender, measured[contender][index])
+        for case in wanted:
+            self.print_case(case)
 
     def finish(self) -> int:
         """Write the ``--json`` file if requested, and return the exit code."""
         if self._runs and self._options.json:
-            rows = [asdict(row) for case in self._runs for row in (*self.figure_rows(case), *self.ratio_rows(case))]
+            rows = [asdict(row) for case in self._runs for row in self.rows(case)]
             write_json(self._options.json, rows)
         for suffix in self._options.case or [""]:
             if not any(case.endswith(suffix) for case in self._runs):
@@ -213,6 +221,9 @@ class Results:
     def add(self, case: str, contender: Contender, measured: Measured) -> None:
         """Record the measurements of one run. Add runs in order, because ratios compare runs with the same index."""
         self._runs.setdefault(case, {}).setdefault(contender, []).append(measured)
+
+    def rows(self, case: str) -> list[Row]:
+        return [*self.figure_rows(case), *self.ratio_rows(case)]
 
     def figure_rows(self, case: str) -> Iterator[Row]:
         """Yield a row for each contender and metric of a case."""
@@ -235,20 +246,17 @@ class Results:
 
     def print_case(self, case: str) -> None:
         """Print a case's table, followed by its ratios and goals."""
-        print(f"\n{case}: median [minimum - maximum] of {self._run_count(case)} runs")
+        print(f"\n{case}: median [minimum - maximum] of {min(map(len, self._runs[case].values()))} runs")
         lines = [["system", "variant", *next(iter(self._runs[case].values()))[0]]]
         for contender in self._runs[case]:
             rows = [row for row in self.figure_rows(case) if row.variant == contender.variant]
             lines.append([contender.system, contender.variant, *(_cell(row) for row in rows)])
-        _print_columns(lines)
-        for row in (*self.figure_rows(case), *self.ratio_rows(case)):
-            verdict = next(filter(None, (goal.judge(row) for goal in self._goals)), "")
+        print_columns(lines)
+        for row in self.rows(case):
+            judged = next(filter(None, (goal.judge(row) for goal in self._goals)), "")
             # List only goals and ratios, because the table already shows the other results.
-            if verdict or "/" in row.system:
-                print(f"  {row.metric:26} {row.variant:60} {_cell(row):>22}  {verdict}")
-
-    def _run_count(self, case: str) -> int:
-        return min(len(runs) for runs in self._runs[case].values())
+            if judged or "/" in row.system:
+                print(f"  {row.metric:26} {row.variant:60} {_cell(row):>22}  {judged}")
 
 
 def is_selected(case: str, suffixes: Sequence[str]) -> bool:
@@ -318,6 +326,12 @@ def add_number(parser: argparse.ArgumentParser, flag: str, default: float, purpo
     parser.add_argument(flag, type=parse, default=default, help=f"{purpose} (default: {default:,})")
 
 
+def add_numbers(parser: argparse.ArgumentParser, flag: str, defaults: Sequence[int], purpose: str) -> None:
+    """Add an option for several integers, which are positive unless one of the defaults is 0."""
+    purpose += f" (default: {' '.join(map(str, defaults))})"
+    parser.add_argument(flag, type=at_least(min(1, *defaults)), nargs="+", default=defaults, help=purpose)
+
+
 def add_choices(parser: argparse.ArgumentParser, flags: str, choices: Iterable[str], purpose: str) -> None:
     """Add an option that may be repeated. ``flags`` are its names, separated by spaces."""
     parser.add_argument(
@@ -333,13 +347,6 @@ def write_json(path: Path | None, results: object) -> None:
     """Write the results to the file that ``--json`` names, if any."""
     if path is not None:
         path.write_text(json.dumps(results, indent=1) + "\n", encoding="utf-8")
-
-
-def rounds(contenders: Sequence[T], runs: int) -> Iterator[list[T]]:
-    """Yield the order of the contenders in each round. Each round starts with the next contender."""
-    for number in range(runs):
-        first = number % len(contenders)
-        yield [*contenders[first:], *contenders[:first]]
 
 
 def measure_against(other: Path | None, metric: str, measure: Callable[..., Measured], *arguments: object) -> Measured:
@@ -365,20 +372,25 @@ def _row(system: str, variant: str, case: str, metric: str, values: Sequence[flo
     return Row(system, variant, case, metric, median, unit, min(values), max(values), len(values))
 
 
-def _cell(row: Row) -> str:
-    if row.minimum == row.maximum == 0:
-        return "0"
-    return f"{format_number(row.value)} [{format_number(row.minimum)} - {format_number(row.maximum)}]"
-
-
 def format_number(value: float) -> str:
     return f"{value:,.0f}" if abs(value) >= 1000 else f"{value:.1f}" if abs(value) >= 10 else f"{value:.2f}"
 
 
-def _print_columns(lines: Iterable[list[str]]) -> None:
-    table = list(lines)
-    widths = [max(len(cell) for cell in column) for column in zip(*table, strict=True)]
-    for line in table:
-        left = [cell.ljust(width) for cell, width in zip(line[:2], widths, strict=False)]
-        right = [cell.rjust(width) for cell, width in zip(line[2:], widths[2:], strict=True)]
-        print("  " + "  ".join(left + right))
+def _cell(row: Row) -> str:
+    return "0" if row.minimum == row.maximum == 0 else spread((row.minimum, row.value, row.maximum))
+
+
+def spread(values: Sequence[float], number: Callable[[float], str] = format_number) -> str:
+    """Return "median [minimum - maximum]"."""
+    return f"{number(statistics.median(values))} [{number(min(values))} - {number(max(values))}]"
+
+
+def verdict(value: float, at_most: float) -> str:
+    return f"goal <= {at_most:g}: {'met' if value <= at_most else 'MISSED'}"
+
+
+def print_columns(lines: Sequence[Sequence[str]]) -> None:
+    """Print a table whose first two columns are names, and whose others are numbers."""
+    widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
+    for line in lines:
+        print("", *(f"{cell:{'<' if at < 2 else '>'}{widths[at]}}" for at, cell in enumerate(line)), sep="  ")

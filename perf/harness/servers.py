@@ -249,6 +249,48 @@ def redis_server(port: int, *arguments: str) -> Iterator[str]:
             yield str(home / "socket")
 
 
+@contextmanager
+def made_identity() -> Iterator[str]:
+    """Write a self-signed localhost certificate and its private key to one temporary file, and yield the path."""
+    command = [
+        shutil.which("openssl") or str(binary_of("openssl")),
+        "req",
+        "-x509",
+        "-config",
+        os.devnull,
+        "-days",
+        "2",
+    ]
+    command += ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes", "-keyout", "-"]
+    command += ["-subj", "/CN=localhost", "-addext", "subjectAltName = DNS:localhost, IP:127.0.0.1"]
+    command += ["-addext", "basicConstraints = critical, CA:FALSE"]
+    with temporary_directory() as home:
+        (home / "identity").write_bytes(subprocess.run(command, check=True, capture_output=True).stdout)
+        yield str(home / "identity")
+
+
+@contextmanager
+def server_of(package: str, identity: str) -> Iterator[str]:
+    """Run a messaging library's server and yield its address, or yield "" if the library needs no server.
+
+    The servers store nothing, and do not disconnect slow consumers. With an ``identity``, they use TLS.
+    """
+    if package == "nats-py":
+        tls = f'tls {{ cert_file: "{identity}", key_file: "{identity}" }}' if identity else ""
+        with broker("nats", f'max_pending: 4GB\nwrite_deadline: "60s"\n{tls}') as port:
+            yield str(port)
+    elif package == "redis-py":
+        port = free_port()
+        arguments = ["--appendonly", "no", "--client-output-buffer-limit", "pubsub", "0", "0", "0"]
+        if identity:
+            arguments += ["--tls-port", str(port), "--tls-auth-clients", "no"]
+            arguments += [word for name in ("cert", "key", "ca-cert") for word in (f"--tls-{name}-file", identity)]
+        with redis_server(0, *arguments) as path:
+            yield str(port) if identity else path
+    else:
+        yield ""
+
+
 def postgres_programs() -> Path:
     """Return the directory of PostgreSQL's programs. Raises ``ServerMissing``."""
     found = shutil.which("initdb") or next(Path("/usr/lib/postgresql").glob("*/bin/initdb"), None)

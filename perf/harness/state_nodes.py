@@ -17,8 +17,8 @@ from contextlib import aclosing
 from itertools import pairwise
 
 import zmesh
-from harness.launcher import START_S, Channel, Group, Job, Process, Role
-from harness.mesh import Side, config_of, side_with, timed
+from harness.launcher import START_S, Channel, Group, Job, Process, Role, T
+from harness.mesh import Side, config_of, side_with, timed, warm_up_and_report
 from harness.usage import Stopwatch, latency_values, memory_kib, time_awaits
 from zmesh.state.strong.replica import RaftReplica
 
@@ -33,7 +33,7 @@ MAX_UNCOMMITTED = 100
 def node(main: Side) -> Role:
     """Make a role of ``main``. The role starts a node, and reports that it has joined before it runs ``main``."""
 
-    @side_with(lambda job: config_of(job, f"node-{job.number}").with_changes(client=job.number >= VOTERS))
+    @side_with(lambda job: config_of(job, f"node-{job.number}", client=job.number >= VOTERS))
     @functools.wraps(main)
     async def joined(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
         channel.tell(joined=1)
@@ -50,30 +50,25 @@ def own_replica() -> RaftReplica | None:
     return next((found for found in gc.get_objects() if isinstance(found, RaftReplica)), None)
 
 
-async def until(condition: Callable[[], object]) -> None:
-    """Poll until ``condition()`` is true."""
+async def until(find: Callable[[], T | None]) -> T:
+    """Poll until ``find()`` returns a true value, and return that."""
     async with asyncio.timeout(START_S):
-        while not condition():  # noqa: ASYNC110
+        while not (found := find()):  # noqa: ASYNC110
             await asyncio.sleep(POLL_S)
+    return found
 
 
 async def voting() -> RaftReplica:
-    """Return this process's Raft replica once it is ready.
+    """Return this process's Raft replica once it sees three voters and a leader, and has committed most of its log."""
 
-    A ready replica sees three voters and a leader, and has committed nearly all of its log.
-    """
-    await until(own_replica)
-    member = own_replica()
-    assert member is not None
-    await until(lambda: _is_ready(member))
+    def is_ready() -> bool:
+        status = member.status()
+        is_whole = len(status.configuration.voters) == VOTERS and not status.configuration.is_joint
+        return is_whole and status.leader != "" and status.last_index - status.commit < MAX_UNCOMMITTED
+
+    member = await until(own_replica)
+    await until(is_ready)
     return member
-
-
-def _is_ready(member: RaftReplica) -> bool:
-    status = member.status()
-    configuration, behind = status.configuration, status.last_index - status.commit
-    is_whole = len(configuration.voters) == VOTERS and not configuration.is_joint
-    return is_whole and status.leader != "" and behind < MAX_UNCOMMITTED
 
 
 async def hosts_clients(network: zmesh.AgentNetwork, job: Job) -> bool:
@@ -110,7 +105,8 @@ def run_clients(group: Group) -> dict[str, float]:
     """Run the clients, and return their report together with the CPU time of all processes."""
     clients = clients_of(group)
     before_s = group.cpu_s()
-    return clients.order() | {"all_cpu_us": (group.cpu_s() - before_s) * 1e6}
+    report = clients.order()
+    return report | {"cpu_us_per_request": (group.cpu_s() - before_s) * 1e6 / (clients.job.count + clients.job.warmup)}
 
 
 # -- reading and writing the Raft store --------------------------------------------------------------------------------
@@ -121,11 +117,10 @@ KEY = "log"
 Operation = Callable[[], Awaitable[object]]
 
 
-async def run_concurrently(operation: Operation, job: Job, count: int) -> tuple[int, float]:
-    """Run ``count`` operations in ``job.in_flight`` tasks. Return ``(number of successes, elapsed seconds)``."""
+async def run_concurrently(operation: Operation, job: Job, count: int) -> dict[str, float]:
+    """Run ``count`` operations in ``job.in_flight`` tasks, and return their rate."""
     watch = Stopwatch()
-    done = await job.repeat(operation, count, zmesh.MinorityPartition)
-    return done, watch.elapsed_s
+    return watch.rate(count, await job.repeat(operation, count, zmesh.MinorityPartition))
 
 
 def writing(network: zmesh.AgentNetwork, job: Job) -> Operation:
@@ -141,10 +136,9 @@ def measuring(main: Side) -> Role:
     async def take_part(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
         is_asking = await hosts_clients(network, job)
         channel.tell(hosts_clients=is_asking)
-        await channel.wait_async()
         if is_asking:
-            await main(network, channel, job)
             await channel.wait_async()
+            await main(network, channel, job)
 
     return take_part
 
@@ -152,24 +146,21 @@ def measuring(main: Side) -> Role:
 @measuring
 async def write(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Measure concurrent writes."""
-    put = writing(network, job)
-    await run_concurrently(put, job, job.warmup)
-    async with timed(network, job.transport) as watch:
-        done, elapsed_s = await run_concurrently(put, job, job.count)
-    channel.tell(done=done, elapsed_s=elapsed_s, **watch.values())
+    await warm_up_and_report(network, channel, job, functools.partial(run_concurrently, writing(network, job), job))
 
 
 @measuring
 async def read(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Measure concurrent reads. For comparison, first measure writes, with a fifth as many operations."""
-    put, value = writing(network, job), network.state.strong(KEY)
-    await run_concurrently(put, job, job.warmup)
-    written, writing_s = await run_concurrently(put, job, max(job.in_flight, job.count // 5))
-    await run_concurrently(value.get, job, job.warmup)
-    async with timed(network, job.transport) as watch:
-        done, elapsed_s = await run_concurrently(value.get, job, job.count)
-    writes_per_second = written / writing_s
-    channel.tell(done=done, elapsed_s=elapsed_s, writes_per_second=writes_per_second, **watch.values())
+    await run_concurrently(writing(network, job), job, job.warmup)
+    writes = await run_concurrently(writing(network, job), job, max(job.in_flight, job.count // 5))
+    value = network.state.strong(KEY)
+
+    async def read_all(count: int) -> dict[str, float]:
+        reads = await run_concurrently(value.get, job, count)
+        return reads | {"times_the_writes": reads["requests_per_second"] / writes["requests_per_second"]}
+
+    await warm_up_and_report(network, channel, job, read_all)
 
 
 @measuring
@@ -267,10 +258,9 @@ async def count(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None
     watch = Stopwatch()
     for _ in range(job.count):
         await counter.add()
-    elapsed_s = watch.elapsed_s
+    report = watch.rate(job.count, job.count)
     assert await counter.value() == job.count + job.warmup
-    channel.tell(done=job.count, elapsed_s=elapsed_s, **watch.values())
-    await channel.wait_async()
+    channel.tell(**report)
 
 
 @node
@@ -296,7 +286,6 @@ async def spread(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> Non
             if value == job.count - 1:
                 break
         channel.tell(seen=seen_ns)
-    await channel.wait_async()
 
 
 # -- resynchronization after an outage ---------------------------------------------------------------------------------
@@ -321,7 +310,6 @@ async def write_apart(network: zmesh.AgentNetwork, channel: Channel, job: Job) -
     channel.tell(together_ns=time.monotonic_ns())
     await channel.wait_async()
     channel.tell(bytes=_bytes(network))
-    await channel.wait_async()
 
 
 def _bytes(network: zmesh.AgentNetwork) -> int:
@@ -339,7 +327,6 @@ async def be_apart(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> N
     channel.tell(has=1)
     await _until_there(network, LATER, DIFFERING)
     channel.tell(has_ns=time.monotonic_ns())
-    await channel.wait_async()
 
 
 # -- memory ------------------------------------------------------------------------------------------------------------
@@ -353,7 +340,6 @@ async def fill(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     before = _resident_bytes()
     await write(network, job, BATCH, BATCH + job.count)
     channel.tell(bytes_per_key=(_resident_bytes() - before) / job.count)
-    await channel.wait_async()
 
 
 async def _fill_weak(network: zmesh.AgentNetwork, job: Job, first: int, end: int) -> None:

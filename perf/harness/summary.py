@@ -51,19 +51,17 @@ class Table:
 class Workload:
     """One benchmark scenario, and the systems that are compared in it."""
 
-    # ``--case`` and the JSON output use this name.
-    case: str
-    # Tables and charts show this name.
-    label: str
+    case: str  # the name for ``--case`` and the JSON output
+    size: int  # of the payload, in bytes
     table: Table
     contenders: Sequence[Contender]
 
-
-def size_label(size: int) -> str:
-    for unit, unit_bytes in (("MiB", 1 << 20), ("KiB", 1 << 10)):
-        if size >= unit_bytes:
-            return f"{size // unit_bytes} {unit}"
-    return f"{size} B"
+    @property
+    def label(self) -> str:
+        for unit, unit_bytes in (("MiB", 1 << 20), ("KiB", 1 << 10)):
+            if self.size >= unit_bytes:
+                return f"{self.size // unit_bytes} {unit}"
+        return f"{self.size} B"
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -84,25 +82,12 @@ def _svg_file(text: str) -> Path:
     return file_to_write(text)
 
 
-class ProgressLine:
-    """Shows the current run on standard error. On a terminal, each line overwrites the previous line."""
-
-    def __init__(self, total: int) -> None:
-        self._total = total
-        self._started = 0
-
-    def start_run(self, case: str, contender: Contender) -> None:
-        self._started += 1
-        line = f"[{self._started}/{self._total}] {case}, {contender.system} {contender.transport}".rstrip()
-        if sys.stderr.isatty():
-            line = line[: shutil.get_terminal_size().columns - 1]
-            print(f"\r\x1b[K{line}", end="", file=sys.stderr, flush=True)
-        else:
-            print(line, file=sys.stderr, flush=True)
-
-    def clear(self) -> None:
-        if sys.stderr.isatty():
-            print("\r\x1b[K", end="", file=sys.stderr, flush=True)
+def _show_progress(line: str) -> None:
+    """Print to standard error. On a terminal, each line overwrites the previous line."""
+    if sys.stderr.isatty():
+        print(f"\r\x1b[K{line[: shutil.get_terminal_size().columns - 1]}", end="", file=sys.stderr, flush=True)
+    elif line:
+        print(line, file=sys.stderr, flush=True)
 
 
 class Summary(Results):
@@ -111,7 +96,7 @@ class Summary(Results):
     def __init__(self, goals: Sequence[Goal], options: argparse.Namespace) -> None:
         super().__init__(goals, options)
         self._workloads: dict[str, Workload] = {}
-        self._progress = ProgressLine(0)
+        self._runs_started = 0
         self._table: Table | None = None
         self._is_noisy = False
 
@@ -122,12 +107,11 @@ class Summary(Results):
         if not (options.details or options.json):
             wanted = [replace(each, contenders=[c for c in each.contenders if not c.is_detail]) for each in wanted]
         self._workloads = {each.case: each for each in wanted}
-        self._progress = ProgressLine(options.runs * sum(len(each.contenders) for each in wanted))
         try:
             for workload in wanted:
                 self.measure(workload.case, workload.contenders)
         finally:
-            self._progress.clear()
+            _show_progress("")
         exit_code = self.finish()
         if wanted:
             self._explain(explanation)
@@ -135,10 +119,12 @@ class Summary(Results):
         return exit_code
 
     def start_run(self, case: str, contender: Contender) -> None:
-        self._progress.start_run(case, contender)
+        self._runs_started += 1
+        total = self._options.runs * sum(len(each.contenders) for each in self._workloads.values())
+        _show_progress(f"[{self._runs_started}/{total}] {case}, {contender.system} {contender.transport}".rstrip())
 
     def print_case(self, case: str) -> None:
-        self._progress.clear()
+        _show_progress("")
         if self._options.details:
             super().print_case(case)
             return

@@ -19,21 +19,11 @@ from functools import partial
 from typing import NamedTuple
 
 import zmesh
-from harness.launcher import (
-    CURVE,
-    RUN_S,
-    START_S,
-    TLS,
-    UNIX,
-    Channel,
-    Job,
-    Process,
-    SideFailed,
-    run_on_loop,
-    runner_for,
-)
+from harness import launcher
+from harness.launcher import CURVE, RUN_S, START_S, TLS, UNIX, Channel, Job, Process, SideFailed
+from harness.mesh import echo_payload
 from harness.runner import OURS, Contender, Measured, loop_names
-from harness.summary import Summary, Table, Workload, size_label
+from harness.summary import Summary, Table, Workload
 from harness.usage import latency_values, throughput_values
 
 SINK = "perf.sink"
@@ -101,7 +91,7 @@ def run(options: argparse.Namespace, cases: Sequence[RemoteCase], subscribers: i
     (loop,) = loop_names(options.loop)
     try:
         if options.serve:
-            run_on_loop(loop, _serve(loop))
+            launcher.run_on_loop(loop, _serve(loop))
             return 0
         return _measure(options, cases, loop, subscribers)
     except zmesh.NetworkError as error:
@@ -118,9 +108,6 @@ async def _serve(loop: str) -> None:
         received[message.from_agent] += 1
         return None
 
-    async def echo(message: zmesh.AgentMessage) -> bytes:
-        return message.payload
-
     async def run_subscribers(message: zmesh.AgentMessage) -> AsyncIterator[bytes]:
         """Start subscriber processes, yield their agent ids, and stop them when the requester leaves."""
         job = Job("two_machines.subscribe", loop=loop, address=network.info().addresses[0])
@@ -135,7 +122,7 @@ async def _serve(loop: str) -> None:
     async with zmesh.AgentNetwork() as network:
         await network.register_agent(capabilities=[FAN_OUT], handler=run_subscribers, concurrency=1)
         await network.register_agent(capabilities=[SINK], handler=count)
-        await network.register_agent(capabilities=[ECHO], handler=echo)
+        await network.register_agent(capabilities=[ECHO], handler=echo_payload)
         info = network.info()
         print(f"Serving at {info.addresses[0]} until Ctrl-C. On another machine of this mesh, run:")
         for script in ("throughput", "latency"):
@@ -181,7 +168,7 @@ def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str
     if not cases:
         return summary.finish()
     network = zmesh.AgentNetwork(zmesh.NetworkConfig(client=True))
-    with runner_for(loop) as runner:
+    with launcher.runner_for(loop) as runner:
         runner.run(network.join_network())
         try:
             target = runner.run(_connect(network, options.peer))
@@ -202,7 +189,7 @@ def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str
             workloads = []
             for case in cases:
                 contender = Contender(OURS, f"{transport},acked,{loop}", partial(measure, case), loop, transport)
-                workloads.append(Workload(case.case, size_label(case.size), case.table, [contender]))
+                workloads.append(Workload(case.case, case.size, case.table, [contender]))
             path = f"through the relay {peer.relay}" if peer.relay else f"at {peer.address}"
             return summary.run(workloads, f"Measured from this machine to {peer.node_id} {path}.")
         finally:
@@ -275,32 +262,29 @@ async def _run_once(case: RemoteCase, target: Target, duration_s: float) -> Meas
 
 async def one_way(target: Target, payload: bytes, duration_s: float) -> Measured:
     """Measure the throughput of one-way messages. Timing ends when the receiver reports how many it has handled."""
-    agent = target.agent
-    sink = target.sink
-    burst = max(1, BURST_BYTES // len(payload))
-    sent = 0
     started = time.monotonic()
-    while not sent or time.monotonic() < started + duration_s:
-        for _ in range(burst):
-            await agent.send(sink, payload)
-        sent += burst
-    answer = await agent.request(sink, timeout_s=RUN_S)
+    sent = await _send_until(target.agent.send, target.sink, payload, started + duration_s)
+    answer = await target.agent.request(target.sink, timeout_s=RUN_S)
     return throughput_values(sent, int(answer.payload), len(payload), time.monotonic() - started)
 
 
 async def fan_out(target: Target, payload: bytes, duration_s: float) -> Measured:
     """Measure the throughput of published messages. Timing ends when all subscribers have reported their counts."""
-    agent = target.agent
-    burst = max(1, BURST_BYTES // len(payload))
     before = await _deliveries(target)
-    sent = 0
     started = time.monotonic()
-    while not sent or time.monotonic() < started + duration_s:
-        for _ in range(burst):
-            await agent.publish(FAN_OUT, payload)
-        sent += burst
+    sent = await _send_until(target.agent.publish, FAN_OUT, payload, started + duration_s)
     received = await _deliveries(target) - before
     return throughput_values(sent * len(target.subscribers), received, len(payload), time.monotonic() - started)
+
+
+async def _send_until(send: Callable[..., Awaitable[object]], to: int | str, payload: bytes, end: float) -> int:
+    burst = max(1, BURST_BYTES // len(payload))
+    sent = 0
+    while not sent or time.monotonic() < end:
+        for _ in range(burst):
+            await send(to, payload)
+        sent += burst
+    return sent
 
 
 async def _deliveries(target: Target) -> int:

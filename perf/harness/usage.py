@@ -9,8 +9,8 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 
 
@@ -27,11 +27,24 @@ class Stopwatch:
         return (time.monotonic_ns() - self.started_ns) / 1e9
 
     def values(self) -> dict[str, float]:
-        """Return the CPU usage so far. A ``cpu_percent`` of 100 means one fully busy core."""
+        """Return the start time, and the CPU usage so far. A ``cpu_percent`` of 100 means one fully busy core."""
         cpu_ns = time.process_time_ns() - self._cpu_started_ns
         thread_cpu_ns = time.thread_time_ns() - self._thread_started_ns
         percent = 100.0 * cpu_ns / (time.monotonic_ns() - self.started_ns)
-        return {"cpu_percent": percent, "cpu_ns": cpu_ns, "thread_cpu_ns": thread_cpu_ns}
+        return {"first_ns": self.started_ns, "cpu_percent": percent, "cpu_ns": cpu_ns, "thread_cpu_ns": thread_cpu_ns}
+
+    def rate(self, sent: int, answered: int) -> dict[str, float]:
+        """Return the results of a run of concurrent operations that has just ended."""
+        measured = {"requests_per_second": answered / self.elapsed_s, "lost": float(sent - answered)}
+        return measured | {"cpu_percent_sender": self.values()["cpu_percent"]}
+
+    def latency(self, samples_ns: list[int]) -> dict[str, float]:
+        """Return the results of a run of sequential operations that has just ended."""
+        return latency_values(samples_ns) | {"cpu_percent_sender": self.values()["cpu_percent"]}
+
+
+def only(report: Mapping[str, float], *metrics: str) -> dict[str, float]:
+    return {metric: report[metric] for metric in metrics}
 
 
 def time_calls(call: Callable[[], object], count: int) -> list[int]:
@@ -82,6 +95,17 @@ def cpu_s(pid: int) -> float:
     """Return the CPU time of all threads of a process."""
     # This is the clock id that clock_getcpuclockid(3) returns on Linux. Python does not offer that function.
     return time.clock_gettime(~pid << 3 | 2)
+
+
+def find_processes(is_wanted: Callable[[Path], bool]) -> list[int]:
+    """Return the ids of the processes whose directory in /proc passes the test."""
+    found = []
+    for path in Path("/proc").glob("[0-9]*"):
+        # The process may have exited since it was listed, or belong to another user.
+        with suppress(OSError):
+            if is_wanted(path):
+                found.append(int(path.name))
+    return found
 
 
 def memory_kib(pid: int, name: str) -> int:

@@ -19,7 +19,7 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -28,7 +28,7 @@ from msgspec.structs import replace
 
 import zmesh
 from harness.fleet import Robot
-from harness.launcher import Channel, Group, Job, Process, forking
+from harness.launcher import Channel, Group, Job, forking
 from harness.usage import memory_kib
 from zmesh.base.records import NodeRecord
 from zmesh.node.real_environment import OpenZmqEnvironment, take_identity
@@ -200,11 +200,8 @@ class WholeMesh(Group):
     """
 
     def __init__(self, nodes: int) -> None:
-        super().__init__(ends_by_kill=True)
+        super().__init__(ends_by_kill=True, call_timeout_s=TIMEOUT_S)
         self.nodes = nodes
-
-    def ask(self, command: Callable[..., object], *arguments: object, among: Sequence[Process] = ()) -> list[Any]:
-        return self.call(command, *arguments, among=among, timeout_s=TIMEOUT_S)
 
     def cpu_ms(self) -> dict[str, float]:
         """Return the CPU time so far of the event loops, of libzmq's threads, and of all threads."""
@@ -235,7 +232,7 @@ def enrolled(nodes: int, per_process: int, settings: Mapping[str, Any]) -> Itera
     parts = [(0,), *(between[at : at + per_process] for at in range(0, len(between), per_process)), (nodes - 1,)]
     with forking(role=partial(_host, parts, settings)), WholeMesh(nodes) as mesh:
         founder, *others = (mesh.launch(Job("host", number=number)) for number in range(len(parts)))
-        (invitation,) = mesh.ask(Host.found, nodes, among=[founder])
+        (invitation,) = mesh.call(Host.found, nodes, among=[founder])
         for at in range(0, len(others), ENROLLED_AT_ONCE):
-            mesh.ask(Host.enrol, *invitation, among=others[at : at + ENROLLED_AT_ONCE])
+            mesh.call(Host.enrol, *invitation, among=others[at : at + ENROLLED_AT_ONCE])
         yield mesh

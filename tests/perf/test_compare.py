@@ -12,9 +12,10 @@ import pytest
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
-from harness import compare_rivals, compare_run
+import compare
+from compare import Records
+from harness import compare_rivals
 from harness.compare_page import BEGIN, CASES, END, SYSTEMS, draw, page, put_into, standings
-from harness.compare_run import Records
 from harness.launcher import Job
 from harness.servers import LIBRARIES
 
@@ -121,8 +122,8 @@ def test_only_delivered_messages_are_counted(monkeypatch: pytest.MonkeyPatch, re
 
 def test_cases_stay_until_the_versions_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     versions = {"nats-py": "2"}
-    monkeypatch.setattr(compare_run, "installed_versions", lambda _packages: versions)
-    monkeypatch.setattr(compare_run, "_busy_percent", lambda: 0)
+    monkeypatch.setattr(compare, "installed_versions", lambda _packages: versions)
+    monkeypatch.setattr(compare, "_busy_percent", lambda: 0)
     for case in ("one-way/64", "one-way/1024"):
         records = Records(tmp_path / "record.json")
         records.describe(["nats-py"])

@@ -53,7 +53,7 @@ def report(capsys: pytest.CaptureFixture[str]) -> Report:
         parser = benchmark_parser("")
         summary.add_options(parser)
         two_machines.add_options(parser)
-        workload = summary.Workload("case/64", "64 B", table, contenders)
+        workload = summary.Workload("case/64", 64, table, contenders)
         assert summary.Summary((), parser.parse_args(arguments)).run([workload]) == 0
         out, err = capsys.readouterr()
         assert {"--details", "both"} & set(arguments) or max(map(len, out.splitlines())) <= 100

@@ -18,8 +18,8 @@ from harness.launcher import UNIX, Job
 SCALE = 0.02
 LOOPS = ["asyncio"]
 CASES = {
-    "one-way": throughput.one_way_contenders(throughput.ONE_WAY[2], SCALE, LOOPS),
-    "fan-out": throughput.fan_out_contenders(throughput.FAN_OUT, 1, SCALE, LOOPS),
+    "one-way": throughput.contenders(throughput.ONE_WAY[2], SCALE, LOOPS),
+    "fan-out": throughput.contenders(throughput.FAN_OUT, SCALE, LOOPS, 1),
     "one request": latency.one_at_a_time(SCALE, LOOPS),
     "many requests": latency.many_in_flight(SCALE, LOOPS),
 }

@@ -15,11 +15,11 @@ import zmesh
 
 sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
+import compare
 import durable
 import latency
 import state
 import throughput
-from harness import compare_run
 from harness.compare_page import CASES
 from harness.launcher import CURVE, TLS, TRANSPORTS, UNIX, Job, SideFailed
 from harness.mesh import WrongTransport, _tcp_sockets, config_of, timed
@@ -35,14 +35,14 @@ PAYLOAD = bytes(20_000)
 
 CONTENDERS = {
     **{
-        f"compare {case.name}": compare_run.contenders(case, list(compare_run.PACKAGES), 1, LOOPS[0], "identity")
+        f"compare {case.name}": compare.contenders(case, list(compare.PACKAGES), 1, LOOPS[0], "identity")
         for case in CASES
     },
     "latency, one": latency.one_at_a_time(1, LOOPS),
     "latency, many": latency.many_in_flight(1, LOOPS),
-    "throughput": throughput.one_way_contenders(throughput.ONE_WAY[0], 1, LOOPS),
-    "fan-out": throughput.fan_out_contenders(throughput.FAN_OUT, 2, 1, LOOPS),
-    "ways": compare_run.transport_contenders("one-way/64", 1, LOOPS[0]),
+    "throughput": throughput.contenders(throughput.ONE_WAY[0], 1, LOOPS),
+    "fan-out": throughput.contenders(throughput.FAN_OUT, 1, LOOPS, 2),
+    "ways": compare.transport_contenders("one-way/64", 1, LOOPS[0]),
     "durable": durable.many(1, LOOPS, TRANSPORTS, ["redis", "nats", "etcd"], "delivered"),
     "state": state.strong(
         state.WRITES, Namespace(scale=1, clients=None, against=None, rival=["etcd", "pysyncobj"]), LOOPS
@@ -75,7 +75,7 @@ def test_zmesh_is_configured_with_the_transport_in_its_label(name):
 def test_zmesh_is_compared_on_all_transports_but_broadcasts_never_use_tls():
     for case in CASES:
         ours = {each.transport for each in CONTENDERS[f"compare {case.name}"] if each.system == "zmesh"}
-        assert ours == ({UNIX, CURVE} if case.kind == "fan-out" else {UNIX, TLS, CURVE})
+        assert ours == ({UNIX, CURVE} if case.job.subscribers else {UNIX, TLS, CURVE})
 
 
 # -- the transport of a run --------------------------------------------------------------------------------------------
@@ -132,7 +132,7 @@ def test_fan_out_that_is_labelled_tls_fails(monkeypatch, capfd):
     monkeypatch.setenv("ZMESH_PRESET", "patient")
     publisher = Job("mesh.publish", 2000, 64, 1, subscribers=1, transport=TLS, loop=LOOPS[0])
     with pytest.raises(SideFailed):
-        throughput.measure_fan_out(publisher, replace(publisher, role="mesh.subscribe"))
+        throughput.measure_one_way(replace(publisher, role="mesh.receive"), publisher)
     assert "% over curve" in capfd.readouterr().err
 
 
