@@ -247,11 +247,12 @@ class Results:
     def print_case(self, case: str) -> None:
         """Print a case's table, followed by its ratios and goals."""
         print(f"\n{case}: median [minimum - maximum] of {min(map(len, self._runs[case].values()))} runs")
-        lines = [["system", "variant", *next(iter(self._runs[case].values()))[0]]]
-        for contender in self._runs[case]:
-            rows = [row for row in self.figure_rows(case) if row.variant == contender.variant]
-            lines.append([contender.system, contender.variant, *(_cell(row) for row in rows)])
-        print_columns(lines)
+        cells = {(row.system, row.variant, row.metric): _cell(row) for row in self.figure_rows(case)}
+        metrics = dict.fromkeys(metric for _, _, metric in cells)
+        lines = [["system", "variant", *metrics]]
+        for names in ((contender.system, contender.variant) for contender in self._runs[case]):
+            lines.append([*names, *(cells.get((*names, metric), "") for metric in metrics)])
+        _print_columns(lines)
         for row in self.rows(case):
             judged = next(filter(None, (goal.judge(row) for goal in self._goals)), "")
             # List only goals and ratios, because the table already shows the other results.
@@ -389,7 +390,7 @@ def verdict(value: float, at_most: float) -> str:
     return f"goal <= {at_most:g}: {'met' if value <= at_most else 'MISSED'}"
 
 
-def print_columns(lines: Sequence[Sequence[str]]) -> None:
+def _print_columns(lines: Sequence[Sequence[str]]) -> None:
     """Print a table whose first two columns are names, and whose others are numbers."""
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     for line in lines:

@@ -15,7 +15,7 @@ sys.path.insert(0, str(Path(__file__).parents[2] / "perf"))
 
 from harness import summary, two_machines
 from harness.launcher import CURVE, TCP, TLS, UNIX
-from harness.runner import Contender, benchmark_parser
+from harness.runner import Contender, Results, benchmark_parser
 from latency import ROUND_TRIP_TABLE
 from throughput import ONE_WAY_TABLE
 
@@ -98,3 +98,14 @@ def test_bars_are_proportional_to_the_results(report: Report, tmp_path: Path) ->
         report(ONE_WAY_TABLE, "--chart", "chart.svg")
     image = ElementTree.parse(tmp_path / "chart.svg")
     assert [bar.get("width") for bar in image.findall("{*}rect[@x]")] == ["440", "440", "220", "0", "0", "0"]
+
+
+def test_table_leaves_a_cell_empty_if_a_system_lacks_its_metric(capsys: pytest.CaptureFixture[str]) -> None:
+    etcd = Contender("etcd", "tcp", lambda: {"took_s": 2.0})
+    ours = Contender("zmesh", "unix", lambda: {"times_the_other": 0.0, "took_s": 1.0})
+    Results((), benchmark_parser("").parse_args([])).measure("writes", [etcd, ours])
+    assert [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()[2:]] == [
+        "system variant took_s times_the_other",
+        "etcd tcp 2.00 [2.00 - 2.00]",
+        "zmesh unix 1.00 [1.00 - 1.00] 0",
+    ]
