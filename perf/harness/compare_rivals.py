@@ -54,8 +54,9 @@ class Adapter(ABC):
     async def open(self) -> None:
         """Listen or connect."""
 
-    def close(self) -> None:  # noqa: B027 - few libraries have anything to release
-        """Release whatever would outlive the process."""
+    def close(self) -> None:
+        """End the process at once, because the threads of most libraries would keep it from exiting."""
+        os._exit(0)
 
     @abstractmethod
     async def send(self, payload: bytes, count: int) -> None:
@@ -431,6 +432,7 @@ class Zenoh(Adapter):
         self._session = self._zenoh.open(self._zenoh.Config.from_json5(json.dumps(config)))
 
     def close(self) -> None:
+        """Let the process exit normally, because Zenoh removes its shared memory only then."""
         self._session.close()
 
     @functools.cached_property
@@ -499,8 +501,6 @@ def side(main: Side) -> Role:
         await main(adapter, channel, job)
         await channel.until_ended()
         adapter.close()
-        # The libraries' threads would keep the process from exiting.
-        os._exit(0)
 
     return opened
 
