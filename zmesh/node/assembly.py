@@ -716,6 +716,7 @@ class Node:
     def bump_incarnation(self, above: int) -> None:
         """Increase this node's incarnation number past ``above``, which peers remember from an earlier run."""
         if self.own_record.bump_incarnation(above):
+            self.agent_manager.groups.publisher.renumbered()
             self.coordination.renumbered()
 
     def _on_duplicate_agent_id(self, agent_id: int, other: str) -> None:

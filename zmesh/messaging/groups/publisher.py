@@ -1154,6 +1154,16 @@ class Publisher:
             self.history.drop_frames()
         self.invitations.invite_all_matching()
 
+    def renumbered(self) -> None:
+        """Drop the frames of this node's former incarnation number, because subscribers would reject them as stale.
+
+        Encoding them again could deliver them twice to a node that accepted that number. So they count as missed.
+        """
+        self.history.drop_frames()
+        for topic in self._topics.values():
+            topic.machine.drop_frames()
+            topic.update_room()
+
     def _end_forbidden(self) -> list[tuple[str, str]]:
         """End the forbidden subscriptions, and return them as (node, group or pattern)."""
         ended: list[tuple[str, str]] = []

@@ -286,6 +286,11 @@ class TopicPublisher:
         subscriber.lagging = False
         return min(first, oldest), oldest
 
+    def drop_frames(self) -> None:
+        """Drop the held frames. A subscriber that asks for them is told that they are gone."""
+        self._held.clear()
+        self.held_bytes = 0
+
     def remove(self, node_id: str) -> None:
         if self.subscribers.pop(node_id, None) is not None:
             self.release()
