@@ -22,6 +22,7 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator.keyed.runner import KeyedRunner
 from zmesh.coordinator.keyed.table import SLOTS, HostEntry, RegisteredHost, SlotTable, plan
 from zmesh.coordinator.leases import AdaptiveLease, LeaseValidityTable
+from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.coordinator.singletons import LEASE_CHECK_S, RETRY_S, OfferRetry
 from zmesh.errors import LeaseGone, NetworkError
 from zmesh.state.api.locks import Lock
@@ -295,12 +296,15 @@ class KeyedHost:
         self._revoking.discard(host.lease)
 
     async def _revoke(self, host: RegisteredHost, term: Lock) -> None:
-        """Revoke a lease once this node's own is renewed, which shows that it is not the one that is cut off."""
         try:
-            while not term.is_held:  # noqa: ASYNC110  # no event marks a renewal
-                await asyncio.sleep(LEASE_CHECK_S / 5)
-            with suppress(NetworkError):  # otherwise the lease expires
-                if self._has_ended(host.entry.process):
-                    await self._store.revoke(host.lease, ANSWER_S)
+            with suppress(NetworkError):  # after a refusal the lease expires
+                await retry_until_available(self._revoke_if_ended, host, term, backoff=STEADY_BACKOFF)
         finally:
             self._revoking.discard(host.lease)
+
+    async def _revoke_if_ended(self, host: RegisteredHost, term: Lock) -> None:
+        """Revoke a lease once this node's own is renewed, which shows that it is not the one that is cut off."""
+        while not term.is_held:  # noqa: ASYNC110  # no event marks a renewal
+            await asyncio.sleep(LEASE_CHECK_S / 5)
+        if self._has_ended(host.entry.process):
+            await self._store.revoke(host.lease, ANSWER_S)
