@@ -121,3 +121,19 @@ async def test_nothing_waits_for_an_answer_that_the_peer_has_forgotten(mesh):
     await mesh.until(lambda: all(each.done() for each in (request, *handled)), BACK_S + AWAY_S)
     assert isinstance(request.exception(), zmesh.PeerLost)
     assert [each.exception() for each in handled] == [None, None]
+
+
+@directed
+async def test_both_nodes_tell_their_services_when_one_has_reset_the_session(mesh):
+    a, b = await mesh.node("a"), await mesh.node("b")
+    await a.agent(WIRE, handler=lambda message: b"")
+    agent = await b.agent()
+    await b.call(b.network.registry.wait_for_agent, WIRE)
+    await b.call(agent.request, WIRE)
+    renewed = []
+    for node in (a, b):
+        node_of(node.network).plane.links.on_renewed.append(renewed.append)
+    links = node_of(a.network).plane.links
+    await a.call(links.close, "b", "the test has closed the link")
+    await a.call(links.renew, "b")
+    await mesh.until(lambda: renewed == ["b", "a"], 2)

@@ -64,7 +64,9 @@ def test_a_machine_that_asks_twice_uses_its_invitation_once(mesh: Mesh, founder:
     addresses = [f"tcp://127.0.0.1:{founder.port}"]
     invitation = parse_join_string(mesh.authority.create_invitation(now_ms(), HOUR_MS, addresses, machines=3))
     keys = {name: NodeKeys.generate() for name in "xyz"}
-    assert [enrol(invitation, name, keys[name], PATIENCE_S).name for name in "xyxz"] == list("xyxz")
+    enrolled = [enrol(invitation, name, keys[name], PATIENCE_S) for name in "xyxz"]
+    assert [each.name for each in enrolled] == list("xyxz")
+    assert enrolled[0].certificate == enrolled[2].certificate
 
 
 def test_an_enrolled_machine_can_join_at_once(mesh: Mesh, founder: Node, tmp_path: Path) -> None:

@@ -151,9 +151,11 @@ async def test_publisher_in_a_minority_keeps_events_for_groups_that_it_cannot_kn
     assert not holds_events(c)
 
 
+@pytest.mark.parametrize("first_run_s", [1.0, 0.0], ids=["has counted the machines", "has not counted them"])
 @directed
-async def test_publisher_that_starts_alone_keeps_events_for_a_group_that_began_without_it(mesh):
-    a, b = await nodes(mesh, "ab")
+async def test_publisher_that_starts_alone_keeps_events_for_a_group_that_began_without_it(mesh, first_run_s):
+    a, b = await mesh.node("a"), await mesh.node("b")
+    await asyncio.sleep(first_run_s)
     await b.leave()
     await serve(a, got := [])
     await a.leave()
@@ -374,10 +376,9 @@ async def test_later_events_do_not_overtake_the_backlog(mesh):
     await b.call((await serve(b, got := [])).close)
     await asyncio.sleep(1)
     await publish(a, *range(100))
-    await serve(a, got)
-    await publish(a, *range(100, 120))
-    await mesh.until(lambda: len(got) == 120, 20)
-    assert got == list(range(120))
+    await asyncio.gather(serve(a, got), publish(a, *range(100, 200)))
+    await mesh.until(lambda: len(got) == 200, 20)
+    assert got == list(range(200))
 
 
 # -- changed patterns --------------------------------------------------------------------------------------------------

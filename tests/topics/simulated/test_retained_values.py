@@ -341,7 +341,7 @@ async def test_permission_for_a_topic_is_enough_and_is_checked_by_the_server(mes
     assert (
         await channel.request("a", lambda ticket: ReadValues(ticket, "secret", {shard_of_topic("secret"): 0})) is None
     )
-    forged = RetainedValue("secret", "", b"\x01", zmesh.Encoding.PACKED, "c", 1, 1, 1, 1 << 50, 1 << 50, 0)
+    forged = RetainedValue("secret", "", b"\x01", zmesh.Encoding.PACKED, "c", 1, 1, 1, 1 << 50, 1 << 59, 0)
     await channel.request("a", lambda ticket: WriteValues(ticket, [forged]))
     assert await retained(a, "secret") == ["code"]
 
