@@ -31,7 +31,7 @@ class Event(Struct):
     group: str
     at: float
     sent_at: float = inf  # later than ``at`` if the first publication has waited for other nodes
-    is_excused: bool = False  # its publisher has ended during a fault
+    is_excused: bool = False  # its publisher has ended during a fault, or has yet to meet the residents
 
 
 class Subscription(Struct):
@@ -113,7 +113,10 @@ class SubscriptionsSubject(Subject):
         agent = await network.register_agent()
         while not self._is_calm:
             await asyncio.sleep(rng.choice((0.05, 0.5, 3.0)))
-            await agent.broadcast(self._new_event(place.name, EVERYONE))
+            payload = self._new_event(place.name, EVERYONE)
+            known = {node.node_id for node in network.registry.nodes()}
+            self.events[int(payload)].is_excused = not known.issuperset(self._residents)
+            await agent.broadcast(payload)
 
     async def _publish(self, place: Place, network: AgentNetwork, until: float) -> None:
         rng = place.random(f"publishing {self.world.now}")
