@@ -53,7 +53,7 @@ def own_replica() -> RaftReplica | None:
 async def until(find: Callable[[], T | None]) -> T:
     """Poll until ``find()`` returns a true value, and return that."""
     async with asyncio.timeout(START_S):
-        while not (found := find()):  # noqa: ASYNC110
+        while not (found := find()):  # noqa: ASYNC110  # no event to await
             await asyncio.sleep(POLL_S)
     return found
 
