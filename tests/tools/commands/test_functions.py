@@ -108,10 +108,13 @@ def test_functions_are_served_beside_the_running_node_and_called_without_its_com
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("forgetting_imports")
-def test_function_with_the_name_of_the_nodes_own_agent_gets_all_calls(tmp_path):
+def test_function_with_the_name_of_the_nodes_own_agent_gets_all_calls(tmp_path, caplog):
     (tmp_path / "users_echo.py").write_text("import zmesh\n@zmesh.function\ndef echo(times: int): return 2 * times")
-    with node_here(tmp_path), node_here(tmp_path, "--agent", "users_echo"):
+    with node_here(tmp_path) as first, node_here(tmp_path, "--agent", "users_echo"):
+        # Until the function's record has spread, a caller may know only the built-in agents.
+        first.expect(lambda event: event["event"] == "agent_added" and len(event["node"]["agents"]) == 2)
         assert [run_here("zmesh", "call", "echo", "times=2", home=tmp_path).stdout for _ in range(3)] == [b"4\n"] * 3
+    assert "is not a function" not in caplog.text
 
 
 # -- what a module offers ----------------------------------------------------------------------------------------------
