@@ -17,6 +17,7 @@ import zmesh
 ROUNDS: Final = 3
 ROUND_S: Final = 1.0
 POLL_S: Final = 0.5
+LOCK_TIMEOUTS: Final = 10  # The last robot waits for the turns of all others, so it gets this many timeouts.
 QUORUM: Final = zmesh.ConsistencyLevel.QUORUM
 
 
@@ -31,8 +32,14 @@ class Robot:
         self._is_hub = number == 0
         self._events: zmesh.Subscription[int] | None = None
 
+    async def subscribe_at_start(self) -> None:
+        """Subscribe and publish at once, because each changes the node's record. The hub also starts the Raft store."""
+        hello = self._network.topic(f"started.{self._number}", int).publish(1)
+        await asyncio.gather(self.subscribe_to_telemetry(), self.subscribe_to_commands(), hello)
+        await self.create_key()
+
     async def subscribe_to_telemetry(self) -> int:
-        if self._is_hub:
+        if self._is_hub and self._events is None:
             self._events = await self._network.topic("telemetry.*", int).subscribe()
         return 0
 
@@ -45,7 +52,7 @@ class Robot:
         return 0
 
     async def subscribe_to_commands(self) -> int:
-        if not self._is_hub:
+        if not self._is_hub and self._events is None:
             self._events = await self._network.topic(f"commands.{self._number}", int).subscribe()
         return 0
 
@@ -95,7 +102,7 @@ class Robot:
     async def take_lock(self) -> int:
         """Each robot increments a key without a condition, so two holders at once would lose an increment."""
         visits = self._strong("visits")
-        async with self._network.coordinator.lock("door", timeout_s=self._timeout_s):
+        async with self._network.coordinator.lock("door", timeout_s=LOCK_TIMEOUTS * self._timeout_s):
             before = await visits.get()
             await visits.put((before or 0) + 1)
         return 0
@@ -138,8 +145,8 @@ Step = Callable[[Robot], Awaitable[int]]
 PHASES: Final[dict[str, tuple[Step, ...]]] = {
     "telemetry": (Robot.subscribe_to_telemetry, Robot.send_telemetry),
     "commands": (Robot.subscribe_to_commands, Robot.send_commands),
-    "counter": (Robot.add_to_counter, Robot.read_counter),
     "watch": (Robot.create_key, Robot.watch_key),
     "lock": (Robot.take_lock, Robot.count_visits),
+    "counter": (Robot.add_to_counter, Robot.read_counter),
     "quorum": (Robot.write_plan, Robot.read_plan),
 }

@@ -367,6 +367,10 @@ class Process:
         self.tell(command)
         return self.ask(timeout_s)
 
+    def fileno(self) -> int:
+        """Return the descriptor that becomes readable with the next report."""
+        return self._output.fileno()
+
     @property
     def is_running(self) -> bool:
         return self._child.poll() is None

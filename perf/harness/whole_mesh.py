@@ -1,7 +1,4 @@
-"""Runs the mesh for the ``whole_nodes.py`` benchmark. Each node is an ``AgentNetwork`` with its own keys and one agent.
-
-The benchmark imports zmesh and then forks child processes. Each child runs its nodes on one event loop, and executes
-commands from the parent. A command is a method of the child's ``Host`` object.
+"""Controls the processes of ``whole_nodes.py``: forks them, measures their phases, and limits their time and memory.
 
 Nodes on different machines do not dial each other's loopback addresses. So the benchmark runs in a network namespace
 of its own, where all nodes listen on one private address.
@@ -9,39 +6,43 @@ of its own, where all nodes listen on one private address.
 
 from __future__ import annotations
 
-import asyncio
+import argparse
 import contextlib
-import gc
 import json
 import os
+import pkgutil
+import re
+import select
 import shutil
 import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 import zmesh
-from harness.fleet import Robot
-from harness.launcher import Channel, Group, Job, forking
-from harness.usage import memory_kib
+from harness.fair_clock import real_s, sleep_real
+from harness.launcher import Group, Job, Process, SideFailed, forking
+from harness.usage import cpu_s, memory_kib
+from harness.whole_host import Gauges, Host, Setup, run_host
 from zmesh.base.records import NodeRecord
-from zmesh.node.real_environment import OpenZmqEnvironment, take_identity
-from zmesh.state.lazy_start import load_state
+from zmesh.node.real_environment import OpenZmqEnvironment
 
-TIMEOUT_S: Final = 600.0  # timeout of one command
-# This many processes request certificates for their nodes at the same time.
-ENROLLED_AT_ONCE: Final = 4
-HEARD: Final = b"to all"
-GONE: Final = zmesh.NodeStatus.DISCONNECTED
+POLL_S: Final = 0.02
+PROGRESS_S: Final = 10.0
 ADDRESS: Final = "10.77.0.1"
 # This variable is set inside the benchmark's network namespace.
 ISOLATED: Final = "ZMESH_PERF_ISOLATED"
+# The script imports these modules before it forks, so that all processes share their memory.
+SHARED_MODULES: Final = (
+    r"zmesh\.(base|security|serialization|transport|registry|messaging|state|topics|node|coordinator)\."
+    r"(?!.*(windows|mdns|etcd|consul|pairing_code))"
+)
 
 
 def separate_machines() -> str | None:
@@ -52,7 +53,8 @@ def separate_machines() -> str | None:
     if ISOLATED not in os.environ:
         ip = shutil.which("ip", path=f"{os.environ['PATH']}:/usr/sbin:/sbin")
         setup = f'{ip} link set lo up && {ip} address add {ADDRESS}/32 dev lo && exec "$@"'
-        unshare = ["unshare", "--map-root-user", "--net", "sh", "-c", setup, "sh"]
+        # In a user namespace, root could not raise the script's priority.
+        unshare = ["unshare", *(["--map-root-user"] if os.geteuid() else []), "--net", "sh", "-c", setup, "sh"]
         if not ip or not shutil.which("unshare") or subprocess.run([*unshare, "true"], timeout=30).returncode:
             return None
         os.execvpe("unshare", [*unshare, sys.executable, *sys.argv], os.environ | {ISOLATED: "1"})
@@ -66,142 +68,134 @@ def separate_machines() -> str | None:
     return ADDRESS
 
 
-def connections_opened() -> int:
-    """Return how many TCP connections have been opened in this network namespace."""
+def _tcp_counter(name: str) -> int:
     lines = Path("/proc/net/snmp").read_text().splitlines()
     names, values = (line.split() for line in lines if line.startswith("Tcp:"))
-    return int(values[names.index("ActiveOpens")])
+    return int(values[names.index(name)])
 
 
-class Host:
-    """The nodes that run in one process, keyed by node number. Node ``n`` runs one agent, whose id is ``n + 1``."""
-
-    def __init__(self, numbers: Sequence[int], home: Path, settings: Mapping[str, Any]) -> None:
-        self.configs = {
-            number: zmesh.NetworkConfig(home=home / str(number), node_id=f"node-{number}", mdns=False, **settings)
-            for number in numbers
-        }
-        self.networks: dict[int, zmesh.AgentNetwork] = {}
-        self.agents: dict[int, zmesh.Agent] = {}
-        self.robots: dict[int, Robot] = {}
-        self.heard = {number: asyncio.Event() for number in numbers}
-
-    async def start(self, number: int) -> None:
-        def answer(message: zmesh.AgentMessage) -> bytes:
-            if message.payload == HEARD:
-                self.heard[number].set()
-            return message.payload
-
-        network = self.networks[number] = zmesh.AgentNetwork(self.configs[number])
-        await network.join_network()
-        self.agents[number] = await network.register_agent(number + 1, ["echo"], answer)
-
-    async def found(self, nodes: int) -> tuple[str, str]:
-        """Start node 0. Return its address, and a join string for the other nodes."""
-        await self.start(0)
-        return self.networks[0].info().addresses[0], self.networks[0].invite(machines=nodes)
-
-    async def enrol(self, address: str, join: str) -> None:
-        """Obtain each node's keys and certificate, without starting the node."""
-        for number, config in self.configs.items():
-            take_identity(config.with_changes(join=join)).release()
-            self.configs[number] = config.with_changes(bootstrap=(address,))
-
-    async def converge(self, nodes: int) -> float:
-        """Start this process's nodes, and wait until each has discovered the whole mesh. Return the finishing time."""
-
-        async def one(number: int) -> None:
-            if number not in self.networks:
-                await self.start(number)
-            registry = self.networks[number].registry
-            for agent_id in range(1, nodes + 1):
-                await registry.wait_for_agent(agent_id, TIMEOUT_S)
-            await registry.wait_for_nodes(nodes, TIMEOUT_S)
-
-        await asyncio.gather(*map(one, self.configs))
-        return time.monotonic()
-
-    async def run_step(self, step: str, nodes: int) -> int:
-        """Run the named method of this process's robots. Return how much they have lost. An error counts as a loss."""
-
-        async def one(robot: Robot) -> int:
-            try:
-                lost: int = await getattr(robot, step)()
-            except zmesh.NetworkError as error:
-                print(f"  {step} has failed: {error}", flush=True)
-                return 1
-            return lost
-
-        for number, network in self.networks.items():
-            if number not in self.robots:
-                self.robots[number] = Robot(network, number, nodes, TIMEOUT_S / 2)
-        return sum(await asyncio.gather(*map(one, self.robots.values())))
-
-    async def request_each_node(self, nodes: int) -> float:
-        """Make each agent send a request to a different node, so that every node answers exactly one."""
-
-        async def one(number: int) -> None:
-            question = b"from %d" % number
-            answer = await self.agents[number].request((number + nodes // 2) % nodes + 1, question, timeout_s=TIMEOUT_S)
-            if answer.payload != question:
-                raise ValueError(f"node {number} got the answer {answer.payload!r}")
-
-        await asyncio.gather(*map(one, self.agents))
-        return time.monotonic()
-
-    async def receive_broadcast(self) -> float:
-        """Broadcast from node 0. In the other processes, wait until every node has received the broadcast."""
-        if 0 in self.agents:
-            await self.agents[0].broadcast(HEARD)
-        else:
-            await asyncio.gather(*(heard.wait() for heard in self.heard.values()))
-        return time.monotonic()
-
-    async def detect_death(self, agent_id: int) -> float:
-        """Wait until every node in this process has detected the death of the node that hosts ``agent_id``."""
-        for network in self.networks.values():
-            while (agent := network.registry.agent(agent_id)) and agent.status is not GONE:  # noqa: ASYNC110 - a watch would begin with an event for each member
-                await asyncio.sleep(0.1)
-        return time.monotonic()
-
-    async def dead_nodes(self) -> list[str]:
-        """Return the nodes that any node in this process lists as dead."""
-        return list({node.node_id for each in self.networks.values() for node in each.registry.nodes(GONE)})
-
-
-def _host(parts: Sequence[Sequence[int]], settings: Mapping[str, Any], channel: Channel, job: Job) -> None:
-    numbers = parts[job.number]
-    # docs/reference/networking.md recommends these settings for many nodes in one process.
-    if len(numbers) > 1:
-        sys.setswitchinterval(0.2)
-        gc.set_threshold(100_000)
-    zmesh.run(_serve(Host(numbers, Path(job.home), settings), channel))
-
-
-async def _serve(host: Host, channel: Channel) -> None:
-    """Execute the script's calls. No thread reads them, because it would wait a whole switch interval for the GIL."""
-    asked = asyncio.Event()
-    loop = asyncio.get_running_loop()
-    while True:
-        loop.add_reader(sys.stdin.fileno(), asked.set)
-        await asked.wait()
-        loop.remove_reader(sys.stdin.fileno())
-        asked.clear()
-        if not (line := sys.stdin.readline()):
-            os._exit(1)  # The script is gone, and a graceful shutdown of many nodes would take long.
-        name, arguments = json.loads(line)
-        channel.tell(result=await getattr(host, name)(*arguments))
+def _available_mb() -> int:
+    return int(Path("/proc/meminfo").read_text().split("MemAvailable:")[1].split()[0]) // 1024
 
 
 class WholeMesh(Group):
-    """The processes of a mesh.
+    """The processes of a mesh. While it waits for them, it prints their progress, and checks the limits of the run."""
 
-    Node 0 has its own process. So does the last node, so that it can be killed without killing other nodes.
-    """
+    def __init__(self, setup: Setup, options: argparse.Namespace) -> None:
+        super().__init__(ends_by_kill=True)
+        self.setup = setup
+        self.gauges = Gauges(setup.nodes + 1)
+        self.started: list[Process] = []
+        self.lost = 0
+        self.expected_deaths = 0
+        self.peak_mb = 0.0
+        self._is_fair = options.clock == "fair"
+        self._ends_at = real_s() + options.limit_s
+        self._memory_mb = options.memory_mb or _available_mb() * 3 // 4
+        self._reserve_mb = _available_mb() - self._memory_mb
+        self._opened_before = _tcp_counter("ActiveOpens")
+        self._used_s: dict[int, float] = defaultdict(float)
+        self._begin("enrolment")
 
-    def __init__(self, nodes: int) -> None:
-        super().__init__(ends_by_kill=True, call_timeout_s=TIMEOUT_S)
-        self.nodes = nodes
+    def enrol(self, kept: Path | None) -> None:
+        """Give each node a home directory with its keys. ``kept`` has them for later runs, which use copies."""
+        homes = kept or self.home
+        count = homes / "enrolled"
+        if not count.exists() or int(count.read_text()) < self.setup.nodes:
+            enroller = self.launch(Job("host"))
+            self.run(Host.enrol, str(homes), among=[enroller])
+            self.remove(enroller)
+            count.write_text(str(self.setup.nodes))
+        for number in range(self.setup.nodes + 1) if kept else ():
+            shutil.copytree(homes / str(number), self.home / str(number))
+        self._opened_before = _tcp_counter("ActiveOpens")
+
+    def start_nodes(self, processes: Sequence[Process]) -> None:
+        self.started += processes
+        self.run(Host.start, among=processes)
+
+    def run(self, command: Callable[..., object], *arguments: object, among: Sequence[Process] = ()) -> None:
+        """Execute a command of ``Host`` in all processes whose nodes have started, or in those of ``among``."""
+        waiting = {process.fileno(): process for process in among or self.started}
+        readable = select.poll()
+        for process in waiting.values():
+            process.tell(json.dumps([command.__name__, arguments]))
+            readable.register(process, select.POLLIN)
+        while waiting:
+            self._supervise(" ".join([command.__name__, *map(str, arguments)]), list(waiting.values()))
+            for descriptor, _ in readable.poll(0):
+                readable.unregister(descriptor)
+                report = waiting.pop(descriptor).ask()
+                self.lost += report["lost"]
+                self._ended = max(self._ended, (report["real_at"], report["at"]))
+
+    def rest(self, seconds: float) -> None:
+        until = time.monotonic() + seconds
+        while time.monotonic() < until:
+            self._supervise("rest", ())
+        self._ended = (real_s(), time.monotonic())
+
+    def measure(self, phase: str, metric: str, action: Callable[[WholeMesh], None]) -> dict[str, float]:
+        """Run a phase, print its results, and return the time until its slowest process had finished."""
+        lost_before = self.lost
+        self._begin(phase)
+        action(self)
+        took_s, fair_s = (ended - began for began, ended in zip(self._began, self._ended, strict=True))
+        hub, robot, _ = self.descriptors()
+        outcome = f"{self.lost - lost_before} lost; {self._state()}; descriptors: hub {hub}, last robot {robot}"
+        print(f"  {phase}: {self._duration(took_s, fair_s)}, {outcome}", flush=True)
+        return {f"{metric}_s": took_s} | ({f"{metric}_fair_s": fair_s} if self._is_fair else {})
+
+    def _begin(self, phase: str) -> None:
+        self._phase = phase
+        self._began = self._ended = (real_s(), time.monotonic())
+        self._shown_at = real_s()
+        self._phase_peak_mb = 0.0
+
+    def _duration(self, took_s: float, fair_s: float) -> str:
+        return f"{took_s:.1f} real s" + (f", {fair_s:.1f} fair s" if self._is_fair else "")
+
+    def _supervise(self, command: str, waiting: Sequence[Process]) -> None:
+        """Wait a moment, and print the progress if that is due. Raises ``SideFailed`` if a limit is reached."""
+        sleep_real(POLL_S)
+        failure = ""
+        if _available_mb() < self._reserve_mb or self.peak_mb > self._memory_mb:
+            failure = f"more than {self._memory_mb} MB were needed: raise --memory-mb if the machine has more"
+        elif real_s() > self._ends_at:
+            failure = "the time is up: raise --limit-s"
+        if failure:
+            raise SideFailed(f"{self._phase} is unfinished ({command}, in {len(waiting)} processes), because {failure}")
+        if real_s() > self._shown_at + PROGRESS_S:
+            used_s = {process.pid: cpu_s(process.pid) for process in self.processes}
+            busiest = max(used_s, key=lambda pid: used_s[pid] - self._used_s[pid])
+            duration = self._duration(real_s() - self._began[0], time.monotonic() - self._began[1])
+            print(
+                f"    {self._phase} after {duration}: {command} waits for {len(waiting)} processes "
+                f"{[process.pid for process in waiting[:3]]}; the busiest is {busiest}, with "
+                f"{used_s[busiest] - self._used_s[busiest]:.1f} s of CPU time; {self._state()}",
+                flush=True,
+            )
+            self._used_s.update(used_s)
+            self._shown_at = real_s()
+
+    def _state(self) -> str:
+        """Describe the mesh, and take a sample of its memory, which is too slow to do more often."""
+        self._phase_peak_mb = max(self._phase_peak_mb, self.pss_mb())
+        self.peak_mb = max(self.peak_mb, self._phase_peak_mb)
+        nodes = self.setup.nodes
+        return (
+            f"per node: {sum(self.gauges.listed[:nodes]) / nodes:.0f} members, {self.connections_per_node():.1f} "
+            f"connections opened, {_tcp_counter('CurrEstab') / 2 / nodes:.1f} open, {self.relays_per_node():g} relays; "
+            f"{sum(self.gauges.removed)} declared dead; peak PSS {self._phase_peak_mb:.0f} MB"
+        )
+
+    def connections_per_node(self) -> float:
+        """Return how many TCP connections a node has opened so far, on average."""
+        return (_tcp_counter("ActiveOpens") - self._opened_before) / self.setup.nodes
+
+    def relays_per_node(self) -> float:
+        """Return how many tunnels to relays a node has opened so far, on average."""
+        return sum(self.gauges.relays) / self.setup.nodes
 
     def cpu_ms(self) -> dict[str, float]:
         """Return the CPU time so far of the event loops, of libzmq's threads, and of all threads."""
@@ -216,23 +210,23 @@ class WholeMesh(Group):
 
     def descriptors(self) -> tuple[int, int, int]:
         """Return the number of open file descriptors of the first node, of the last one, and the mean of all others."""
-        first, *shared, last = (len(os.listdir(f"/proc/{process.pid}/fd")) for process in self.processes)
-        return first, last, sum(shared) // max(1, self.nodes - 2)
+        counts = [len(os.listdir(f"/proc/{process.pid}/fd")) for process in self.started]
+        return counts[0], counts[-1], sum(counts[1:-1]) // max(1, self.setup.nodes - 2)
 
     def pss_mb(self) -> float:
         """Return the total memory of all processes. A shared page is divided among the processes that use it (PSS)."""
+        if ended := [process.pid for process in self.processes if not process.is_running]:
+            raise SideFailed(f"{self._phase} is unfinished, because the processes {ended} have ended")
         return sum(memory_kib(process.pid, "Pss") for process in self.processes) / 1024
 
 
 @contextlib.contextmanager
-def enrolled(nodes: int, per_process: int, settings: Mapping[str, Any]) -> Iterator[WholeMesh]:
-    """Yield a mesh in which node 0 is running, and the other nodes have their keys but have not started."""
-    load_state()
-    between = range(1, nodes - 1)
-    parts = [(0,), *(between[at : at + per_process] for at in range(0, len(between), per_process)), (nodes - 1,)]
-    with forking(role=partial(_host, parts, settings)), WholeMesh(nodes) as mesh:
-        founder, *others = (mesh.launch(Job("host", number=number)) for number in range(len(parts)))
-        (invitation,) = mesh.call(Host.found, nodes, among=[founder])
-        for at in range(0, len(others), ENROLLED_AT_ONCE):
-            mesh.call(Host.enrol, *invitation, among=others[at : at + ENROLLED_AT_ONCE])
+def enrolled(setup: Setup, options: argparse.Namespace) -> Iterator[WholeMesh]:
+    """Yield a mesh whose nodes have their keys and their processes, but have not started."""
+    names = [module.name for module in pkgutil.walk_packages(zmesh.__path__, "zmesh.")]
+    modules = [*filter(re.compile(SHARED_MODULES).match, names), "uvloop", "concurrent.futures.thread", "sqlite3"]
+    with WholeMesh(setup, options) as mesh, forking(*modules, role=partial(run_host, setup, mesh.gauges)):
+        mesh.enrol(options.homes)
+        pids = [f"{part[0]}={mesh.launch(Job('host', number=at)).pid}" for at, part in enumerate(setup.parts())]
+        print(f"  {setup.nodes} nodes; the first node and the pid of each process:", *pids, flush=True)
         yield mesh

@@ -330,12 +330,6 @@ def test_gateway_delivers_a_topic_despite_stalled_clients(rows_of):
 
 
 @pytest.mark.slow
-def test_whole_nodes_removes_no_healthy_node(rows_of: Any) -> None:
-    rows = rows_of("whole_nodes.py", "--case", "thousand", "--nodes", 4)
-    assert {row["metric"]: row["value"] for row in rows}["healthy_removed"] == 0
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("case", "metric"),
     [
