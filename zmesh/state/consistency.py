@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from itertools import count
 from typing import Annotated, Final, Protocol
 
@@ -274,14 +274,11 @@ class Quorum(Eventual):
     async def _read_from_majority(self, use: ShardUse, key: str, timeout_s: float) -> list[ReadAnswer]:
         """Merge the copies that most replicas have of a key. Returns their answers. Raises ``MinorityPartition``."""
 
-        async def ask(ticket: int, epoch: int) -> None:
+        async def ask(ticket: int, operation: QuorumOperation) -> None:
             self._store.shard(use)  # makes this node's copy if there is none, since the answers are merged into it
-            replicas = dict.fromkeys(
-                node for group in self._store.shard_map.quorum_groups(use.number) for node in group
-            )
-            for node in replicas:
+            for node in operation.tally.awaited:
                 if node != self._own:
-                    self._store.replicator.send(node, ReadRequest(ticket, epoch, use.number, key))
+                    self._store.replicator.send(node, ReadRequest(ticket, operation.epoch, use.number, key))
 
         return await self._ask(use, timeout_s, ask)
 
@@ -289,35 +286,38 @@ class Quorum(Eventual):
         """Wait until most replicas have this node's copy of a key. They may get it even after ``MinorityPartition``."""
         dots = tuple(removed)
 
-        async def ask(ticket: int, _epoch: int) -> None:
+        async def ask(ticket: int, _operation: QuorumOperation) -> None:
             await self._store.request_acks(ticket, use, key, dots)
 
         await self._ask(use, timeout_s, ask)
 
     async def _ask(
-        self, use: ShardUse, timeout_s: float, ask: Callable[[int, int], Awaitable[None]]
+        self, use: ShardUse, timeout_s: float, ask: Callable[[int, QuorumOperation], Awaitable[None]]
     ) -> list[ReadAnswer]:
-        """Ask the replicas, and repeat it with a new ticket until a majority has answered."""
+        """Ask the replicas, and repeat it with a new ticket until a majority has answered.
+
+        Answers to all tickets of an epoch count, so the work of a slow replica is not wasted.
+        """
         store = self._store
+        operation = None
         attempt_s = ASK_AGAIN.first_s
         if isinstance(timeout_s, DefaultTimeout):
             await store.epochs.create_store(timeout_s)
-        async with self._within(use, timeout_s):
+        async with self._within(use, timeout_s), AsyncExitStack() as tickets:
             while True:
                 await store.open()
                 epoch = await store.epochs.wait_for_first(timeout_s)
-                groups = store.shard_map.quorum_groups(use.number)
-                operation = QuorumOperation(QuorumTally(groups), epoch)
+                if operation is None or operation.epoch != epoch:
+                    await tickets.aclose()
+                    operation = QuorumOperation(QuorumTally(store.shard_map.quorum_groups(use.number)), epoch)
                 ticket = next(self._tickets)
                 store.replicator.expect_answers(ticket, operation.take)
-                try:
-                    await ask(ticket, epoch)
-                    if store.counts_own_copy(use.number, epoch):
-                        operation.add(self._own)
-                    if await self._is_done(use, operation, attempt_s):
-                        return operation.answers
-                finally:
-                    store.replicator.forget(ticket)
+                tickets.callback(store.replicator.forget, ticket)
+                await ask(ticket, operation)
+                if store.counts_own_copy(use.number, epoch):
+                    operation.add(self._own)
+                if await self._is_done(use, operation, attempt_s):
+                    return operation.answers
                 attempt_s = ASK_AGAIN.longer(attempt_s)
 
     def _within_user_timeout(self, use: ShardUse, timeout_s: float) -> AbstractAsyncContextManager[None]:

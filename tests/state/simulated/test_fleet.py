@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 
 import pytest
@@ -13,9 +14,14 @@ import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh.registry.member_table import MeshMemberTable
+from zmesh.state.channel import Channel, Service
+from zmesh.state.protocol.anti_entropy import Observe, ReadRequest
+from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy
 from zmesh.state.protocol.crdt import shard_of
+from zmesh.state.protocol.kv_codec import SubmitCommands, SubmitReads, decode_strong
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.protocol.placement import Placement
+from zmesh.state.strong.client import StrongClient
 from zmesh.state.weak.store import WeakStore
 
 QUORUM = zmesh.ConsistencyLevel.QUORUM
@@ -38,6 +44,98 @@ async def add(node: DirectedNode) -> None:
 
 async def revision(node: DirectedNode) -> int:
     return (await node.call(node_of(node.network).state_host.strong.client.read, (Get("none"),), 5.0)).revision
+
+
+def record_sent(monkeypatch: pytest.MonkeyPatch, *nodes: DirectedNode) -> list[tuple[str, object]]:
+    """Collect what these nodes send from now on for the weak and the strong store, each with its receiver."""
+    sent = []
+    send = Channel.send
+    channels = [node_of(node.network).state_host.channel for node in nodes]
+    decoders = {Service.SHARDS: decode_anti_entropy, Service.STRONG: decode_strong}
+
+    def recorded(channel: Channel, node_id: str, service: Service, payload: bytes, **options: object) -> None:
+        if channel in channels and service in decoders:
+            sent.append((node_id, decoders[service](payload)))
+        send(channel, node_id, service, payload, **options)
+
+    monkeypatch.setattr(Channel, "send", recorded)
+    return sent
+
+
+def count(sent: list[tuple[str, object]], kind: type) -> int:
+    return sum(isinstance(message, kind) for _, message in sent)
+
+
+@directed
+async def test_an_observer_talks_only_to_its_home_while_its_shard_moves(mesh: DirectedMesh, monkeypatch) -> None:
+    depots = [await mesh.node(f"depot-{number}") for number in range(3)]
+    robot = await mesh.node("robot", client=True)
+    await depots[0].call(depots[0].network.state.put, "plan", b"north", consistency=QUORUM)
+    await add(robot)
+    await asyncio.sleep(1.0)
+    copy = weak(robot).copies[shard_of("parcels")]
+    homes = {copy.home}
+    before = set(copy.replicas)
+    sent = record_sent(monkeypatch, robot)
+    await asyncio.gather(*(mesh.node(f"depot-{number}", voter=False) for number in range(3, 7)))
+    await mesh.until(lambda: len(replicas(robot)) == 7, 20.0)
+    await add(robot)
+    await asyncio.sleep(2.5)
+    homes.update(node for node, message in sent if isinstance(message, Observe))
+    assert set(copy.replicas) - before - homes
+    assert {node for node, message in sent if "anti_entropy" in type(message).__module__} <= homes
+    assert await depots[0].call(depots[0].network.state.counter("parcels").value) == 2
+
+
+@directed
+async def test_the_planner_reads_the_raft_store_only_after_a_change(mesh: DirectedMesh, monkeypatch) -> None:
+    nodes = [await mesh.node(name) for name in "abc"]
+    await nodes[0].call(nodes[0].network.state.put, "plan", b"north", consistency=QUORUM)
+    await asyncio.sleep(8.0)
+    reads = []
+    items = StrongClient.items
+    monkeypatch.setattr(StrongClient, "items", lambda *arguments: reads.append(arguments[1]) or items(*arguments))
+    await asyncio.sleep(5.0)
+    assert reads == []
+    await mesh.node("d")
+    await mesh.until(lambda: replicas(nodes[0]) == [*"abcd"], 5.0)
+    assert reads
+
+
+@directed
+async def test_a_first_quorum_read_writes_no_epoch_if_there_is_one(mesh: DirectedMesh, monkeypatch) -> None:
+    depot = await mesh.node("depot")
+    await depot.call(depot.network.state.strong("speed", int).put, 1)
+    robot = await mesh.node("robot", client=True)
+    await add(robot)
+    await asyncio.sleep(1.0)
+    sent = record_sent(monkeypatch, robot)
+    watches = node_of(robot.network).state_host.strong._watches
+    monkeypatch.setattr(watches, "receive", partial(delay, watches.receive))
+    await depot.call(depot.network.state.put, "plan", b"north", consistency=QUORUM)
+    assert await robot.call(robot.network.state.get, "plan", consistency=QUORUM, timeout_s=10.0)
+    assert count(sent, SubmitReads)
+    assert count(sent, SubmitCommands) == 0
+
+
+@directed
+async def test_late_answers_count_for_a_quorum(mesh: DirectedMesh, monkeypatch) -> None:
+    """One replica answers at once, and one after the first retry. No replica that has answered is asked again."""
+    a, b, c = [await mesh.node(name) for name in "abc"]
+    await a.call(a.network.state.put, "plan", b"north", consistency=QUORUM)
+    robot = await mesh.node("robot", client=True)
+    await robot.call(robot.network.state.get, "plan", consistency=QUORUM)
+    sent = record_sent(monkeypatch, robot)
+    for node in b, c:
+        monkeypatch.setattr(weak(node).replicator, "receive", partial(delay, weak(node).replicator.receive))
+    began = mesh.now
+    assert await robot.call(robot.network.state.get, "plan", consistency=QUORUM, timeout_s=10.0)
+    assert mesh.now - began < 1.6
+    assert [node for node, message in sent if isinstance(message, ReadRequest)].count("a") == 1
+
+
+def delay(receive: Callable[..., None], *arguments: object) -> None:
+    asyncio.get_running_loop().call_later(1.5, receive, *arguments)
 
 
 @directed
@@ -76,6 +174,7 @@ async def test_periodic_checks_scan_no_members(mesh: DirectedMesh, monkeypatch: 
         return records_up(table)
 
     monkeypatch.setattr(MeshMemberTable, "records_up", counted)
+    await nodes[1].agent(7, ["echo"], lambda message: None)  # This changes a record, but no placement.
     for node in nodes * 5:
         await add(node)
         await asyncio.sleep(0.1)

@@ -365,6 +365,14 @@ class ShardCopy(Struct):
             return False
         return round_number % (1 + len(self.shard.context.vector) // WRITERS_PER_ROUND) != 0
 
+    def greets(self, node: str) -> bool:
+        """Whether to compare this copy with a replica as soon as that connects, or a move of shards begins.
+
+        An observer that has merged a copy hears of everything else from its home. If it greeted each new replica, every
+        move would cost three connections and three downloads per observer.
+        """
+        return node in self.replicas and (self.is_replica or not self.synchronised)
+
     def is_known_by(self, node: str) -> bool:
         """Whether that node has reported that it has all data committed here."""
         peer = self.peers.get(node)
@@ -598,7 +606,7 @@ class AntiEntropy:
             self.report_again()
             if before:  # a move ends only after digests of the new epoch
                 for node in self.partners:
-                    self._send_digest(node, [copy for copy in self.copies.values() if node in copy.replicas])
+                    self._send_digest(node, [copy for copy in self.copies.values() if copy.greets(node)])
             while self._early:
                 sender, question = self._early.popleft()
                 self._receivers[type(question)](now, sender, question)
@@ -611,7 +619,7 @@ class AntiEntropy:
         for copy in copies:
             self._forget_peer(now, copy, node)
             self.share_replica_ids(copy, node)
-        self._send_digest(node, [copy for copy in copies if node in copy.replicas or node in copy.observers])
+        self._send_digest(node, [copy for copy in copies if copy.greets(node) or node in copy.observers])
         for ticket in self._announced:
             request = self.ack_requests[ticket]
             asking = self.copies.get(request.shard)

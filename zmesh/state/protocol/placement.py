@@ -13,6 +13,7 @@ replicas from an epoch.
 from __future__ import annotations
 
 import struct
+from array import array
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import lru_cache
@@ -238,7 +239,7 @@ class Placement:
         self._replica_count = replica_count
         self._zones: dict[str, str] = {}
         # This maps each node to its rendezvous hash for each shard.
-        self._scores: dict[str, tuple[int, ...]] = {}
+        self._scores: dict[str, Sequence[int]] = {}
         self._replicas: list[tuple[str, ...]] = [()] * SHARDS
         self.move_to(candidates)
 
@@ -285,11 +286,11 @@ class Placement:
         return tuple(ranking[: self._replica_count])
 
 
-def _scores_of(node: str) -> tuple[int, ...]:
+def _scores_of(node: str) -> Sequence[int]:
     """Return a node's rendezvous hash for each shard. Each BLAKE2 digest is split into eight of these hashes."""
     name = node.encode()
     digests = b"".join(blake2b(name, salt=bytes([part])).digest() for part in range(SHARDS // SCORES_IN_DIGEST))
-    return struct.unpack(f">{SHARDS}Q", digests)
+    return array("Q", struct.unpack(f">{SHARDS}Q", digests))  # A tuple would need five times the memory.
 
 
 @lru_cache(maxsize=8)  # The planner asks about the same few lists twice per second.
@@ -345,6 +346,11 @@ class QuorumTally:
     def is_done(self) -> bool:
         """Whether enough replicas have answered. Never true for a shard without replicas."""
         return bool(self._groups) and self._is_reached(self._answered.__contains__)
+
+    @property
+    def awaited(self) -> list[str]:
+        """The replicas that have not answered."""
+        return [node for node in dict.fromkeys(chain(*self._groups)) if node not in self._answered]
 
     def can_be_done(self, is_up: Callable[[str], bool]) -> bool:
         """Whether a quorum would be reached if every node that is up answered."""

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -145,11 +146,11 @@ class EpochFollower:
             candidates = self._shard_map.first_nodes()
             if not candidates:
                 raise MinorityPartition("no node that stores shared state is currently in the mesh")
-            if self._access_check.may_replicate(self._own):
+            # The watch may be late, and a write needs a session. This read also creates the Raft store, so that a node
+            # that may hold shards writes the epoch in ``_plan`` if this one may not.
+            (found,) = (await self._strong.read((Get(EPOCH_KEY),), timeout_s)).answers
+            if (isinstance(found, int) or not found.items) and self._access_check.may_replicate(self._own):
                 await self.write(None, Epoch(1, candidates), timeout_s)
-            else:
-                # This read creates the Raft store. A node that may hold shards then writes the epoch in ``_plan``.
-                await self._strong.read((Get(EPOCH_KEY),), timeout_s)
             try:
                 async with asyncio.timeout(timeout_s):
                     await self.wait_for(1)
@@ -273,7 +274,12 @@ class EpochFollower:
                         await self._begin_next(planner)
                         self._report_stalled_move()
                         await asyncio.sleep(POLL_S)
+                        await self._timers.until(partial(self._has_news, planner, lock), POLL_S)
             self._incidents.end(IncidentKind.STATE_MOVE_STALLED, source="")  # the next planner reports it
+
+    def _has_news(self, planner: EpochPlanner, lock: Lock) -> bool:
+        """Whether the planner must read the store again. A node that leaves plans the epochs that it needs itself."""
+        return not lock.is_held or self._settled != (planner, self._epoch, self._shard_map.version)
 
     def _report_stalled_move(self) -> None:
         """List a stalled move as a problem. It is not logged, because it is normal while a mesh starts."""
@@ -313,13 +319,12 @@ class EpochFollower:
         )
 
     async def _begin_next(self, planner: EpochPlanner) -> None:
+        self._settled = None
+        inputs = (planner, self._epoch, self._shard_map.version)
         ready = await self._numbers(READY_PREFIX)
         announced = await self._numbers(LEAVING_PREFIX)
         now = self._strong.clock()
         epoch = self._epoch
-        inputs = (planner, epoch, ready, announced, self._shard_map.version)
-        if inputs == self._settled:
-            return
         following = planner.next_epoch(
             now,
             epoch,
@@ -331,15 +336,15 @@ class EpochFollower:
             self._shard_map.may_limit_epoch(),
         )
         if following is None and epoch is not None:
-            await self._forget_others(epoch, ready, announced)
-            self._settled = None if planner.is_waiting(now) else inputs
+            has_forgotten = await self._forget_others(epoch, ready, announced)
+            self._settled = None if has_forgotten or epoch.before or planner.is_waiting(now) else inputs
         elif following is not None and epoch is not None and await self.write(epoch, following, ANSWER_S):
             logger.info(
                 "shared state is now replicated on %s", ", ".join(candidate.node for candidate in following.nodes)
             )
 
-    async def _forget_others(self, epoch: Epoch, ready: Iterable[str], announced: Iterable[str]) -> None:
-        """Delete the keys of nodes that no longer hold shards."""
+    async def _forget_others(self, epoch: Epoch, ready: Iterable[str], announced: Iterable[str]) -> bool:
+        """Delete some keys of nodes that no longer hold shards. Returns whether there were any."""
         names = {candidate.node for candidate in (*epoch.nodes, *epoch.before)}
         keys = [f"{READY_PREFIX}{node}" for node in ready if node not in names]
         # Keep the announcements of leaving nodes that are still up, so that they are not chosen as successors.
@@ -347,6 +352,7 @@ class EpochFollower:
         keys += [f"{LEAVING_PREFIX}{node}" for node in announced if node not in names]
         if keys:
             await self._strong.transact(Txn((_is_still(epoch),), tuple(map(Delete, keys[:MAX_FORGOTTEN]))), ANSWER_S)
+        return bool(keys)
 
     async def _numbers(self, prefix: str) -> dict[str, int]:
         """The numbers that nodes have written under a prefix, by node."""

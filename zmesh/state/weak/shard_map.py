@@ -69,14 +69,15 @@ class ShardMap:
         self._present_and_previous: ReplicasByShard = ()
         self.announced: tuple[PlacementCandidate, ...] = ()  # the nodes with ``is_in_full_epoch``
         self._fallback_placement = Placement()
-        self._rights_version = 0
+        self._changes = 0  # counts the changes of members and rights that may matter here
         # Periodic checks must not scan all members, so these results are kept until a member or its rights change.
         self._listed_at: Hashable = None
         self._eligible: list[NodeRecord] = []
         self._found: list[PlacementCandidate] = []
-        self._fields: list[Hashable] = []
+        self._fields: dict[str, Hashable] = {}
         self._version = 0
         self._updated_at = -1
+        registry.table.on_change.append(self._member_changed)
 
     # -- nodes, as the registry lists them now -------------------------------------------------------------------------
 
@@ -93,7 +94,14 @@ class ShardMap:
 
     def rights_changed(self) -> None:
         """Record that a policy or a role has changed."""
-        self._rights_version += 1
+        self._changes += 1
+
+    def _member_changed(self, node_id: str) -> None:
+        """Ignore the many changes of a record that concern neither placement nor, through its agents, its rights."""
+        record = self._registry.table.nodes[node_id].record if self.is_up(node_id) else None
+        fields = None if record is None or record.client else _placement_fields(record)
+        if fields != self._fields.get(node_id) or not self._access_check.is_open:
+            self._changes += 1
 
     def find_candidates(self) -> list[PlacementCandidate]:
         """Return the live nodes that may store shards, sorted by name. Callers must not modify the list.
@@ -109,14 +117,14 @@ class ShardMap:
 
     def _list_members(self) -> None:
         # This node's rights also depend on its own agents, which do not count for the members' version.
-        inputs = (self.members_version, self._rights_version, self._access_check.may_replicate(self._own))
+        inputs = (self._changes, self._access_check.may_replicate(self._own))
         if inputs == self._listed_at:
             return
         self._listed_at = inputs
         records = [each for each in self._registry.records_up() if not each.client]
         if not self._access_check.is_open:
             records = [each for each in records if self._access_check.may_replicate(each.node_id)]
-        fields: list[Hashable] = list(map(_placement_fields, records))
+        fields = {record.node_id: _placement_fields(record) for record in records}
         if fields == self._fields:
             return
         self._fields = fields
