@@ -90,8 +90,10 @@ class Host:
         return 0
 
     async def start(self) -> int:
-        await asyncio.gather(*map(self._start, self._numbers))
-        return 0
+        lost = await self._on_each_node(self._start)
+        if len(self._robots) < len(self._numbers):
+            raise RuntimeError("a node could not join, so the mesh would never converge")
+        return lost
 
     async def _start(self, number: int) -> None:
         def answer(message: zmesh.AgentMessage) -> bytes:
