@@ -13,10 +13,11 @@ import os
 import select
 import socket
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Sized
 from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import zmq
@@ -31,6 +32,7 @@ from zmesh.base.statistics import Counters
 from zmesh.errors import ProtocolViolation
 from zmesh.node.control.admission import HOLD_S, AllowList, ZapHandler
 from zmesh.security import Identity, Verifier
+from zmesh.transport import zeromq
 from zmesh.transport.connections import RETRY, NodeTransports
 from zmesh.transport.interfaces import PeerAddress, SharedPlaneState, Transport
 from zmesh.transport.tls import TlsConnection, tls_socket
@@ -106,6 +108,11 @@ class StoppedClock:
 
     def close(self) -> None:
         del self._loop.time, self._loop.call_at, self._loop.call_later
+
+
+def time_reading(monkeypatch: pytest.MonkeyPatch, frames: Sized = (), seconds_each: float = 0.0) -> None:
+    """For the time limit of reading, only these frames take time, however busy the machine is."""
+    monkeypatch.setattr(zeromq, "time", SimpleNamespace(monotonic=lambda: len(frames) * seconds_each))
 
 
 class Received:

@@ -11,7 +11,7 @@ import pytest
 import zmq
 
 from tests.support.real_meshes import in_loop
-from tests.transport.ends import MIB, PATIENCE_S, ends, turns, until
+from tests.transport.ends import MIB, PATIENCE_S, ends, time_reading, turns, until
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.base.model import now_ms
 from zmesh.base.process.forks import direct_descriptors
@@ -19,7 +19,7 @@ from zmesh.node.control.admission import HOLD_S
 from zmesh.security.crypto.keys import signing_public_of
 from zmesh.transport.inbound import LISTENERS, RECHECK_ROUNDS, RECHECK_S
 from zmesh.transport.shared_memory import SLOTS
-from zmesh.transport.zeromq import FRAMES_PER_TICK, has_input
+from zmesh.transport.zeromq import FRAMES_PER_TICK, READ_S, has_input, read_turns
 
 all_ways = pytest.mark.parametrize("way", ["unix", "tls", "tcp"])
 direct_ways = pytest.mark.parametrize("way", ["unix", "tls"])
@@ -59,12 +59,21 @@ async def test_frames_of_all_sizes_arrive_in_order(tmp_path, way, loop):
         assert (a.connection_to(b), transport.is_connected, transport.send((b"\x91",))) == ("", False, False)
 
 
-@pytest.mark.parametrize("senders", ["a", "abc"])
+@pytest.mark.parametrize(
+    ("senders", "frame_s", "limit"),
+    [
+        ("a", 0, FRAMES_PER_TICK),
+        ("abc", 0, 3 * FRAMES_PER_TICK),
+        ("abc", READ_S / 49.5, 50),
+        ("abc", READ_S, FRAMES_PER_TICK),
+    ],
+)
 @in_loop
-async def test_the_router_reads_a_limited_number_of_frames_per_tick_from_each_sender(tmp_path, senders):
+async def test_the_router_reads_a_limited_number_of_frames_per_tick_from_each_sender(
+    tmp_path, monkeypatch, senders, frame_s, limit
+):
     async with ends(tmp_path, "leader", *senders, way="tcp") as (leader, *others):
         dealers = [(await each.dealer_to(leader))[0] for each in others]
-        limit = FRAMES_PER_TICK * len(senders)
 
         class Backlog(list):
             """Another frame has always arrived by the time that one is handled."""
@@ -76,11 +85,37 @@ async def test_the_router_reads_a_limited_number_of_frames_per_tick_from_each_se
                     assert leader.bound.data.poll(PATIENCE_S * 1000)
 
         frames = leader.received.frames = Backlog()
+        time_reading(monkeypatch, frames, frame_s)
         dealers[0].send((b"first",))
         counts = [0]
         await until(lambda: counts.append(len(frames)) or len(frames) == 4 * limit, "all have come")
         # The callback of the descriptor may read one more.
         assert max(after - before for before, after in pairwise(counts)) in (limit, limit + 1)
+
+
+@direct_ways
+@both_loops
+@in_loop
+async def test_connections_share_the_time_for_reading(tmp_path, monkeypatch, way, loop):
+    async with ends(tmp_path, "hub", *"abc", way=way) as (hub, *others):
+        transports = [(await each.connect(hub))[0] for each in others]
+        frames = hub.received.frames
+        hub.received.expects_more = True
+        time_reading(monkeypatch, frames, READ_S / 3.5)
+        for transport in transports * FRAMES_PER_TICK:
+            assert transport.send((b"\x91",))
+        counts = [0]
+        await until(lambda: counts.append(len(frames)) or len(frames) == 3 * FRAMES_PER_TICK, "all have come")
+        assert max(after - before for before, after in pairwise(counts)) < FRAMES_PER_TICK
+
+
+@pytest.mark.parametrize(("message_s", "count"), [(READ_S / 99.5, 100), (READ_S, FRAMES_PER_TICK)])
+def test_the_control_thread_reads_for_a_limited_time(monkeypatch, message_s, count):
+    messages = []
+    time_reading(monkeypatch, messages, message_s)
+    for turn in read_turns():
+        messages += [turn]
+    assert len(messages) == count
 
 
 @direct_ways

@@ -12,7 +12,7 @@ import pytest
 
 from tests.node.control.mesh import no_more_files
 from tests.support.real_meshes import in_loop
-from tests.transport.ends import MIB, on_asyncio, turns
+from tests.transport.ends import MIB, on_asyncio, time_reading, turns
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.transport.shared_memory import SLOTS, SharedMemoryReader
 from zmesh.transport.unix_sockets import (
@@ -109,7 +109,8 @@ async def test_large_frames_use_the_shared_memory_again_and_again(parts):
 
 @pytest.mark.parametrize(("expects_more", "count"), [(False, 1), (True, FRAMES_PER_TICK)])
 @in_loop
-async def test_small_frames_are_read_together_if_their_receiver_expects_more(expects_more, count):
+async def test_small_frames_are_read_together_if_their_receiver_expects_more(expects_more, count, monkeypatch):
+    time_reading(monkeypatch)
     with closing(Pipe()) as pipe:
         pipe.on_frame = lambda: expects_more
         for _ in range(FRAMES_PER_TICK + 1):
@@ -185,7 +186,8 @@ async def test_a_reader_that_is_stopped_during_a_frame_reads_no_other(read, stop
     ("read", "most"), [(PacketReader.read, FRAMES_PER_TICK), (PacketReader.read_all, READ_ALL_PACKETS)]
 )
 @in_loop
-async def test_a_node_that_never_stops_sending_does_not_stop_the_others(read, most):
+async def test_a_node_that_never_stops_sending_does_not_stop_the_others(read, most, monkeypatch):
+    time_reading(monkeypatch)
     with closing(Pipe()) as pipe:
         pipe.on_frame = lambda: len(pipe.frames) < 2 * most and pipe.near.send(b"\x91" * 2000)
         pipe.on_frame()

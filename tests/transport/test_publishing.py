@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import gc
 import os
+from itertools import pairwise
 
 import pytest
 import zmq
 
 from tests.node.control.mesh import no_more_files
 from tests.support.real_meshes import in_loop
-from tests.transport.ends import MIB, cut_all, ends, on_asyncio, turns, until
+from tests.transport.ends import MIB, cut_all, ends, on_asyncio, time_reading, turns, until
 from zmesh.transport.connections import RETRY, UNIX_FALLBACK_S
 from zmesh.transport.unix_sockets import MAX_WAITING
+from zmesh.transport.zeromq import FRAMES_PER_TICK, READ_S
 
 both_ways = pytest.mark.parametrize("way", ["unix", "tcp"])
 
@@ -254,3 +256,34 @@ async def test_a_subscription_that_fails_for_lack_of_descriptors_does_not_connec
         descriptors = len(os.listdir("/proc/self/fd"))
         await a.clock.advance(RETRY.first_s)
         assert len(os.listdir("/proc/self/fd")) == descriptors
+
+
+@in_loop
+async def test_subscriptions_and_published_frames_are_read_for_a_limited_time(tmp_path, monkeypatch):
+    async def most_per_tick(items, count):
+        time_reading(monkeypatch, items, 2 * READ_S)
+        counts = [len(items)]
+        await until(lambda: counts.append(len(items)) or len(items) == count, "all have come")
+        return max(after - before for before, after in pairwise(counts))
+
+    async with ends(tmp_path, "b", "a", way="tcp") as (b, a):
+        publisher = Publisher(b)
+        subscription, heard = await publisher.subscriber(a, b"news\0")
+        for number in range(999):
+            subscription.subscribe(b"%d\0" % number)
+        assert await most_per_tick(publisher.asked, 1000) < 8 * FRAMES_PER_TICK
+        for _ in range(500):
+            publisher.publish(b"news\0")
+        assert await most_per_tick(heard, 500) < FRAMES_PER_TICK
+
+
+@both_ways
+@in_loop
+async def test_a_topic_may_be_given_up_before_it_was_subscribed_to(tmp_path, way):
+    """That happens to broadcasts if the mesh becomes wide while a peer has yet to confirm the groups."""
+    async with ends(tmp_path, "b", "a", way=way) as (b, a):
+        publisher = Publisher(b)
+        subscription, heard = await publisher.subscriber(a, b"news\0")
+        subscription.unsubscribe(b"*\0")
+        publisher.publish(b"news\0")
+        await until(lambda: heard, "it has come")

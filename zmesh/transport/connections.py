@@ -484,7 +484,9 @@ class ChosenSubscription:
             self._socket.subscribe(topic)
 
     def unsubscribe(self, topic: bytes) -> None:
-        """End all subscriptions to the topic."""
+        """End all subscriptions to the topic. There may be none yet: broadcasts are subscribed to after the groups."""
+        if topic not in self._topics:
+            return
         del self._topics[topic]
         if self._unix is not None and self._is_unix_accepted:
             self._unix.unsubscribe(topic)

@@ -304,12 +304,14 @@ class CurveRouter:
         self._next_read = None
         is_drained = False
         try:
-            for _ in range(MESSAGES_PER_TICK):
+            for count in range(MESSAGES_PER_TICK):
                 is_drained = not has_input(self._socket)
                 if is_drained:
                     self._release_ended()
                     return
                 self._read_message()
+                if count >= zeromq.FRAMES_PER_TICK and zeromq.is_reading_overdue():
+                    return
         finally:
             if not is_drained:
                 self._read_soon()

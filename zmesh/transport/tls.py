@@ -40,7 +40,14 @@ from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof, ListenerP
 from zmesh.security.crypto.tls_certificates import TlsCertificate, fingerprint_of_certificate
 from zmesh.transport.inbound import IncomingConnection, IncomingConnections
 from zmesh.transport.interfaces import DIRECT, NetworkPath
-from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, BLOCK_STEP, UNACKED_MS, CurveKeys, bound_host
+from zmesh.transport.zeromq import (
+    BEHIND_NAT_KEEPALIVE,
+    BLOCK_STEP,
+    UNACKED_MS,
+    CurveKeys,
+    bound_host,
+    is_reading_overdue,
+)
 
 PROTOCOL: Final = b"zmesh tls 1\n"
 WELCOME: Final = b"\x01"
@@ -385,7 +392,7 @@ class _IncomingTls(IncomingConnection):
 
     def _take_frames(self) -> bool:
         """Handle some of the frames that were read from the socket. Returns whether there may be more."""
-        for _ in _FRAMES_OF_TICK:
+        for count in _FRAMES_OF_TICK:
             if self._waits_for or not self.is_open:
                 return False
             try:
@@ -410,8 +417,8 @@ class _IncomingTls(IncomingConnection):
                 # an interrupt in a handler, or a bug: the remaining frames must still be read
                 self._continue_reading_soon()
                 raise
-            if not has_more:
-                return False
+            if not has_more or (count and is_reading_overdue()):
+                return bool(has_more)
         return True
 
     def read_all(self) -> None:

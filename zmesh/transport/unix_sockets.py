@@ -46,7 +46,7 @@ from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof, ListenerP
 from zmesh.transport.inbound import IncomingConnection, IncomingConnections
 from zmesh.transport.interfaces import SubscriberReceiver
 from zmesh.transport.shared_memory import NO_SLOT, SharedMemoryReader, SharedMemoryWriter
-from zmesh.transport.zeromq import CurveKeys
+from zmesh.transport.zeromq import FRAMES_PER_TICK, CurveKeys, is_reading_overdue
 
 MAGIC: Final = b"zmesh unix 1\n"
 WELCOME: Final = b"welcome"
@@ -63,7 +63,6 @@ PACKET_BYTES: Final = 8 * 1024
 CHUNK_BYTES: Final = 32 * 1024  # for frames that do not fit into the shared memory
 SEND_BUFFER_BYTES: Final = 1024 * 1024  # the system may allow less
 READ_ALL_PACKETS: Final = 4096  # before a frame from ZeroMQ; more than a socket's buffer can hold
-FRAMES_PER_TICK: Final = 32  # after these, the loop runs its other callbacks
 
 # Frames are MessagePack arrays, so none begins with a zero byte. A packet that does has this header: zero, its kind,
 # the lengths of the frame and its attachment, and a slot or a marker.
@@ -156,8 +155,8 @@ class PacketReader:
 
     def read(self) -> None:
         """Read the next packet, and further ones if there are probably more."""
-        for _ in range(FRAMES_PER_TICK):
-            if not self._read_packet():
+        for count in range(FRAMES_PER_TICK):
+            if not self._read_packet() or (count and is_reading_overdue()):
                 return
 
     def read_all(self) -> None:

@@ -15,10 +15,12 @@ import random
 import re
 import socket
 import struct
+import time
 from collections import Counter
 from collections.abc import Callable, Container, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final, Protocol
+from weakref import WeakKeyDictionary
 
 import zmq
 from msgspec import Struct
@@ -482,7 +484,32 @@ def _send_nowhere(data: object, flags: int, copy: bool = True) -> None:
 
 USER_ID: Final = b"User-Id"  # as bytes, because pyzmq would encode a str each time
 
-FRAMES_PER_TICK: Final = 32  # after these, the loop runs its other callbacks
+FRAMES_PER_TICK: Final = 32  # from one peer; after these, the loop runs its other callbacks
+READ_S: Final = 0.05  # of reading, after which the loop runs its timers, however many peers are sending
+
+_read_deadlines: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, float]] = WeakKeyDictionary()
+
+
+def is_reading_overdue() -> bool:
+    """Whether this iteration of the event loop has run for ``READ_S`` since a reader first asked.
+
+    All connections share that time, because a limit for each would add up with the number of peers. A reader asks only
+    from its second frame on, so every connection makes progress, and a single frame costs nothing extra.
+    """
+    loop = asyncio.get_running_loop()
+    if loop not in _read_deadlines:
+        _read_deadlines[loop] = time.monotonic() + READ_S
+        loop.call_soon(_read_deadlines.pop, loop)
+    return time.monotonic() > _read_deadlines[loop]
+
+
+def read_turns() -> Iterator[int]:
+    """Yield once for each message that the control thread may read from a socket before it runs its timers.
+
+    A thread that waits for a CPU may use up ``READ_S`` on one message, so ``FRAMES_PER_TICK`` are always allowed.
+    """
+    until = time.monotonic() + READ_S
+    return itertools.takewhile(lambda count: count < FRAMES_PER_TICK or time.monotonic() < until, itertools.count())
 
 
 class DirectConnections(Protocol):
@@ -561,16 +588,19 @@ class RouterInbound:
         """Read ``FRAMES_PER_TICK`` frames for each peer that is sending, as if each had its own socket.
 
         With one limit for all peers, a busy node whose ticks are long reads fewer frames than arrive. Its peers then
-        time out and retry, so the backlog outlasts its cause. That happens first to the Raft leader.
+        time out and retry, so the backlog outlasts its cause. That happens first to the Raft leader. But the
+        timers must run too, so reading ends after ``READ_S``. The ROUTER serves all peers, so it shares that time with
+        no other connection.
         """
         self._is_read_scheduled = False
         senders = set()
         count = 0
+        until = time.monotonic() + READ_S
         while not self._is_closed and self._getsockopt(EVENTS) & POLLIN:
             self._recv(NOBLOCK)
             senders.add(self._read_frame())
             count += 1
-            if count >= FRAMES_PER_TICK * len(senders):
+            if count >= FRAMES_PER_TICK and (count >= FRAMES_PER_TICK * len(senders) or time.monotonic() > until):
                 self._continue_reading_soon()
                 return
 
@@ -665,13 +695,18 @@ class XpubSocket:
 
     def _read(self) -> None:
         xpub = self._xpub
-        while not xpub.closed and has_input(xpub):
+        for count in itertools.count():
+            if xpub.closed or not has_input(xpub):
+                return
+            if count >= FRAMES_PER_TICK and is_reading_overdue():
+                break
             part = xpub.recv(NOBLOCK, copy=False)
             message = part.bytes
             if message[:1] == b"\0":
                 xpub.setsockopt(zmq.UNSUBSCRIBE, message[1:])
             elif message[:1] == b"\x01" and message[-1:] == b"\0" and self._may_subscribe(part, message[1:]):
                 xpub.setsockopt(zmq.SUBSCRIBE, message[1:])  # applies to the sender of the last message
+        self._loop.call_soon(self._read)
 
     def _may_subscribe(self, part: zmq.Frame, topic: bytes) -> bool:
         try:
@@ -753,9 +788,11 @@ class SubSocket:
 
     def _read(self) -> None:
         socket = self._socket
-        for _ in range(FRAMES_PER_TICK):
+        for count in range(FRAMES_PER_TICK):
             if socket.closed or not has_input(socket):
                 return
+            if count and is_reading_overdue():
+                break
             data = socket.recv(NOBLOCK)
             self._heard[self._key] = None
             self._received(data)

@@ -34,6 +34,7 @@ from zmesh.transport.zeromq import (
     SocketMonitor,
     has_input,
     peer_address,
+    read_turns,
     shut_down,
 )
 
@@ -244,7 +245,9 @@ class ZapHandler:
 
     def handle(self) -> None:
         """Answer the waiting ZAP requests."""
-        while has_input(self.socket):
+        for _ in read_turns():
+            if not has_input(self.socket):
+                return
             frames = self.socket.recv_multipart()
             if len(frames) >= REQUEST_FRAMES - 1 and frames[2] == ZAP_VERSION:
                 answer = self._decide(frames)
