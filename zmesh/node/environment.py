@@ -180,8 +180,8 @@ class ControlPlaneApi(Protocol):
         Peers report their digests in heartbeats. The result is 0 for a peer that sends no heartbeats to this node.
         """
 
-    def check(self, node_id: str) -> None:
-        """Check whether a member is still reachable. Call this when the member stops acknowledging messages."""
+    def check(self, node_id: str, *, is_connected: bool = False) -> None:
+        """Check whether a member that acknowledges no messages is reachable. ``is_connected`` is about its link."""
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""

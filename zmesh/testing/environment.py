@@ -639,7 +639,7 @@ class SimulatedControl:
         process = self._process
         return process.rulings.known_digest if node_id == process.host.identity else process.machine.rulings_of(node_id)
 
-    def check(self, node_id: str) -> None:
+    def check(self, node_id: str, *, is_connected: bool = False) -> None:
         process = self._process
         process.host.call(lambda now: process.perform_all(process.machine.check(now, node_id)))
 

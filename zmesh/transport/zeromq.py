@@ -767,7 +767,7 @@ class SubSocket:
 
     def unsubscribe(self, topic: bytes) -> None:
         """End all subscriptions to the topic."""
-        for _ in range(self._times.pop(topic)):
+        for _ in range(self._times.pop(topic, 0)):
             self._socket.setsockopt(zmq.UNSUBSCRIBE, topic)
 
     def close(self) -> None:

@@ -110,6 +110,17 @@ def test_a_node_with_a_route_that_states_other_addresses_is_dialled_at_once(look
     assert looking.met == [moved]
 
 
+@pytest.mark.parametrize("is_used", [False, True])
+def test_a_member_that_takes_a_relay_is_dialled_only_by_nodes_that_use_it(looking: Looking, is_used: bool) -> None:
+    looking.routes.find_if_cheap(PLAIN, is_used=is_used)
+    relayed = replace(PLAIN, hosts=(*PLAIN.hosts, "via..1.8.server"))
+    looking.routes.find_if_cheap(relayed, is_used=is_used)
+    assert looking.met == ([relayed] if is_used else [])
+    assert (looking.links.route_of("b") is not None) == is_used
+    looking.routes.find(relayed, is_member=True)
+    assert looking.met == [relayed]
+
+
 def test_an_earlier_incarnation_is_not_dialled_instead_of_the_later_one(looking: Looking) -> None:
     restarted = replace(SEVERAL, incarnation=SEVERAL.incarnation + 1, introduction_port=7660)
     looking.routes.find(restarted, is_member=False)

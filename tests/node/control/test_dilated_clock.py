@@ -16,7 +16,7 @@ from zmesh.base.config import Timings
 from zmesh.base.incidents import IncidentKind, IncidentLog, Shortage, lateness_cause
 from zmesh.base.process.portability import run_queue_waits
 from zmesh.node.control.connections import CONNECT_TIMEOUT_S, ControlLinks, Reactor
-from zmesh.node.control.dilated_clock import DilatedClock, OverloadReporter
+from zmesh.node.control.dilated_clock import DEFER_S, DilatedClock, Lateness, OverloadReporter
 from zmesh.registry.protocol.self_state import HeartbeatSender
 from zmesh.transport.interfaces import ControlAddress
 
@@ -80,6 +80,40 @@ def test_the_clock_runs_in_real_time_if_the_system_reports_no_waits() -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/thread-self/schedstat").exists(), reason="the system has no scheduler statistics")
+class LateThread:
+    """A virtual clock, and a thread whose timers are due once per second."""
+
+    def __init__(self) -> None:
+        self.now = 0.0
+        self.lateness = Lateness(lambda: self.now)
+
+    def tick(self, oversleep_s: float = 0.0, work_s: float = 0.0) -> bool:
+        """Returns whether a check is deferred."""
+
+        def wait(timeout_s: float) -> None:
+            self.now += timeout_s + oversleep_s
+
+        self.lateness.measure(wait, self.now + 1 - oversleep_s - work_s)
+        self.now += work_s
+        return self.lateness.defers("check")
+
+
+@pytest.mark.parametrize("delay", ["oversleep_s", "work_s"])
+def test_a_late_thread_defers_most_checks_until_it_is_on_time_again(delay: str) -> None:
+    thread = LateThread()
+    assert not any(thread.tick(**{delay: 0.125}) for _ in range(10))
+    deferred = [thread.tick(**{delay: 0.5}) for _ in range(3 * int(DEFER_S))]
+    assert [second for second, each in enumerate(deferred) if not each] == [0, 1, 1 + DEFER_S, 1 + 2 * DEFER_S]
+    assert not any([thread.tick() for _ in range(20)][6:])
+
+
+def test_a_suspension_defers_no_check() -> None:
+    thread = LateThread()
+    for _ in range(2):
+        thread.tick(oversleep_s=60)
+        assert not any(thread.tick() for _ in range(10))
+
+
 def test_the_kernel_counts_the_waits_of_a_thread() -> None:
     began = time.monotonic()
     before_s, before = run_queue_waits()

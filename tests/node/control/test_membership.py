@@ -164,7 +164,7 @@ def test_in_a_wide_mesh_a_node_makes_few_handshakes_and_others_on_demand(wide_fr
 @pytest.fixture
 def eager_routes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A fixture, so that it applies before the nodes begin to join."""
-    monkeypatch.setattr(PeerRoutes, "find_if_cheap", lambda routes, contact: routes.find(contact, is_member=True))
+    monkeypatch.setattr(PeerRoutes, "find_if_cheap", lambda routes, to, is_used: routes.find(to, is_member=True))
 
 
 @pytest.mark.ablation

@@ -11,14 +11,25 @@ import pytest
 from msgspec.structs import replace
 
 from perf.harness.servers import node_port
-from tests.node.control.mesh import Mesh, Node, wait_for, wait_until_all_see_all, wait_until_heard
+from tests.node.control.mesh import (
+    Mesh,
+    Node,
+    make_meshes_wide,
+    wait_for,
+    wait_until_all_see_all,
+    wait_until_connected,
+    wait_until_heard,
+)
 from zmesh.base.model import now_ms
+from zmesh.base.process.portability import CAN_LIMIT_UNACKNOWLEDGED
 from zmesh.base.records import NodeRecord, RelayAddress, RelayPart, addresses_of, contact_of, relays_of
 from zmesh.node.control.connections import client_socket
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
+from zmesh.node.control.dilated_clock import LATE_S
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.registry.protocol.codec import decode_answer, encode_handshake
-from zmesh.registry.protocol.handshake import OWN_ADDRESS, RelayQuestion
+from zmesh.registry.protocol.handshake import OWN_ADDRESS, DialBack, PathReport, RelayQuestion
+from zmesh.registry.protocol.path_search import CheckPath, Symptom
 from zmesh.transport.relay.pipes import Pipes
 
 NOWHERE = ("127.0.0.2",)
@@ -136,6 +147,87 @@ def test_a_node_that_is_slow_to_answer_is_only_sent_to_a_relay_the_third_time(st
     request = replace(busy.plane.loop.handshakes.request(), question=RelayQuestion.DIAL_BACK)
     server.plane.call(lambda loop: [loop.dial_back.answer(request, answers.put) for _ in range(3)])
     assert [answers.get(timeout=60).failure for _ in range(3)] == [None, None, "no answer"]
+
+
+def on_control_thread(node, action):
+    results = queue.SimpleQueue()
+    node.plane.call(lambda loop: results.put(action(loop)))
+    return results.get(timeout=60)
+
+
+def contact(node):
+    return node.plane.loop.membership.own_contact
+
+
+def answers_to_dial_backs(loop, asker, result, count):
+    """The failures that this node reports if each of its checks has that result."""
+    answers = []
+    request = replace(asker.plane.loop.handshakes.request(), question=RelayQuestion.DIAL_BACK)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(loop.checks, "check", lambda _contact, _wait_s, done: done(result) or True)
+        patch.setattr(loop.membership, "is_dialling_newcomer", lambda _node_id: False)
+        for _ in range(count):
+            loop.dial_back.answer(request, answers.append)
+    return [answer.failure for answer in answers]
+
+
+def test_a_slow_node_that_is_connected_is_never_sent_to_a_relay(start):
+    server, busy = start("server"), start("busy")
+    busy.dial(server)
+    wait_until_connected(busy, server)
+    too_slow = DialResult(None, "no answer", may_be_busy=True)
+    assert on_control_thread(server, lambda loop: answers_to_dial_backs(loop, busy, too_slow, 6)) == [None] * 6
+
+
+def test_a_late_node_tests_no_path_takes_no_relay_and_reports_no_failed_dial_back(start):
+    late, peer = start("late"), start("peer")
+
+    def react_to_silence(loop):
+        for _ in range(2):
+            time.sleep(1.1 * LATE_S)
+            loop.lateness.measure(lambda _timeout_s: None, 0.0)
+        loop.path_repair._do([CheckPath(contact(peer), 60)])
+        loop.nat_traversal._watched["peer"] = 0.0, now_ms(), contact(peer)
+        loop.nat_traversal.handle_timeout()
+        loop.nat_traversal.report_received(PathReport(contact(peer), "late", DialBack("no response", (), True), False))
+        failures = answers_to_dial_backs(loop, peer, DialResult(None, "no response"), 1)
+        return loop.checks.next_deadline(), list(loop.nat_traversal._questions), failures
+
+    assert on_control_thread(late, react_to_silence) == (None, [], [None])
+
+
+@pytest.mark.parametrize("is_wide", [False, True])
+def test_a_connected_peer_that_acknowledges_nothing_is_tested_only_in_a_small_mesh(start, monkeypatch, is_wide):
+    make_meshes_wide(monkeypatch, 1 if is_wide else 32)
+    robot, collector = start("robot"), start("collector")
+    robot.dial(collector)
+    wait_until_all_see_all(robot, collector)
+    symptoms = []
+    monkeypatch.setattr(robot.plane.loop, "suspect_path", lambda _node_id, symptom: symptoms.append(symptom))
+
+    def is_tested(is_connected):
+        symptoms.clear()
+        robot.plane.check("collector", is_connected=is_connected)
+        return on_control_thread(robot, lambda _: Symptom.STALLED in symptoms)
+
+    assert is_tested(is_connected=True) != (is_wide and CAN_LIMIT_UNACKNOWLEDGED)
+    assert is_tested(is_connected=False)
+
+
+def test_a_relay_is_tested_only_by_nodes_that_use_the_relayed_member(start, monkeypatch):
+    make_meshes_wide(monkeypatch, 1)
+    node, server = start("node"), start("server")
+    node.dial(server)
+    wait_until_all_see_all(node, server)
+    relayed = replace(server.record, node_id="laptop", machine="laptop", via=(RelayAddress("server", 8, 1),))
+
+    def is_tested(loop):
+        loop.nat_traversal.record_received(relayed)
+        return "server" in loop.nat_traversal._known_relays
+
+    assert not on_control_thread(node, is_tested)
+    node.plane.loop.membership.heard_ms["laptop"] = now_ms()
+    assert on_control_thread(node, is_tested)
 
 
 def test_check_that_is_restarted_while_it_times_out_gets_its_answer(start):

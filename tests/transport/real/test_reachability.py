@@ -68,6 +68,31 @@ def test_a_path_that_breaks_is_relayed_until_it_works_again(internet: Internet, 
         other.sees(one, relay="")
 
 
+WIDE_FROM_THE_START = """
+from msgspec.structs import replace
+from zmesh.base.config import PRESETS
+from zmesh.registry.protocol import view
+
+PRESETS["lan"] = replace(PRESETS["lan"], membership=replace(PRESETS["lan"].membership, near_size=2))
+view.RINGS = 1
+"""
+
+
+def test_in_a_wide_mesh_a_broken_path_is_relayed_and_other_nodes_find_the_relayed_ones(
+    internet: Internet, mesh: Residents, tmp_path: Path
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(WIDE_FROM_THE_START)
+    *others, one, other = (mesh.start(f"n{number}", internet.machine(), tmp_path) for number in range(7))
+    for node in others:
+        node.sees(one)
+        node.sees(other)
+    with nothing_is_lost(one, other):
+        internet.separate(one.machine, other.machine)
+        soon(lambda: one("members").get(other.name, {}).get("relay"), lambda: one("members"))
+    for node in others:
+        both_ways("talk", node, other)
+
+
 def test_machines_with_only_ipv4_and_only_ipv6_talk_through_one_with_both(
     namespaces: MachineFactory, mesh: Residents
 ) -> None:

@@ -158,9 +158,12 @@ def keep_alive(connection: Any, idle_s: int = 60, interval_s: int = 10, probes: 
     _set_option(connection, socket.IPPROTO_TCP, getattr(socket, "TCP_KEEPCNT", None), probes)
 
 
+CAN_LIMIT_UNACKNOWLEDGED: Final = hasattr(socket, "TCP_USER_TIMEOUT")
+
+
 def limit_unacknowledged(connection: Any, timeout_ms: int) -> None:
     """End the connection if the peer takes none of the sent data for so long. TCP would retry for many minutes."""
-    if hasattr(socket, "TCP_USER_TIMEOUT"):
+    if CAN_LIMIT_UNACKNOWLEDGED:
         _set_option(connection, socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
     elif sys.platform == "darwin":
         for option in (_MACOS_RXT_CONNDROPTIME, _MACOS_PERSIST_TIMEOUT):

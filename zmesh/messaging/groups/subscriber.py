@@ -761,6 +761,8 @@ class PeerSubscription:
         """Reconnect if the peer's address has changed. Each subscription resumes after the last message it received."""
         self.is_away = False
         self._tick_soon(self)
+        if address is None and self.address is not None:
+            self._links.find_address(self.node_id)  # The peer has moved, for example to a relay.
         if address is None or address == self.address:
             return
         if self._subscription is not None:

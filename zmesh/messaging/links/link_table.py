@@ -143,10 +143,10 @@ class LinkTable:
 
     def set_peer(self, node_id: str, incarnation: int, address: PeerAddress | None) -> None:
         """Record a peer's incarnation, and its address if that is known."""
-        if self._incarnations.get(node_id) != incarnation:
-            self._incarnations[node_id] = incarnation
-            self._addresses.pop(node_id, None)  # That address belonged to the previous process.
-        if address is not None:
+        self._incarnations[node_id] = incarnation
+        if address is None:
+            self._addresses.pop(node_id, None)  # The peer has restarted or moved.
+        else:
             self._addresses[node_id] = address
             self._finder.forget(node_id)
         if node_id in self.by_node:

@@ -113,6 +113,11 @@ class Reactor:
         if (watch := self._watches.get(watched)) is not None:
             self._unsure.pop(watch, None)
 
+    def recheck(self, watched: Watched) -> None:
+        """Check a socket that was used outside its callback, which may have consumed its descriptor's report."""
+        if (watch := self._watches.get(watched)) is not None:
+            self._unsure[watch] = None
+
     def call(self, action: Callable[[], None]) -> None:
         """Run ``action`` on the control thread soon, after earlier ones. Safe in any thread."""
         self._calls.append(action)
@@ -582,9 +587,15 @@ class PeerRoutes:
         if (contact := self._guessed.pop(node_id, None)) is not None:
             self.find_again(contact)
 
-    def find_if_cheap(self, to: Contact) -> None:
-        """Find a route to a member of a wide mesh only if that needs no handshake, or if there was one before."""
-        if _has_one_address(to) or self.open_links.route_of(to.node_id) is not None:
+    def find_if_cheap(self, to: Contact, *, is_used: bool = True) -> None:
+        """Find a route to a member of a wide mesh only if that needs no handshake, or replaces a route that is used.
+
+        Every node has a route to a member with one address. If that member takes a relay, the nodes that do not use it
+        forget their routes, and find another with their first message.
+        """
+        if not (is_used or _has_one_address(to)) and _has_one_address(self._found.get(to.node_id, to)):
+            self.forget(to.node_id)
+        elif _has_one_address(to) or self.open_links.route_of(to.node_id) is not None:
             self.find(to, is_member=True)
 
     def met(self, contact: Contact, route: ControlAddress) -> None:

@@ -15,6 +15,7 @@ from zmesh.node.control.connections import (
     ControlLinks,
     Reactor,
 )
+from zmesh.node.control.dilated_clock import Lateness
 from zmesh.security import Identity, Verifier
 from zmesh.transport.interfaces import SharedPlaneState
 
@@ -32,6 +33,7 @@ class ControlContext(Struct, frozen=True, kw_only=True):
     settings: MembershipSettings  # derived from ``timings``
     random: random.Random
     clock: Callable[[], float]  # monotonic, in seconds; slower under overload (``DilatedClock``)
+    lateness: Lateness
     reactor: Reactor
     links: ControlLinks
     allowed: AllowList

@@ -52,6 +52,7 @@ class DialBackService:
         self._settings = context.settings
         self._incidents = context.incidents
         self._clock = context.clock
+        self._lateness = context.lateness
         self._direct_checks: dict[str, tuple[float, int]] = {}  # by relayed node: the next check, and the attempts
         self._failures: dict[str, tuple[int, str]] = {}  # the last nodes that cannot be dialled: incarnation, and why
         self._busy: dict[str, int] = {}  # how many checks in a row were not answered in time
@@ -71,6 +72,11 @@ class DialBackService:
             return
 
         def checked(result: DialResult) -> None:
+            # A node that has completed a CURVE handshake at that address is no proxy, however slow it is now.
+            is_connected = self._links.connected_route(contact.node_id) and contact.node_id not in self._links.relayed
+            if (result.may_be_busy and is_connected) or (result.failure and self._lateness.defers("answer")):
+                reply(DialBack(offers_relay=offers))
+                return
             times = self._busy.pop(contact.node_id, 0) + 1
             if result.may_be_busy and times < BUSY_TIMES and len(self._busy) < MAX_UNREACHED:
                 self._busy[contact.node_id] = times
@@ -178,6 +184,8 @@ class DialBackService:
                 continue
             if member is None or not relays_of(member.contact) or (route is not None and not route.path.relay):
                 del self._direct_checks[node_id]
+            elif self._lateness.defers("retry"):
+                return
             elif self._checks.join(member.contact, CONNECT_S, partial(self._use, member.contact)):
                 self._direct_checks[node_id] = now + CONNECT_S + DIRECT_RETRY.pause_s(attempts + 1), attempts + 1
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from math import inf
-from typing import Final
+from typing import Final, Literal, TypeVar
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 
@@ -18,6 +18,12 @@ OVERLOADED_SLOWDOWN: Final = 2.0
 RECOVERED_SLOWDOWN: Final = 1.5  # lower, so that a load near the threshold is one incident
 MIN_OVERLOAD_S: Final = 5.0  # shorter bursts are normal, as when many workers start
 AFTERMATH_S: Final = 15.0  # after an overload, for the timeouts that it has caused to be resolved
+LATE_S: Final = 0.25  # half of the shortest timeout that casts doubt on a path
+CALM_S: Final = 5.0  # without such a delay, after which the thread is on time again
+DEFER_S: Final = 30.0  # at most, so that a node that is always late still gets the relay that it needs
+
+T = TypeVar("T")
+RepairStep = Literal["check", "retry", "ask", "answer", "relay"]
 
 
 class DilatedClock:
@@ -84,6 +90,44 @@ class DilatedClock:
         self._waited_s = waited_s
         self._waits = waits
         return latency_s
+
+
+class Lateness:
+    """Defers tests of paths, and their consequences, while the control thread's timers are late for any reason.
+
+    To a late node, working paths look broken, and each test or relay makes it later. The ``DilatedClock`` does not
+    prevent that if the thread waits for the interpreter lock, or has a backlog of its own.
+    """
+
+    def __init__(self, real_clock: Callable[[], float], timeout_scale: float = 1.0) -> None:
+        self._clock = real_clock
+        self._scale = timeout_scale
+        self._woke_at = inf
+        self._delayed_at = -inf
+        self._late_since = inf
+        self._allowed_at: dict[RepairStep, float] = {}
+
+    def measure(self, wait: Callable[[float], T], until: float) -> T:
+        """Call ``wait`` with the time left ``until`` a deadline. Work between two waits delays timers as well."""
+        now = self._clock()
+        if now - self._woke_at > LATE_S:
+            # A single delay, such as a suspension, is no overload.
+            is_repeated = now - self._delayed_at < CALM_S * self._scale
+            self._late_since = min(self._late_since, now) if is_repeated else inf
+            self._delayed_at = now
+        result = wait(max(0.0, until - now))
+        self._woke_at = min(self._clock(), max(now, until))
+        return result
+
+    def defers(self, step: RepairStep) -> bool:
+        """Whether to leave this step out now. While the thread is late, each is allowed once in ``DEFER_S``."""
+        now = self._clock()
+        if now < self._late_since or now - self._delayed_at > CALM_S * self._scale:
+            return False
+        if now - max(self._late_since, self._allowed_at.get(step, -inf)) < DEFER_S * self._scale:
+            return True
+        self._allowed_at[step] = now
+        return False
 
 
 class OverloadReporter:

@@ -16,7 +16,6 @@ import socket
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from math import inf
 from typing import Final
 
 import zmq
@@ -153,7 +152,6 @@ class HandshakeServer:
         self._ended_in = ended_in
         self._ephemeral: dict[str, tuple[bytes, Contact]] = {}  # by machine: its keys, and the node that was met last
         self._answer_question = answer_question
-        self._is_handling = False
         self._rulings = rulings
         self._members = members
         self._waiting: list[_WaitingRequest] = []
@@ -171,13 +169,7 @@ class HandshakeServer:
 
     def handle(self, limit_s: float = HANDLE_S) -> None:
         """Answer the waiting messages. The reactor calls this again if some are left after ``limit_s``."""
-        self._is_handling = True
-        try:
-            self._answer_waiting(time.monotonic() + limit_s)
-        finally:
-            self._is_handling = False
-
-    def _answer_waiting(self, until: float) -> None:
+        until = time.monotonic() + limit_s
         while has_input(self._router):
             frames = self._router.recv_multipart(copy=False)
             source = str(frames[-1].get("Peer-Address")).removeprefix("::ffff:")  # as in ``ZapHandler``
@@ -271,9 +263,6 @@ class HandshakeServer:
 
     def _send_late(self, routing_id: bytes, welcome: Welcome, dial_back: DialBack) -> None:
         self._send(routing_id, encode_answer(replace(welcome, dial_back=dial_back)))
-        if not self._is_handling:
-            # The descriptor is edge-triggered, and sending may have consumed the edge of a new request.
-            self.handle(inf)
 
     def _lacking(self, digest: int) -> tuple[bytes, ...]:
         """The rulings that a node with this digest lacks. Earlier versions send 0, and could not read rulings."""

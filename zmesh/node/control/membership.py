@@ -14,6 +14,7 @@ import zmq
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
+from zmesh.base.process.portability import CAN_LIMIT_UNACKNOWLEDGED
 from zmesh.base.process.timers import earliest
 from zmesh.base.records import (
     Alive,
@@ -66,9 +67,8 @@ from zmesh.security import CertificateRefused, VerifiedCertificate
 from zmesh.security.crypto.certificates import StatementSigner
 from zmesh.security.rulings_file import Rulings
 from zmesh.transport.interfaces import ControlAddress, NetworkPath
-from zmesh.transport.zeromq import has_input
+from zmesh.transport.zeromq import has_input, read_turns
 
-FRAMES_PER_TICK: Final = 1000  # after this many frames, the timers are checked
 DRAIN_S: Final = 0.5  # after a node is cut off: by then, all that it had sent has been read and dropped
 CONTACT_INTERVAL_S: Final = 10.0  # how often contact with other nodes is recorded
 LOST_AT_ONCE: Final = 8  # lost members that are dialled after a change of the network; one that answers is enough
@@ -217,6 +217,10 @@ class MembershipDriver:
         has_accepted = self._links.is_shaking_hands(node_id) or self._links.connected_route(node_id) is not None
         return has_accepted and self._join_batcher.is_in_burst(node_id)
 
+    def uses(self, node_id: str) -> bool:
+        """Whether this node has heard the member on any connection, or sends control messages to it."""
+        return node_id in self.heard_ms or node_id in self._links.open_links
+
     def records(self) -> Iterator[NodeRecord]:
         """The records of the other members, as far as they have arrived."""
         return filter(None, map(self._notices.record_of, self.view.members))
@@ -234,7 +238,7 @@ class MembershipDriver:
 
     def handle_frames(self) -> None:
         """Receive the waiting frames of members."""
-        for _ in range(FRAMES_PER_TICK):
+        for _ in read_turns():
             if not has_input(self._router):
                 self._reactor.drained(self._router)
                 return
@@ -492,9 +496,15 @@ class MembershipDriver:
         self._listener.suspect_path(node_id, Symptom.SILENT)
         self._do(self.machine.disconnected(self._clock(), node_id))
 
-    def check(self, node_id: str) -> None:
-        """See ``ControlPlaneApi.check``."""
-        self._listener.suspect_path(node_id, Symptom.STALLED)
+    def check(self, node_id: str, is_connected: bool) -> None:
+        """See ``ControlPlaneApi.check``.
+
+        TCP closes a direct connection whose path is broken. While it stands, the peer is only busy, and in a wide mesh
+        the tests of all who wait for that peer would keep it busy.
+        """
+        is_busy = is_connected and CAN_LIMIT_UNACKNOWLEDGED and node_id not in self._links.relayed
+        if self.view.is_small_mesh or not is_busy:
+            self._listener.suspect_path(node_id, Symptom.STALLED)
         self._do(self.machine.check(self._clock(), node_id))
 
     def find(self, node_id: str) -> None:
@@ -643,7 +653,7 @@ class MembershipDriver:
             if self.machine.view.is_small_mesh:
                 self._routes.find(alive.contact, is_member=True)
             else:
-                self._routes.find_if_cheap(alive.contact)
+                self._routes.find_if_cheap(alive.contact, is_used=self.uses(node_id))
         self._notices.member(kind, alive, change.reason, has_ended=change.has_ended)
         if kind in ENDS:
             self.strangers[node_id] = self._clock()

@@ -48,8 +48,8 @@ QUESTION_S: Final = 10.0
 UNCONNECTED_S: Final = 2.0
 # If a request cannot be sent because there is no route to the peer, it is retried at this interval.
 NO_ROUTE_S: Final = 0.1
-# When a relay appears in a large mesh, every member asks it for a test connection. To spread the load, each member
-# first waits a random time of up to ``SPREAD_S`` times the number of members.
+# When a member of a large mesh takes a relay, the nodes that use that member ask the relay for a test connection. To
+# spread the load, each first waits a random time of up to ``SPREAD_S`` times the number of members.
 SPREAD_S: Final = 0.02
 # For this long after its machine has changed networks, a node behind a NAT chooses a relay without first testing
 # whether it needs one.
@@ -114,6 +114,7 @@ class NatTraversal:
         self._incidents = context.incidents
         self._random = context.random
         self._clock = context.clock
+        self._lateness = context.lateness
         self._selector = RelaySelector(context.identity.node_id, context.settings.timeout_scale)
         self._dials = HandshakeSockets(context, handshakes.request, self._answered, self._failed, self._failed)
         self._numbers = itertools.count(1)
@@ -174,6 +175,7 @@ class NatTraversal:
         """For each relay that another member uses, decide whether this node should use or test that relay."""
         view = self._membership.view
         own = self._membership.record
+        is_used = self._membership.uses(record.node_id)
         for via in record.via:
             relay = view.members.get(via.relay)
             if relay is None:
@@ -185,7 +187,7 @@ class NatTraversal:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
                 self._do(self._selector.follow(self._clock(), relay.contact))
-            elif not view.is_small_mesh and via.relay not in self._known_relays:
+            elif not view.is_small_mesh and via.relay not in self._known_relays and is_used:
                 # Schedule a check that the relay can dial this node. Heartbeats might not reveal a broken path, because
                 # in a large mesh most pairs of nodes exchange none.
                 self._known_relays.add(via.relay)
@@ -234,7 +236,8 @@ class NatTraversal:
 
     def report_received(self, report: PathReport) -> None:
         """Choose a relay, because a peer has reported that it cannot dial this node."""
-        self._do(self._selector.reported(self._clock(), report.caller, report.answer))
+        if not self._lateness.defers("relay"):
+            self._do(self._selector.reported(self._clock(), report.caller, report.answer))
 
     def presume_undialled(self, contact: Contact, relays: tuple[Contact, ...]) -> None:
         """Choose a relay on the assumption that ``contact`` cannot dial this node (see ``RelaySelector.presume``)."""
@@ -254,18 +257,21 @@ class NatTraversal:
     def handle_timeout(self) -> None:
         now = self._clock()
         for node_id, (due, since_ms, contact) in list(self._watched.items()):
-            if due <= now and node_id != self._preferred_relay and self._links.is_shaking_hands(node_id):
-                # The peer is slow, and has not got the message that it will answer. A test would add to its work.
+            if due > now:
+                continue
+            del self._watched[node_id]
+            if self._membership.heard_ms.get(node_id, 0) >= since_ms:
+                continue
+            if node_id == self._preferred_relay:
+                self._preferred_relay = ""
+                self._do(self._selector.follow(now, contact))
+            elif self._links.is_shaking_hands(node_id) or self._lateness.defers("ask"):
+                # One of the two nodes is slow, which explains the silence. A test would add to its work.
                 self._watched[node_id] = now + 2 * SILENT_S * self._settings.timeout_scale, since_ms, contact
-            elif due <= now:
-                del self._watched[node_id]
-                if self._membership.heard_ms.get(node_id, 0) < since_ms:
-                    if node_id in self._unheard or len(self._unheard) < MAX_WATCHED:
-                        self._unheard[node_id] = since_ms, contact
-                    if node_id == self._preferred_relay:
-                        self._preferred_relay = ""
-                        self._do(self._selector.follow(now, contact))
-                    self._do(self._selector.suspect_unreachable(now, contact))
+                continue
+            if node_id in self._unheard or len(self._unheard) < MAX_WATCHED:
+                self._unheard[node_id] = since_ms, contact
+            self._do(self._selector.suspect_unreachable(now, contact))
         for question in self._questions[:]:
             if not question.dial and now - question.since < UNCONNECTED_S * self._settings.timeout_scale:
                 self._send(question)
@@ -281,14 +287,14 @@ class NatTraversal:
         own = self._membership.record
         for contact in machine.silent_for(SILENT_S * self._settings.timeout_scale + machine.interval_s):
             if contact.machine != own.machine and self._links.connected_route(contact.node_id) is not None:
-                self._do(self._selector.suspect_unreachable(now, contact))
+                self._suspect_unreachable(now, contact)
         members = machine.view.members
         for node_id, (since_ms, contact) in list(self._unheard.items()):
             is_heard = self._membership.heard_ms.get(node_id, 0) >= since_ms
             if is_heard or node_id in members or node_id not in self._membership.strangers:
                 del self._unheard[node_id]
             elif self._links.connected_route(node_id) is not None or self._selector.is_active:
-                self._do(self._selector.suspect_unreachable(now, contact))
+                self._suspect_unreachable(now, contact)
         if self._selector.is_active:
             self._do(self._selector.reconcile(now, members if len(members) > 1 else (), self._candidates()))
         for node_id in self._incidents.sources(IncidentKind.NOT_DIALLED):
@@ -299,6 +305,10 @@ class NatTraversal:
 
     def close(self) -> None:
         self._dials.close_all()
+
+    def _suspect_unreachable(self, now: float, contact: Contact) -> None:
+        if not self._lateness.defers("ask"):
+            self._do(self._selector.suspect_unreachable(now, contact))
 
     def _is_heard(self, node_id: str) -> bool:
         return now_ms() - self._membership.heard_ms.get(node_id, 0) < 2000 * self._membership.machine.interval_s + 1000
@@ -351,7 +361,7 @@ class NatTraversal:
         question.done(welcome, question.is_direct)
 
     def _forward_answer(self, node_id: str, welcome: Welcome | None, is_direct: bool) -> None:
-        if welcome is None:
+        if welcome is None or (welcome.dial_back and welcome.dial_back.failure and self._lateness.defers("relay")):
             self._selector.unanswered(node_id)
         else:
             self._do(self._selector.answered(self._clock(), welcome.contact, welcome.dial_back, is_direct=is_direct))

@@ -72,6 +72,7 @@ class PathRepair:
         self._links = context.links
         self._incidents = context.incidents
         self._clock = context.clock
+        self._lateness = context.lateness
         self._timeout_scale = context.settings.timeout_scale
         self._search = PathSearch(self, self._timeout_scale)
         self._complaints: dict[str, _Complaint] = {}
@@ -170,7 +171,8 @@ class PathRepair:
         for effect in effects:
             match effect:
                 case CheckPath(contact, timeout_s):
-                    if not self._checks.join(contact, timeout_s, partial(self._checked, contact)):
+                    done = partial(self._checked, contact)
+                    if self._lateness.defers("check") or not self._checks.join(contact, timeout_s, done):
                         self._do(self._search.checked(self._clock(), contact.node_id, ""))
                 case Redial(contact):
                     self._membership.find_again(contact.node_id)

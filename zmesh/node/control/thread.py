@@ -48,7 +48,7 @@ from zmesh.node.control.connections import ControlLinks, Reactor
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.dial_back import DialBackService
 from zmesh.node.control.dial_probes import DirectChecks
-from zmesh.node.control.dilated_clock import DilatedClock
+from zmesh.node.control.dilated_clock import DilatedClock, Lateness
 from zmesh.node.control.handshake import FindAuthority, HandshakeClient, HandshakeServer
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.node.control.nat_traversal import NatTraversal
@@ -204,9 +204,9 @@ class ControlPlane:
         """Find a route to a member. A notice reports the address at which it answered."""
         self.call(lambda loop: loop.membership.find(node_id))
 
-    def check(self, node_id: str) -> None:
+    def check(self, node_id: str, *, is_connected: bool = False) -> None:
         """See ``zmesh.node.environment.ControlPlaneApi``."""
-        self.call(lambda loop: loop.membership.check(node_id))
+        self.call(lambda loop: loop.membership.check(node_id, is_connected))
 
     def disconnected(self, node_id: str) -> None:
         """Check whether a node is alive after a data connection to it broke."""
@@ -533,6 +533,7 @@ class ControlLoop:
         self._incidents = incidents
         self._reactor = Reactor()
         self.clock = DilatedClock(time.monotonic, run_queue_waits, timeout_scale_of(timings))
+        self.lateness = Lateness(time.monotonic, timeout_scale_of(timings))
         self.links = ControlLinks(
             context,
             identity,
@@ -549,6 +550,7 @@ class ControlLoop:
             settings=membership_settings(timings),
             random=random,
             clock=self.clock.now,
+            lateness=self.lateness,
             reactor=self._reactor,
             links=self.links,
             allowed=allowed,
@@ -656,8 +658,12 @@ class ControlLoop:
         self.path_repair.answered(welcome.contact.node_id)
 
     def _answer_question(self, request: HandshakeRequest, reply: Callable[[DialBack], None]) -> None:
+        def reply_later(answer: DialBack) -> None:
+            reply(answer)
+            self._reactor.recheck(self._bound.introduction)
+
         if request.question != RelayQuestion.REPORT:
-            self.dial_back.answer(request, reply)
+            self.dial_back.answer(request, reply_later)
             return
         reply(DialBack())
         if request.report is not None:
@@ -798,7 +804,7 @@ class ControlLoop:
         while True:
             beat_at = membership.machine.next_deadline()
             until = due if beat_at is None else min(due, self.clock.real_time_of(beat_at))
-            actions = self._reactor.wait(max(0.0, until - time.monotonic()))
+            actions = self.lateness.measure(self._reactor.wait, until)
             if actions and actions != heartbeats:
                 self._needs_reconcile = True
             for action in actions:
