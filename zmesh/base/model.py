@@ -184,6 +184,11 @@ def derived_agent_id(node_id: str, name: str, attempt: int = 0) -> int:
     return 100_000 + (zlib.crc32(f"{node_id}\n{name}".encode()) + attempt) % 900_000
 
 
+def is_builtin_echo(agent_id: int, node_id: str) -> bool:
+    """Whether an agent with the capability ``ECHO`` is the built-in one of its node."""
+    return agent_id == derived_agent_id(node_id, ECHO)
+
+
 def destination(word: str) -> int | Capability:
     """Parse a destination that a user has typed: an agent's id if it is a number, else a capability.
 

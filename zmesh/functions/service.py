@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakSet
 
 from zmesh.base.lazy import load
-from zmesh.base.model import ECHO, derived_agent_id
+from zmesh.base.model import ECHO, is_builtin_echo
 from zmesh.errors import UsageError
 from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.catalog import DESCRIPTION_HASH_KEY, Catalog
@@ -158,7 +158,7 @@ class FunctionService:
         namesakes = node.registry.agents(capability=server.name)
         others = [agent for agent in namesakes if DESCRIPTION_HASH_KEY not in agent.metadata]
         if server.name == ECHO:  # The built-in agents yield to the function.
-            others = [agent for agent in others if agent.agent_id != derived_agent_id(agent.node_id, ECHO)]
+            others = [agent for agent in others if not is_builtin_echo(agent.agent_id, agent.node_id)]
         if others:
             logger.warning(
                 "agent %d is not a function, but has the capability %r, so it will also receive calls to the function "

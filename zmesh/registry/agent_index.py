@@ -6,7 +6,7 @@ from bisect import insort
 from collections.abc import Callable, Hashable
 from typing import Final, TypeVar
 
-from zmesh.base.model import ECHO, derived_agent_id
+from zmesh.base.model import ECHO, is_builtin_echo
 from zmesh.base.records import AgentRecord
 from zmesh.base.wildcards import matches
 from zmesh.errors import UnknownAgent
@@ -107,7 +107,7 @@ class AgentIndex:
         """
         capable = self._capable.get(capability, ())
         if capability == ECHO:  # The built-in agents yield to a user's service of that name.
-            capable = [each for each in capable if each[0] != derived_agent_id(each[1], ECHO)] or capable
+            capable = [each for each in capable if not is_builtin_echo(each[0], each[1])] or capable
         healthy = [(agent_id, node_id, weight) for agent_id, node_id, is_well, weight in capable if is_well]
         found = [(agent_id, node_id, weight) for agent_id, node_id, weight in healthy if not idle(node_id)]
         if not found:
