@@ -10,12 +10,21 @@ import pytest
 
 from tests.support.real_meshes import PATIENCE_S, in_loop
 from zmesh.errors import MinorityPartition
-from zmesh.state.protocol.kv_codec import CancelWatch, CommandResults, KeyEvents, NotLeader, SubmitCommands, WatchKeys
+from zmesh.state.protocol.kv_codec import (
+    CancelWatch,
+    CommandResults,
+    KeyEvents,
+    NotLeader,
+    SubmitCommands,
+    WatchBroken,
+    WatchKeys,
+)
 from zmesh.state.protocol.kv_store import Get, KeyValue, KeyValueStore, Put, Txn
 from zmesh.state.strong.client import requests as module
 from zmesh.state.strong.client.requests import GroupRequests, MemberRequest
 from zmesh.state.strong.client.watches import WatchClient
 from zmesh.state.strong.replica import WatchServer
+from zmesh.state.strong.store import ChangesGone
 
 
 async def _asked_when_the_leader_is_lost(answers: int) -> list[str]:
@@ -242,6 +251,26 @@ async def test_a_watch_that_returns_to_a_member_skips_no_change_for_a_late_one()
         watches.receive(member, KeyEvents(number, 2, [_event(2)]))
         watches.receive(member, KeyEvents(asked[2][1], 2, [_event(1), _event(2)]))
         assert [event.mod_revision for event in await first] == [1, 2]
+
+
+@in_loop
+async def test_a_watch_asks_every_member_for_compacted_changes_and_waits_for_none() -> None:
+    asked: list[str] = []
+    watches = WatchClient(asyncio.get_running_loop(), lambda node_id, _: asked.append(node_id), lambda: "abc")
+    async with aclosing(watches.watch(Get("boss"), 1)) as changes:
+        for revision in (1, 2):  # The search begins again after a member has served the watch.
+            change = asyncio.create_task(anext(changes))
+            await asyncio.sleep(0)
+            for _ in range(2):
+                watches.receive(asked[-1], WatchBroken(1, 9))
+            assert sorted(asked[-3:]) == ["a", "b", "c"]
+            watches.receive(asked[-1], KeyEvents(1, revision, [_event(revision)]))
+            assert await change == [_event(revision)]
+        watches.receive(asked[-1], WatchBroken(1, 9))
+        watches.node_lost(asked[-1])  # It is still listed.
+        watches.receive(asked[-1], WatchBroken(1, 9))
+        with pytest.raises(ChangesGone):
+            await asyncio.wait_for(anext(changes), PATIENCE_S)
 
 
 @in_loop

@@ -5,6 +5,8 @@ from contextlib import aclosing
 
 import pytest
 
+from tests.coordinator.simulated.test_slow_store import three_voters
+from tests.support.directed import directed
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
 from zmesh import MinorityPartition
@@ -117,3 +119,27 @@ async def test_watch_of_an_election_continues_with_the_present_leader(mesh):
             await compact(node)
             assert (await anext(leaders)).value == b"ada"
         assert await anext(leaders) is None
+
+
+@directed
+async def test_watch_gets_changes_from_any_replica_that_still_has_them(mesh):
+    hub, b, c = await three_voters(mesh)
+    revisions = [await hub.call(hub.network.state.strong("limit", int).put, value) for value in (1, 2, 3)]
+
+    async def restart_from_snapshot(node):
+        await node.call(node.network.state.strong("limit", int).get)
+        await node.call(node_of(node.network).state_host.strong.replica.store_snapshot)
+        await asyncio.sleep(1.0)
+        await node.start()
+        await node.call(node.network.state.strong("limit", int, timeout_s=10.0).get)
+
+    async def first_values():
+        async with aclosing(c.network.state.strong("limit", int).watch(revisions[0])) as values:
+            return [await anext(values) for _ in revisions]
+
+    for node in (b, c):
+        await restart_from_snapshot(node)
+    assert await c.call(first_values) == [1, 2, 3]
+    await restart_from_snapshot(hub)
+    with pytest.raises(ChangesGone):
+        await c.call(first_values)

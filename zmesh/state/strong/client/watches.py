@@ -124,7 +124,10 @@ class WatchClient:
             watch.node_id = ""
             self._loop.call_later(WATCH_RETRY_S, self._begin, number)
             return
-        watch.node_id = self._choose_member(watch, members)
+        untried = [name for name in members if name not in watch.searched]
+        watch.node_id = self._choose_member(watch, untried or members)
+        if watch.searched:
+            watch.searched.add(watch.node_id)
         watch.is_new = False
         self._asked[watch.node_id] = None
         is_prefix = isinstance(watch.watched, Range)
@@ -195,6 +198,7 @@ class WatchClient:
             self._broken(message, watch)
             return
         watch.tried_leader = ""
+        watch.searched.clear()
         # A member that takes over the watch may repeat changes.
         changes = [event for event in message.events if event.mod_revision >= watch.since]
         watch.since = max(watch.since, message.revision + 1)
@@ -209,11 +213,16 @@ class WatchClient:
             self._fail(message.watch, NetworkError(reason))
 
     def _broken(self, message: WatchBroken, watch: _Watch) -> None:
-        if message.oldest > watch.since:
-            self._fail(message.watch, ChangesGone())
-        else:
+        """Continue at another member. One that has just loaded a snapshot lacks changes that the others still keep."""
+        if message.oldest <= watch.since:
             watch.node_id = ""
             self._loop.call_later(WATCH_RETRY_S, self._begin, message.watch)
+            return
+        watch.searched.add(watch.node_id)
+        if watch.searched.issuperset(self._members()):
+            self._fail(message.watch, ChangesGone())
+        else:
+            self._begin(message.watch)
 
     def _fail(self, number: int, error: NetworkError) -> None:
         watch = self._watches.pop(number)
@@ -274,6 +283,7 @@ class _Watch:
         self.tried_leader = ""  # until some member has accepted the watch
         self.watched = watched
         self.ignored: tuple[str, ...] = ()  # members whose changes under this number came while it was elsewhere
+        self.searched: set[str] = set()  # the first member that lacked its changes, and those that were asked since
         self.since = since  # the first revision that has not arrived
         self.node_id = ""
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
