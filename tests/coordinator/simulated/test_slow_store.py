@@ -87,7 +87,7 @@ async def test_a_leader_is_elected_although_votes_take_longer_than_the_election_
     _, b, _ = await three_voters(mesh)
     async with round_trips_of(mesh, round_trip_s):
         mesh.kill("hub")
-        await asyncio.sleep(60.0)
+        await asyncio.sleep(30.0)
         await put(b, timeout_s=20.0)
 
 

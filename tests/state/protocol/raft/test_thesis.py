@@ -337,6 +337,34 @@ def test_a_pre_vote_changes_nobodys_term_and_needs_no_disk() -> None:
     assert group.rafts["b"].status(0.0).term == 0
 
 
+def _rivals_after_a_split_vote() -> Group:
+    """The voters "a" and "b" have voted for themselves, and both request pre-votes again. "c" is down."""
+    group = Group("abc")
+    group.cut = {"c": None}
+    for name in "ab":
+        group.add(name, term=1, vote=name)
+    for name in "ab":
+        group.time_out(name)
+    return group
+
+
+def test_rivals_whose_pre_votes_cross_do_not_split_the_vote_again() -> None:
+    group = _rivals_after_a_split_vote()
+    group.run()
+    assert group.leaders == ["a"]
+
+
+def test_a_rival_that_cannot_win_delays_a_candidate_only_once() -> None:
+    group = _rivals_after_a_split_vote()
+    group.cut = {}
+    for role in (Role.FOLLOWER, Role.LEADER):
+        group.waiting.clear()
+        group.time_out("b")
+        group.tell("b", "a", VoteRequest(GROUP_ID, 2, 0, 0, True, False))
+        group.run(lambda to, _sender, _what: to != "a")
+        assert group.rafts["b"].role is role
+
+
 def test_a_node_that_returns_from_a_partition_deposes_nobody() -> None:
     group = Group("abc")
     raft = group.elect("a")

@@ -70,6 +70,7 @@ class Raft:
         self._role: Follower | Candidate | Leader = Follower(self.state, now)
         self._last_ticket = 0  # of the last read that arrived while this node was the leader
         self._campaigned_at = NEVER  # when this node last asked for votes
+        self._yielded_term = 0  # the last term in which this node gave up a pre-vote for a rival
         if self.state.configuration.electorate == (name,):
             self._role.deadline = now  # there is no other voter to wait for
         self._reported = RoleChanged(Role.FOLLOWER, self.state.term, "")
@@ -355,8 +356,27 @@ class Raft:
         elif message.is_pre_vote:
             term = message.term if is_up_to_date else state.term
             state.send(sender, VoteAnswer(state.group_id, term, is_up_to_date, True))
+            if is_up_to_date:
+                self._yield_to_rival(now, sender)
         else:
             self.answer_candidate(now, sender, message.term, is_up_to_date)
+
+    def _yield_to_rival(self, now: float, rival: str) -> None:
+        """After a term that has elected nobody, give up a pre-vote for a rival whose name sorts first.
+
+        Random timeouts do not separate candidates if a message takes about as long as they differ: both win their
+        pre-votes, and split the vote again. A node yields only once per term, since the rival may be unable to win.
+        """
+        state = self.state
+        has_term_failed = state.term > state.log.last_term
+        if (
+            self.role is Role.PRE_CANDIDATE
+            and has_term_failed
+            and rival < state.name
+            and self._yielded_term < state.term
+        ):
+            self._yielded_term = state.term
+            self.become_follower(now, state.term)
 
     def hears_leader(self, now: float) -> bool:
         role = self._role
