@@ -1,7 +1,8 @@
 """Whole nodes with default settings, every kind of work at once, and the faults that last.
 
 Nothing that was acknowledged may be lost, except with its only disk. After the faults, each kind of work must resume at
-each node within ten seconds; on lines that are too slow for the default preset, within twenty.
+each node within ten seconds; on lines that are too slow for the default preset, within twenty. A singleton whose
+hosts have died under it three times in a row has that time from the end of its crash backoff.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from tests.subjects import strong, work
-from zmesh import AgentMessage, Capability, Lock, LockLost, MinorityPartition
+from zmesh import AgentMessage, AgentNetwork, Capability, Lock, LockLost, MinorityPartition
 from zmesh.errors import JournalError, PeerError, UnknownAgent
 from zmesh.testing import LASTING_FAULTS, Begin, Draw, Fault, Host, Place, Settings, Subject, World, names_of, program
 from zmesh.testing.scenario import FaultInjector, rest_of
@@ -28,6 +29,8 @@ PATIENCE_S: Final = 5.0
 RECOVERY_S: Final = 10.0  # without faults, after which all is passed on and everybody has caught up
 SLOW_LINE_S: Final = 0.05  # mean delay from which leases are trusted for seconds, and a take-over waits that long
 TELLING_S: Final = 3.0  # in which members learn how far each other's disks are
+CRASHES: Final = 3  # in a row, after which a singleton's crash backoff outlasts ``RECOVERY_S``
+BACKOFF_S: Final = 30.0  # of that singleton; its next attempt comes too late for another fault
 LOOK_S: Final = 0.5
 FORGETTING: Final = ("empty_disk", "old_disk")
 EXPECTED: Final = (PeerError, UnknownAgent, JournalError, TimeoutError)
@@ -57,6 +60,8 @@ class Records:
         self.done: dict[tuple[str, str], float] = {}  # by node and kind of work: when the last that succeeded began
         self.all_vote = False  # they did once
         self.calm_at = inf
+        self.networks: dict[str, AgentNetwork] = {}  # of each host's latest process
+        self.backoff_at = 0.0  # when the singleton was last seen in a crash backoff
 
     def did(self, name: str, kind: str, begun_at: float) -> None:
         self.done[name, kind] = max(begun_at, self.done.get((name, kind), 0.0))
@@ -100,6 +105,7 @@ class Node(strong.Clients):
 
     async def run(self) -> None:
         network, number = self.network, self.host.number
+        self._records.networks[self.host.name] = network
         await network.join_network()
         self._agent = await network.register_agent(SENDER + number)
         await network.register_agent(MAILBOX + number, handler=self._take)
@@ -346,7 +352,7 @@ class MeshSubject(Subject):
         "mesh",
         nodes=5,
         fault_s=24.0,
-        settle_s=2 * RECOVERY_S,
+        settle_s=BACKOFF_S + 2 * RECOVERY_S,
         faults_per_minute=20.0,
         max_loss=0.01,
         draws=(
@@ -385,19 +391,31 @@ class MeshSubject(Subject):
         self._steps.heal()
         records.calm_at, records.state.is_calm = min(records.calm_at, self.world.now), True
         kinds = (*WORK, *(kind + name for kind in ("news-of-", "mail-to-") for name in names))
-        wanted = [("", "the singleton"), *((name, kind) for kind in kinds for name in names)]
-        stale = [pair for pair in wanted if not records.goes_on(*pair)]
-        found = [
-            f"{kind} is stalled on {name}" if name else f"{kind} is stalled" for name, kind in stale
-        ] + records.unhandled()
+        stale = [(name, kind) for kind in kinds for name in names if not records.goes_on(name, kind)]
+        found = [f"{kind} is stalled on {name}" for name, kind in stale] + records.unhandled()
         found = found or (records.state.lost() if len(records.state.finished) == len(names) else ["some have not read"])
-        is_late = self.world.now > records.calm_at + RECOVERY_S
-        if not found or is_late:
+        limit_s = RECOVERY_S if self.scenario.delay_s[1] < SLOW_LINE_S else 2 * RECOVERY_S
+        overdue = list(found) if self.world.now > records.calm_at + limit_s else []
+        if not records.goes_on("", "the singleton"):
+            found.append("the singleton is stalled")
+            if self._is_in_crash_backoff():
+                records.backoff_at = self.world.now
+            if self.world.now > max(records.calm_at, records.backoff_at) + limit_s:
+                overdue.append(found[-1])
+        if not found or overdue:
             for what in records.violations():
                 self.world.fail(None, what)
-        if found and is_late and self.scenario.delay_s[1] < SLOW_LINE_S:
-            self.world.fail(None, f"after {RECOVERY_S:g} s without faults: {'; '.join(found)}")
+        if overdue:
+            self.world.fail(None, f"after {limit_s:g} s without faults: {'; '.join(overdue)}")
         return found
+
+    def _is_in_crash_backoff(self) -> bool:
+        """Whether a node reports that it delays the singleton, and enough processes have died to justify that."""
+        deaths = sum(host.run - 1 for host in self.world.hosts.values())
+        problems = (
+            each for network in self.records.networks.values() if network.is_joined for each in network.problems()
+        )
+        return deaths >= CRASHES and any(each.kind == "work_put_off" for each in problems)
 
 
 class SmallMeshSubject(MeshSubject):
