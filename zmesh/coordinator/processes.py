@@ -64,24 +64,24 @@ class ProcessDirectory:
         self._asked_about.add(name)
         current = self._registry.incarnation_of(name)
         if not current or str(current) != incarnation:
-            return bool(current)
+            return self._is_known(process)
         link = self._links.get(name)
         is_cut = link is not None and link.connection.is_reconnecting and self._registry.table.is_suspected(name)
         return (is_cut and not self._may_be_busy(name)) or not self._registry.is_alive(name)
 
     def is_up(self, process: str) -> bool:
         """Whether a process is known to be alive. One that this node has never heard of is neither up nor gone."""
-        return not self.is_gone(process) and self._knows_node_of(process)
+        return not self.is_gone(process) and self._is_known(process)
 
     def are_enough_up(self, processes: Iterable[str]) -> bool:
         """Whether so many of these are up that this process can leave revoking leases to them."""
         return len(list(islice(filter(self.is_up, processes), MAX_REVOKERS))) == MAX_REVOKERS
 
     def is_unknown(self, process: str) -> bool:
-        """Whether this node has never heard of the process's node, although it is not cut off."""
+        """Whether this node has never heard of a process, although it is not cut off."""
         if self._may_be_busy(process.partition(" ")[0]):  # the registry lists a member only after a handshake
             return False
-        return not self._knows_node_of(process) and self._partitions.is_liveness_reliable()
+        return not self._is_known(process) and self._partitions.is_liveness_reliable()
 
     def has_ended(self, process: str) -> bool:
         """Whether this node may revoke the leases of a process. Just after a partition, that needs a restart."""
@@ -95,8 +95,11 @@ class ProcessDirectory:
             self._runtime.tasks.spawn(self._notify_when_healed())
         return False
 
-    def _knows_node_of(self, process: str) -> bool:
-        return bool(self._registry.incarnation_of(process.partition(" ")[0]))
+    def _is_known(self, process: str) -> bool:
+        """Whether the registry lists this process or a later one of its node. The store may name a new one sooner."""
+        name, _, incarnation = process.partition(" ")
+        current = self._registry.incarnation_of(name)
+        return bool(current) and (not incarnation.isdecimal() or int(incarnation) <= current)
 
     async def _notify_when_healed(self) -> None:
         while not self._partitions.is_liveness_reliable():  # noqa: ASYNC110  # no event marks the end of the healing

@@ -1,10 +1,18 @@
 """Keyed agents and singletons after restarts that leave old processes in the Raft store."""
 
 import asyncio
+from contextlib import contextmanager
+from functools import partial
 
 import pytest
 
+import zmesh
+from tests.coordinator.test_singletons import hub_of
 from tests.support.directed import directed
+from tests.support.real_meshes import node_of
+from zmesh.coordinator.keyed.table import SLOTS
+from zmesh.state.protocol.kv_store import Range
+from zmesh.testing.environment import is_control
 
 
 class Named:
@@ -17,6 +25,35 @@ class Named:
 
 async def _offer(node):
     return await node.call(node.network.coordinator.keyed, "named", Named)
+
+
+async def _idle(_term):
+    await asyncio.Event().wait()
+
+
+@zmesh.function(durable=True)
+async def _job() -> None:
+    pass
+
+
+@contextmanager
+def _holding_back(node, is_held):
+    """Delay some messages to a node. Its membership and the Raft store use connections that do not keep pace."""
+    process = node.host.process
+    receive = process.receive
+    held = []
+
+    def receive_or_hold(now, sender, message):
+        if is_held(sender, message):
+            held.append((sender, message))
+        else:
+            receive(now, sender, message)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(process, "receive", receive_or_hold)
+        yield
+    for sender, message in held:
+        node.host.call(receive, sender, message)
 
 
 async def _start_in_the_past(mesh, node, offer):
@@ -72,3 +109,50 @@ async def test_host_that_starts_removes_those_that_have_ended_before(mesh):
     await a.call((await _offer(a)).request, "key")
     await a.start()
     assert (await a.call((await _offer(a)).request, "key", timeout_s=5.0)).payload == b"key"
+
+
+@directed
+async def test_host_that_dies_before_the_first_host_sees_its_entry_is_removed(mesh):
+    hub, first = await hub_of(mesh), await mesh.node("first")
+    agents = await _offer(first)
+    await first.call(agents.request, "key")
+    brief = await mesh.node("brief")
+    await asyncio.sleep(1.0)
+    with _holding_back(first, lambda sender, message: sender == hub.name and not is_control(message)):
+        await _offer(brief)
+        await asyncio.sleep(0.1)
+        await brief.start()
+        await asyncio.sleep(1.0)
+    await asyncio.sleep(3.0)
+    assert agents.owned == SLOTS
+
+
+@pytest.mark.parametrize("kind", ["keyed", "singleton", "job"])
+@directed
+async def test_new_process_keeps_its_lease_while_another_node_knows_only_its_predecessor(mesh, kind):
+    def offer(node):
+        if kind == "job":
+            return node.call(node.network.serve, _job)
+        return _offer(node) if kind == "keyed" else node.call(node.coordinator.singleton, "one", _idle)
+
+    hub, behind, restarted = await hub_of(mesh), await mesh.node("behind"), await mesh.node("restarted")
+    if kind != "singleton":
+        await offer(behind)
+    await asyncio.sleep(3.0)
+    store = node_of(hub.network).state_host.strong.replica.store
+    changes = partial(store.events, store.revision + 1, Range(""))
+
+    def is_registered():
+        return any(change.lease and "restarted" in f"{change.key} {change.value}" for change in changes())
+
+    known = behind.network.registry.incarnation_of("restarted")
+    with _holding_back(behind, lambda _sender, message: is_control(message)):
+        await restarted.start()
+        await offer(restarted)
+        if kind == "singleton":  # A candidate checks only the one before it.
+            await offer(behind)
+        await mesh.until(is_registered, 2.0)
+        await asyncio.sleep(0.3)
+        assert behind.network.registry.incarnation_of("restarted") == known
+    await asyncio.sleep(2.0)
+    assert [change.key for change in changes() if not change.version] == []

@@ -72,7 +72,6 @@ class KeyedHost:
         # During the grace period, a draining node keeps the slots that no other host takes, for its accepted work.
         self.keeps_last_slots = False
         self._needs_free_slots = False
-        self._is_first = False  # of the living hosts, at the last check
         self._lease_tasks = Tasks(incidents)  # they end with the lease
 
     @property
@@ -139,7 +138,6 @@ class KeyedHost:
         self._moving.clear()
         self._revoking.clear()
         self._is_announcing = False
-        self._is_first = False
         await term.release()
 
     def _own_entry(self, term: Lock, validity_s: float) -> Put:
@@ -186,8 +184,8 @@ class KeyedHost:
             if has_slots and not self.is_draining and host.lease not in self._revoking:
                 self._revoking.add(host.lease)
                 self._spawn(partial(self._evict, host), ())
-        if not self._is_first:  # hosts may have died before this node became responsible for removing them
-            self.nodes_changed()
+        # A host may have died before its entry arrived, or before this node became responsible for removing it.
+        self.nodes_changed()
 
     def _follow_plan(self, term: Lock, own_host: RegisteredHost) -> None:
         """Take free slots, use those of this node, and hand over those that it has too many of."""
@@ -281,8 +279,7 @@ class KeyedHost:
         term = self._term
         living = [host for host in hosts if not self._table.is_gone(host.entry.process)]
         first = min(living, key=lambda host: host.since, default=None)
-        self._is_first = term is not None and first is not None and first.entry.process == self._entry.process
-        if term is not None and self._is_first:
+        if term is not None and first is not None and first.entry.process == self._entry.process:
             for host in hosts:
                 if self._table.is_gone(host.entry.process) and host.lease not in self._revoking:
                     self._revoking.add(host.lease)
