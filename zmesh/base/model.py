@@ -439,7 +439,7 @@ class DistributedState(msgspec.Struct, kw_only=True):
     version: int = 0
     """A number that zmesh increases with each write."""
     vector_clock: dict[str, int] = msgspec.field(default_factory=dict)
-    """The earlier writes that this value follows. zmesh sets this field."""
+    """The earlier writes that this value follows. zmesh sets the entries ``NODE~SUFFIX``, and keeps any others."""
     data: bytes = b""
     """The value, of up to 1 MiB, or 512 KiB for a strong key."""
     replicas: list[str] = msgspec.field(default_factory=list)

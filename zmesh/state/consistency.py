@@ -21,7 +21,7 @@ from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, Shard
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally
 from zmesh.state.strong.store import StrongStore
-from zmesh.state.values import Versioned
+from zmesh.state.values import Versioned, is_replica_id
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.store import WeakStore
 from zmesh.state.weak.usage import WHOLE_SHARD, Need, ShardUse
@@ -94,7 +94,7 @@ class Causal(Eventual):
                 "value: use QUORUM consistency"
             )
         written = self._versioned.put(shard, state.state_id, state, ttl_s=ttl_s, seen=seen, causes=causes)
-        self._add_seen({use.number: written.vector_clock})
+        self._add_seen({use.number: _writes_of(written, shard)})
         return written
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
@@ -103,7 +103,7 @@ class Causal(Eventual):
         for causes in self._versioned.causes_of(shard, key):
             self._add_seen(decode_causes(causes))
         for state in self._versioned.siblings(shard, key):
-            self._add_seen({use.number: state.vector_clock})
+            self._add_seen({use.number: _writes_of(state, shard)})
         return found
 
     async def delete(self, key: str, timeout_s: float) -> None:
@@ -134,6 +134,11 @@ class Causal(Eventual):
         return use, shard
 
 
+def _writes_of(state: DistributedState, shard: Shard) -> dict[str, int]:
+    """A value's clock, limited to writes that exist. A program may have raised it, and reads would wait forever."""
+    return {name: min(counter, shard.context.last_of(name)) for name, counter in state.vector_clock.items()}
+
+
 class CausalPast:
     """The causal history of a node's agents: the writes to CAUSAL keys that they have seen.
 
@@ -158,7 +163,8 @@ class CausalPast:
         for shard, vector in vectors.items():
             seen = self._seen.setdefault(shard, {})
             for replica_id, counter in vector.items():
-                if counter > seen.get(replica_id, 0):
+                # Versions before 0.8 have stored and sent a program's own entries, which stand for no write.
+                if counter > seen.get(replica_id, 0) and is_replica_id(replica_id):
                     seen[replica_id] = counter
                     unseen.setdefault(shard, {})[replica_id] = counter
         return unseen

@@ -302,6 +302,8 @@ class Versioned:
         node = _node_of(shard.replica_id)
         own = []
         if clock is not None:
+            if shard.replica_id in clock:  # A counter that the program has raised would hide this write itself.
+                clock[shard.replica_id] = min(clock[shard.replica_id], shard.last_counter)
             own = self._earlier_writes(node, state, present)
             if sum(not (crdt.covers(clock, item.dot) or item.dot in own) for item in present) >= MAX_SIBLINGS:
                 raise ConcurrentWrites(key, tuple(self.siblings(shard, key)))
@@ -320,12 +322,11 @@ class Versioned:
         if isinstance(basis, ReadClock):
             last = basis.written.get((node, state.agent_id))
             return [] if last is None else [last]
-        if not state.agent_id:
-            return []
         return [
             item.dot
             for item in present
             if _node_of(item.dot.replica_id) == node
+            and (state.agent_id or _is_counted_up(basis, item))
             and self._state_of(state.state_id, item).agent_id == state.agent_id
             # A merged value bears the id of one agent, but may contain writes that this state has not seen.
             and (not basis or all(crdt.covers(basis, dot) or _node_of(dot.replica_id) == node for dot in item.clock))
@@ -374,6 +375,17 @@ class Versioned:
             replicas=list(self._store.shard_map.replicas_of(key)),
             consistency_level=LEVELS[level] if level < len(LEVELS) else ConsistencyLevel.EVENTUAL,
         )
+
+
+def is_replica_id(name: str) -> bool:
+    """Whether an entry of a vector clock has the form ``NODE~SUFFIX``. Other entries are the program's own."""
+    return "~" in name
+
+
+def _is_counted_up(clock: dict[str, int], item: CrdtItem) -> bool:
+    """Whether the program's own entries place a write with this clock after an item."""
+    steps = [clock.get(dot.replica_id, 0) - dot.counter for dot in item.clock if not is_replica_id(dot.replica_id)]
+    return any(steps) and min(steps) >= 0
 
 
 def _node_of(replica_id: str) -> str:

@@ -355,7 +355,7 @@ def test_urgent_requests_stay_fast_and_transfers_intact_under_random_faults(seed
 async def test_an_urgent_message_does_not_overtake_a_large_causal_history(mesh):
     pair = await Pair(mesh).start()
     robot, server = (node_of(node.network).state_host for node in (pair.robot, pair.server))
-    history = {0: {f"writer {number}": 1 for number in range(10_000)}}
+    history = {0: {f"writer~{number}": 1 for number in range(10_000)}}
     known = []
     await pair.server.agent(11, handler=lambda message: known.append(len(server.past.vectors.get(0, ()))))
     await asyncio.sleep(1)
@@ -381,10 +381,10 @@ async def test_an_urgent_message_does_not_overtake_the_causal_history_on_a_new_l
     await asyncio.sleep(1)
 
     async def send_on_new_link():
-        robot.past.add({0: {"writer": 1}})
+        robot.past.add({0: {"writer~1": 1}})
         give_up_peer(pair.robot.network, "server")
         await pair.agent.send(11, b"read", priority=CRITICAL)
 
     await pair.robot.call(send_on_new_link)
     await mesh.until(lambda: known, 10)
-    assert known == [{"writer": 1}]
+    assert known == [{"writer~1": 1}]
