@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing, contextmanager
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, overload
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Never, Self, TypeVar, overload
 
 from msgspec.structs import replace
 
@@ -111,13 +111,21 @@ class AgentNetwork(RemoteFactory, Messenger):
     # A subclass sets this flag to start the shared state on first use, instead of when the node joins.
     _delays_state: ClassVar[bool] = False
 
-    def __init__(self, config: NetworkConfig | None = None, planes: Environment | None = None) -> None:
+    def __init__(
+        self, config: NetworkConfig | None = None, planes: Environment | None = None, **settings: Never
+    ) -> None:
         """Create a node, which starts with ``async with`` or ``join_network``.
 
         Args:
             config: The node's settings. By default, they come from the ``ZMESH_*`` variables.
             planes: A simulation's environment, which replaces real sockets and disks.
+            **settings: Refused with a ``TypeError`` that shows how to pass them in ``config``.
         """
+        if settings:
+            given = ", ".join(f"{name}=..." for name in settings)
+            raise TypeError(
+                f"AgentNetwork takes its settings as one object: write AgentNetwork(NetworkConfig({given}))"
+            )
         LocalNodes.exist = True
         self._environment = planes
         self.config = _checked(config) if config is not None else NetworkConfig()

@@ -41,3 +41,8 @@ def test_invalid_bootstrap_node_is_reported_with_the_name_of_the_argument(tmp_pa
 def test_example_is_the_program_that_the_guide_runs() -> None:
     code = (ROOT / "examples/agent_network.py").read_text(encoding="utf-8").rpartition('"""')[2]
     assert code.strip() in (ROOT / "docs/guides/agents.md").read_text(encoding="utf-8")
+
+
+def test_settings_as_keywords_are_refused_with_the_right_form() -> None:
+    with pytest.raises(TypeError, match=r"write AgentNetwork\(NetworkConfig\(node_id=\.\.\., mesh=\.\.\.\)\)"):
+        zmesh.AgentNetworkManager(node_id="alpha", mesh="lab")
