@@ -48,20 +48,20 @@ class NodeStatus(enum.Enum):
 
 @exported_from("zmesh")
 class MessageType(enum.IntEnum):
-    """The purpose of a message. The numbers are on the wire."""
+    """A message's label. The method that sends a message decides how it is delivered. The numbers are on the wire."""
 
     STATE_SYNC = 0
-    """A label for programs that exchange state."""
+    """A label for programs that exchange state. It changes no shared state: ``sync_state`` does that."""
     COMMAND = 1
-    """The default type of plain messages."""
+    """The default type of one-way messages. What a handler returns for them is ignored."""
     QUERY = 2
-    """A request."""
+    """Set by ``request`` and ``stream``. In a one-way message, it gets no answer, and a dropped answer is logged."""
     RESPONSE = 3
-    """The answer to a request."""
+    """The type of what ``request`` returns. A message that you send with it answers no request."""
     HEARTBEAT = 4
-    """A label for programs that send their own heartbeats."""
+    """A label for programs that send their own heartbeats. Failure detection ignores it."""
     BROADCAST = 5
-    """A published or broadcast message."""
+    """Set by ``publish`` and ``broadcast``. A message with a ``to_agent`` still reaches only that agent."""
 
 
 @exported_from("zmesh")
@@ -334,7 +334,7 @@ class AgentMessage(msgspec.Struct, gc=False):
     payload: bytes = b""
     """The message's content, of up to ``NetworkConfig.max_message_bytes``."""
     message_type: MessageType = MessageType.COMMAND
-    """A label for your own use. zmesh treats all types alike."""
+    """A label for the receiver. It does not change how the message is delivered."""
     timestamp: int = msgspec.field(default_factory=_timestamp)
     """When the message was created, in ms since the epoch by the sender's clock."""
     ttl: int = 0

@@ -47,7 +47,7 @@ class Counters(msgspec.Struct):
     late_replies: int = 0
     """Replies that arrived after their request had ended."""
     unwanted_replies: int = 0
-    """Replies by agents without a handler that were not sent, because the caller had stopped waiting."""
+    """Unsent answers: to a one-way ``QUERY``, or by an agent without a handler after its caller stopped waiting."""
     requests_failed_over: int = 0
     """Idempotent requests that were sent to another agent because the first agent was lost."""
     requests_hedged: int = 0

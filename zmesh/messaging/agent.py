@@ -1212,8 +1212,8 @@ class AgentManager:
         mailbox = self._mailboxes.get(agent.agent_id)
         if mailbox is None or not isinstance(message, ReceivedMessage) or message._reply_to is None:
             raise UsageError(
-                f"{message!r:.200} is not a pending request of agent {agent.agent_id}: the agent has not received it, "
-                "or has already replied"
+                f"{message!r:.200} is not a pending request of agent {agent.agent_id}: only a message from "
+                "request() or stream() can be answered, once, by the agent that has received it"
             )
         rest = mailbox.reader.reply(message, data)
         if rest is not None:

@@ -17,7 +17,7 @@ from zmesh.errors import NetworkError, ProtocolViolation
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
-from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.mailboxes.mailbox import QUERY, Mailboxes
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, Route
 from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
 from zmesh.messaging.protocol.frames import Kind, decode_failure
@@ -194,6 +194,9 @@ class InboxDispatcher:
                 dispatched.error = str(violation)
         else:
             dispatched.next += 1
+            stored = dispatched.stored
+            if payload and MESSAGE_TYPES[stored.message_type] is QUERY and stored.to_agent in self._mailboxes:
+                self._mailboxes[stored.to_agent].report_dropped_answer()
         self._to_report[correlation] = dispatched
         if not self._is_scheduled:
             self._schedule()

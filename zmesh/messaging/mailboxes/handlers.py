@@ -362,8 +362,6 @@ def check_no_answer(message: AgentMessage, result: object) -> None:
     An async generator begins only when its first item is requested, so none of its code has run. This is no mistake
     for a broadcast to the whole mesh, which also reaches agents that only stream.
     """
-    if type(result) is bytes:
-        return
     is_for_all = message.message_type is MessageType.BROADCAST and message.group is None
     if is_streamed(result) and not is_for_all:
         kind = type(result).__name__

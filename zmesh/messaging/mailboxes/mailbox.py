@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import ATTACHMENT_BYTES
-from zmesh.base.model import Overflow
+from zmesh.base.model import AgentMessage, MessageType, Overflow
 from zmesh.base.process.timers import TimerGroup, Timers
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.base.statistics import Counters
@@ -55,6 +55,7 @@ from zmesh.messaging.tracing import NO_TRACE, OWN_TRACES, Tracing
 logger = logging.getLogger("zmesh.handlers")
 CANCEL: Final = Kind.CANCEL
 CREDIT: Final = Kind.CREDIT
+QUERY: Final = MessageType.QUERY
 MIN_PROGRESS_INTERVAL_S: Final = 0.02  # A requester cannot get keepalives more often than this.
 # By default, a mailbox holds at most this many messages. A separate limit applies to their total size.
 DEFAULT_LIMIT: Final = 10_000
@@ -132,6 +133,7 @@ class Mailbox:
         self.stuck_after_s = STUCK_S
         # The backlog is about to move to a successor. Returning a part of it to its publishers would change the order.
         self.is_handing_over = False
+        self._has_dropped_answer = False
         self._is_saturated = False
         self._is_multiplexed = False
         self._paused_at: float | None = None
@@ -296,8 +298,8 @@ class Mailbox:
                 result = handler(message)
                 if mailbox._always_awaitable or (result is not None and inspect.isawaitable(result)):
                     result = await result  # type: ignore[misc]  # awaitable, as just seen
-                if result is not None and type(result) is not bytes:
-                    check_no_answer(message, result)
+                if result is not None and (type(result) is not bytes or message.message_type is QUERY):
+                    mailbox._discard(message, result)
             except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
                 mailbox._stopped(batch, message, error, work)
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
@@ -448,8 +450,8 @@ class Mailbox:
                 if always_awaitable or (result is not None and inspect.isawaitable(result)):
                     work.message = message
                     result = await result  # type: ignore[misc]  # awaitable, as just seen
-                if result is not None:
-                    check_no_answer(message, result)
+                if result is not None and (type(result) is not bytes or message.message_type is QUERY):
+                    self._discard(message, result)
             except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
                 self._stopped(batch, message, error, work)
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
@@ -457,6 +459,23 @@ class Mailbox:
             if work.task is not None:
                 self._finished(batch, work)
                 return
+
+    def _discard(self, message: ReceivedMessage, result: object) -> None:
+        check_no_answer(message, result)
+        if (
+            message.message_type is QUERY
+            and isinstance(result, bytes | bytearray | str | dict | AgentMessage)
+            and result
+        ):
+            self.report_dropped_answer()
+
+    def report_dropped_answer(self) -> None:
+        """Count an answer to a one-way QUERY, and log the agent's first."""
+        self._statistics.unwanted_replies += 1
+        if not self._has_dropped_answer:
+            self._has_dropped_answer = True
+            advice = "its sender must use request() to get it"
+            logger.warning("the answer of agent %d to a one-way QUERY is dropped: %s", self.agent_id, advice)
 
     async def _answer_job(self, batch: Batch, work: RunningHandler) -> None:
         with JobWork():
