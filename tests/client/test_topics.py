@@ -121,6 +121,16 @@ def test_sealed_event_does_not_reveal_its_class(api, caplog):
     assert "give the publisher's topic the type Opened | Closed" in caplog.text
 
 
+def test_other_member_of_a_union_is_skipped_and_sealing_it_gives_a_warning(api, caplog):
+    warn_once.cache_clear()
+    doors = api.topic("doors", Opened | Closed)
+    with api.topic("doors", Opened).subscribe() as events:
+        doors.publish(Closed("front"))
+        doors.publish(Opened("back"), sealed=True)
+        assert values(events, 1) == [Opened("back")]
+    assert "a subscriber may take a sealed `Opened` for another class" in caplog.text
+
+
 def test_subclass_keeps_its_class_across_topics(api):
     with api.topic("pets.*", Animal).subscribe() as events:
         api.topic("pets.dogs", Dog).publish(Dog("rex", tricks=2))

@@ -20,6 +20,7 @@ MAX_CLASS_NAMES: Final = 32  # of an instance and its base classes
 MAX_SHOWN_FIELDS: Final = 50  # in a warning
 _FRAMEWORK_BASES: Final = ("msgspec:Struct", "pydantic.main:BaseModel")
 _SCRIPTS: Final = ("__main__", "__mp_main__")
+Members = Iterable[list[str]]  # the lineage of each class in a sender's type
 
 
 def full_name(cls: type) -> str:
@@ -87,6 +88,11 @@ def nearest_loaded(declared: type, names: Iterable[str]) -> tuple[type, int] | N
         if has_moved and has_name(declared, name):
             return declared, at
     return (declared, len(names)) if names and is_framework_base(declared) else None
+
+
+def is_other_member(declared: type, names: list[str], members: Members) -> bool:
+    """Whether the sender's type has the declared class among its ``members``, but the named class is not that one."""
+    return bool(names) and not nearest_loaded(declared, names) and any(nearest_loaded(declared, m) for m in members)
 
 
 @lru_cache(CACHED_TYPES)

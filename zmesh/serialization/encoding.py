@@ -281,9 +281,10 @@ class Reader:
     class and has no UTC offset. Anything else, and any error, is decoded as plain data and given to a ``Loader``.
     """
 
-    def __init__(self, kind: Type, *, keeps_classes: bool = False) -> None:
+    def __init__(self, kind: Type, members: classes.Members = (), *, keeps_classes: bool = False) -> None:
         """With ``keeps_classes``, ``record`` also keeps the classes of instances that the type does not name."""
         self.type = kind
+        self._members = members
         self._keeps_classes = keeps_classes
         traits = kind.traits
         self._has_floats = graph.FLOATS in traits
@@ -330,7 +331,7 @@ class Reader:
 
     def _load(self, payload: Payload, *, as_json: bool = False) -> Any:
         decoded = wire.Decoded(payload, is_json=as_json, keeps_digits=graph.DECIMALS in self.type.traits)
-        return Loader(decoded).load_whole(self.type, decoded.value)
+        return Loader(decoded, self._members).load_whole(self.type, decoded.value)
 
     def _checked_msgpack(self, payload: Payload) -> Any:
         is_small = type(payload) is bytes and len(payload) < wire.SMALL_BYTES

@@ -23,6 +23,7 @@ import msgspec
 from zmesh.serialization import classes, graph, wire
 from zmesh.serialization.arrays import is_exact_as_float, is_packed_array, read_array
 from zmesh.serialization.checks import check_constraints, may_have_rounded, set_class_defaults
+from zmesh.serialization.classes import Members
 from zmesh.serialization.graph import (
     SHAPES,
     TIME_EXAMPLES,
@@ -126,11 +127,13 @@ class Loader:
         "_is_plain",
         "_losses",
         "_matched_names",
+        "_members",
         "_names_classes",
         "_nearest",
     )
 
-    def __init__(self, decoded: wire.Decoded | None = None, *, is_json: bool = False) -> None:
+    def __init__(self, decoded: wire.Decoded | None = None, members: Members = (), *, is_json: bool = False) -> None:
+        self._members = members
         self._is_json = decoded.is_json if decoded else is_json
         self._is_declared_only = decoded.is_declared_only if decoded else is_json
         self._names_classes = bool(decoded and decoded.names_classes)
@@ -334,6 +337,8 @@ class Loader:
             return False
         nearest = self._nearest_class(declared, value)
         if nearest is None:
+            if classes.is_other_member(declared.cls, classes.names_in(value), self._members):
+                raise Mismatch("", f"expected `{declared.cls.__name__}`, got {shown(classes.names_in(value)[0])}")
             self._ignored_names += 1
             return False
         self._matched_names += 1

@@ -19,6 +19,7 @@ from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
 from zmesh.messaging.validation import check_seconds, checked_group, checked_group_name, checked_key
 from zmesh.serialization import graph
 from zmesh.serialization.encoding import UNREADABLE, UNWRITABLE, Mismatch, Reader, name_of, reader_of
+from zmesh.serialization.mismatch import warn_once
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
     CLEAR,
@@ -32,7 +33,7 @@ from zmesh.topics.backend import (
     SubscribeOptions,
     TopicBackend,
 )
-from zmesh.topics.class_names import decode_event, header_of
+from zmesh.topics.class_names import OWN_CLASS, decode_event, header_of
 
 T = TypeVar("T")
 # How long the end of a ``with`` block waits for the node. Without an acknowledgement, the event is delivered again.
@@ -161,6 +162,10 @@ class Topic(Generic[T]):
             header = "" if cls.__module__ == "builtins" else header_of(cls, len(sys.modules))
         elif header is None:
             header = self._header = header_of(self._reader.type, len(sys.modules))
+        if "," in header:  # No import changes which members of a union are ambiguous.
+            header = header_of(self._reader.type, 0, type(value)) or header
+            if sealed and OWN_CLASS in header:
+                warn_once(f"a subscriber may take a sealed `{type(value).__name__}` for another class: tag the classes")
         if not (header or durable or sealed or ttl_s is not None):
             return RETAIN if retain else PLAIN
         if retain and (durable or sealed):
