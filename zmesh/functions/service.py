@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
-from weakref import WeakSet
+from weakref import WeakKeyDictionary, WeakSet
 
 from zmesh.base.lazy import load
 from zmesh.base.model import ECHO, is_builtin_echo
@@ -25,7 +25,9 @@ from zmesh.functions.decorator import (
 )
 from zmesh.functions.middleware import Middleware, MiddlewareChain
 from zmesh.functions.server import SERVING, FunctionServer
+from zmesh.functions.signatures import layers_of
 from zmesh.messaging.agent import Agent
+from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.registry.health import HealthCheck
 
 if TYPE_CHECKING:  # they need shared state: see ``zmesh/state/lazy_start.py``
@@ -94,6 +96,8 @@ class FunctionService:
         self._jobs: JobService | None = None
         self._servers: dict[FunctionServer, Agent] = {}
         self._origins: dict[FunctionServer, _Origin] = {}
+        self._latest_code: dict[_Origin, object] = {}
+        self._definitions: WeakKeyDictionary[Mailbox, tuple[object, object]] = WeakKeyDictionary()  # names and code
 
     def caller(self) -> Agent:
         """The agent that this task's calls come from."""
@@ -184,7 +188,7 @@ class FunctionService:
         if settings is not None:
             self.jobs.serve(server, settings, agent.agent_id)
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
-        return agent
+        return self.note_definition(function, agent)
 
     async def serve_actor(self, cls: Any, options: ActorOptions, middleware: Iterable[Middleware]) -> Agent:
         """See ``AgentNetwork.serve``."""
@@ -196,6 +200,22 @@ class FunctionService:
         self._servers.update(host.agents)
         self._origins.update(dict.fromkeys(host.agents, _origin_of(cls)))
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
+        return agent
+
+    def note_definition(self, function: object, agent: Agent) -> Agent:
+        """Warn if an earlier definition of a new agent's function has the same work, as when a cell runs again."""
+        *_, inner = layers_of(function)
+        origin = _origin_of(inner)
+        code = getattr(inner, "__code__", None)
+        names = (origin, agent.metadata.get("name"), agent.capabilities)
+        if self._latest_code.get(origin, code) is not code and not origin.qualified_name.endswith("<lambda>"):
+            for mailbox, (other_names, other_code) in self._definitions.items():
+                if other_names == names and other_code is not code and not mailbox.closed:
+                    advice = f"to stop it, await network.unregister_agent({mailbox.agent_id})"
+                    logger.warning("an earlier definition of %s is still served beside the new: %s", origin, advice)
+        self._latest_code[origin] = code
+        if (own := self.node().plane.mailboxes.get(agent.agent_id)) is not None:
+            self._definitions[own] = names, code
         return agent
 
     def _check_namesakes(self, server: FunctionServer, function: object) -> None:
@@ -230,3 +250,4 @@ class FunctionService:
         self._jobs = None
         self._servers = {}
         self._origins = {}
+        self._definitions.clear()

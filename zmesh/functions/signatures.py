@@ -88,7 +88,7 @@ class Signature:
 
     def __init__(self, function: Callable[..., Any], name: str | None = None) -> None:
         """Raises ``UsageError``, which names the parameter that cannot be sent."""
-        layers = list(_layers(function))
+        layers = list(layers_of(function))
         self.name: str = name or next((each.__name__ for each in layers if hasattr(each, "__name__")), "")
         self.text = next(filter(None, (inspect.getdoc(each) for each in layers if not isinstance(each, partial))), "")
         try:
@@ -317,7 +317,7 @@ class Signature:
 
 def result_reader(function: Callable[..., Any], name: str) -> Reader:
     """Reads the results of any callable, whatever its parameters. Raises ``UsageError``."""
-    inner = list(_layers(function))[-1]
+    inner = list(layers_of(function))[-1]
     try:
         annotation = function if isinstance(function, type) else declared_signature(function).return_annotation
     except (TypeError, ValueError):  # a built-in one
@@ -348,7 +348,7 @@ def context_parameter(function: Callable[..., Any]) -> tuple[str, type] | tuple[
     """The name of the function's first parameter and the class ``Context``, if the parameter is one."""
     with suppress(UsageError, TypeError, ValueError):
         first, *_ = declared_signature(function).parameters.values()
-        if _is_context(hint := _hint(first.annotation, list(_layers(function))[-1], "", first.name)):
+        if _is_context(hint := _hint(first.annotation, list(layers_of(function))[-1], "", first.name)):
             return first.name, _context_class(hint)
     return None, None
 
@@ -413,7 +413,7 @@ def _fields_of(resolved: graph.Type) -> list[graph.RecordField]:
     return core.fields if isinstance(core, graph.Record) else []
 
 
-def _layers(function: Any) -> Iterator[Any]:
+def layers_of(function: Any) -> Iterator[Any]:
     """The function, and what it wraps: decorators, ``partial``, bound methods and objects that can be called."""
     if not callable(function):
         raise UsageError(f"{function!r:.100} is not a function")

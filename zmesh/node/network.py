@@ -350,7 +350,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             AgentExists: This node already has an agent with that id.
             ConfigurationError: An argument is invalid.
         """
-        return self._node_on_loop.agent_manager.register(
+        agent = self._node_on_loop.agent_manager.register(
             agent_id,
             capabilities,
             handler,
@@ -362,6 +362,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             payload_views=payload_views,
             concurrency=concurrency,
         )
+        return self._functions.note_definition(handler, agent) if handler is not None and capabilities else agent
 
     async def unregister_agent(self, agent_id: int) -> None:
         """Remove an agent of this node from the mesh. Raises ``UnknownAgent``, ``NotJoined``."""
@@ -1031,7 +1032,7 @@ async def serve_subscriber(
 ) -> Agent:
     """``AgentNetwork.serve`` for a function with ``@zmesh.subscriber``. A worker also passes its ``handover``."""
     server = SubscriberServer(function, name, middleware, network._node_on_loop, network, handover)
-    return await server.start(concurrency, agent_id, health)
+    return network._functions.note_definition(function, await server.start(concurrency, agent_id, health))
 
 
 def node_of(network: AgentNetwork) -> Node:
