@@ -157,15 +157,15 @@ class Topic(Generic[T]):
 
     def _options(self, value: T, retain: bool, durable: bool, sealed: bool, ttl_s: float | None) -> PublishOptions:
         header = self._header
+        cls: type = type(value)
         if self._reader.type.annotation is Any:
-            cls: type = type(value)
             header = "" if cls.__module__ == "builtins" else header_of(cls, len(sys.modules))
         elif header is None:
             header = self._header = header_of(self._reader.type, len(sys.modules))
         if "," in header:  # No import changes which members of a union are ambiguous.
-            header = header_of(self._reader.type, 0, type(value)) or header
+            header = header_of(self._reader.type, 0, cls) or header
             if sealed and OWN_CLASS in header:
-                warn_once(f"a subscriber may take a sealed `{type(value).__name__}` for another class: tag the classes")
+                warn_once(f"a subscriber may take a sealed `{cls.__name__}` for another class: tag the classes")
         if not (header or durable or sealed or ttl_s is not None):
             return RETAIN if retain else PLAIN
         if retain and (durable or sealed):
