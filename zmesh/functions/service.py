@@ -31,6 +31,7 @@ from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.registry.health import HealthCheck
 
 if TYPE_CHECKING:  # they need shared state: see ``zmesh/state/lazy_start.py``
+    from zmesh.functions.actors.host import ActorHost
     from zmesh.functions.jobs.service import JobService
     from zmesh.functions.jobs.store import JobStore
 
@@ -190,17 +191,17 @@ class FunctionService:
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
         return self.note_definition(function, agent)
 
-    async def serve_actor(self, cls: Any, options: ActorOptions, middleware: Iterable[Middleware]) -> Agent:
+    async def serve_actor(self, cls: Any, options: ActorOptions, middleware: Iterable[Middleware]) -> ActorHost:
         """See ``AgentNetwork.serve``."""
         load("zmesh.functions.actors.host")  # imports it faster
         from zmesh.functions.actors.host import ActorHost
 
         host = ActorHost(cls, options, self.node(), self._network, MiddlewareChain.of(middleware))
-        agent = await host.start()
+        await host.start()
         self._servers.update(host.agents)
         self._origins.update(dict.fromkeys(host.agents, _origin_of(cls)))
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
-        return agent
+        return host
 
     def note_definition(self, function: object, agent: Agent) -> Agent:
         """Warn if an earlier definition of a new agent's function has the same work, as when a cell runs again."""

@@ -61,9 +61,9 @@ from zmesh.security.ca.administration import Outcome
 from zmesh.security.ca.inventory import InventoryListing
 from zmesh.security.crypto.sealing import Unsealed, purpose_of_data
 from zmesh.security.propagation import Reach, Unreached
-from zmesh.topics.decorator import subscriber_options_of, warn_of_subscribers_in_actor
+from zmesh.topics.decorator import subscriber_options_of
 from zmesh.topics.local import LocalTopics
-from zmesh.topics.server import SubscriberServer
+from zmesh.topics.server import SubscriberServer, serve_subscribers_of_actor
 from zmesh.topics.topic import Topic
 
 # These modules are imported on first use, so that short-lived nodes start faster.
@@ -123,9 +123,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         """
         if settings:
             given = ", ".join(f"{name}=..." for name in settings)
-            raise TypeError(
-                f"AgentNetwork takes its settings as one object: write AgentNetwork(NetworkConfig({given}))"
-            )
+            raise TypeError(f"settings belong in a NetworkConfig: write AgentNetwork(NetworkConfig({given}))")
         LocalNodes.exist = True
         self._environment = planes
         self.config = _checked(config) if config is not None else NetworkConfig()
@@ -276,8 +274,9 @@ class AgentNetwork(RemoteFactory, Messenger):
         if (actor := actor_options_of(function)) is not None:
             if any(option is not None for option in (name, concurrency, agent_id, health)):
                 raise UsageError(f"{actor.name} is an actor, for which serve() has only the option middleware=")
-            warn_of_subscribers_in_actor(function)
-            return await self._functions.serve_actor(function, actor, middleware)
+            host = await self._functions.serve_actor(function, actor, middleware)
+            host.subscribers = await serve_subscribers_of_actor(function, self)
+            return host.agent
         if subscriber_options_of(function) is not None:
             return await serve_subscriber(self, function, agent_id, health, middleware, name, concurrency)
         return self._functions.serve(function, name, concurrency, agent_id, health, middleware)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import logging
 from collections.abc import Callable
 from types import MethodType
 from typing import Any, Final, NamedTuple
@@ -13,7 +12,6 @@ from zmesh.errors import UsageError
 from zmesh.functions.decorator import FunctionOptions, Marked, check_function_options
 from zmesh.topics.backend import SubscribeOptions
 
-logger = logging.getLogger("zmesh.topics")
 SUBSCRIBER_ATTRIBUTE: Final = "_zmesh_subscriber"
 
 
@@ -80,15 +78,3 @@ def subscriber_options_of(value: Any) -> SubscriberOptions | None:
         value = value.__func__
     options = inspect.getattr_static(value, SUBSCRIBER_ATTRIBUTE, None)
     return options if type(options) is SubscriberOptions else None
-
-
-def warn_of_subscribers_in_actor(cls: Any) -> None:
-    """Report the methods of an actor that have ``@zmesh.subscriber``. An event has no key, so none is ever called."""
-    for name in dir(cls):
-        if subscriber_options_of(inspect.getattr_static(cls, name, None)) is not None:
-            logger.warning(
-                "%s.%s has @zmesh.subscriber, but is never called, because an event selects no instance of an actor. "
-                "To resolve this warning, make it a @zmesh.function, and call it from a subscriber outside the class",
-                cls.__name__,
-                name,
-            )

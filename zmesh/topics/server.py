@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import sys
 import typing
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
+from types import MethodType
 from typing import Any, Final
 
 from zmesh.base.model import MissedMessages
-from zmesh.errors import HandledElsewhere, UsageError
+from zmesh.errors import HandledElsewhere, NetworkError, UsageError
 from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.context import PlainCall
 from zmesh.functions.decorator import FunctionOptions, check_function_options, is_decorated, is_unbound
@@ -27,7 +29,7 @@ from zmesh.registry.health import HealthCheck
 from zmesh.serialization.encoding import Mismatch, name_of, reader_of
 from zmesh.topics.backend import FORBIDDEN_GAP
 from zmesh.topics.class_names import decode_event
-from zmesh.topics.decorator import SubscriberOptions, subscriber_options_of
+from zmesh.topics.decorator import SUBSCRIBER_ATTRIBUTE, SubscriberOptions, subscriber_options_of
 from zmesh.topics.local import QUEUE_LIMIT, join_when_allowed, queue_member_id, report_stalls
 from zmesh.topics.topic import Event
 
@@ -165,3 +167,32 @@ class SubscriberServer:
         event = Event(topic, value, message.key, message.retained, durable_id, self._has_gap, *source)
         self._has_gap = False
         return event
+
+
+async def serve_subscribers_of_actor(cls: Any, network: Any) -> list[Agent]:
+    """Subscribe the methods of an actor. One that cannot be served only gets a warning, as in earlier versions."""
+    agents = []
+    for name in dir(cls):
+        if (options := subscriber_options_of(inspect.getattr_static(cls, name, None))) is not None:
+            try:
+                agents.append(await network.serve(_forwarder(cls, getattr(cls, name), options, network)))
+            except NetworkError as error:
+                logger.warning("%s.%s has @zmesh.subscriber, but is never called: %s", cls.__name__, name, error)
+    return agents
+
+
+def _forwarder(cls: type, method: Any, options: SubscriberOptions, network: Any) -> Callable[..., Any]:
+    """A subscriber that calls the method on the actor of each event's key. Without a queue, every host would."""
+    signature = Signature(MethodType(method, cls)) if is_decorated(method) and options.subscription.queue else None
+    if signature is None or len(signature.names) != 2:  # The second name is ``key``.
+        raise UsageError("in an actor, it needs @zmesh.function, queue= and one parameter for the event")
+    kind = signature.hints[signature.names[0]]
+    takes_event = (typing.get_origin(kind) or kind) is Event
+
+    async def forward(event: Event[Any]) -> None:
+        await network.remote(method, key=event.key)(**{signature.names[0]: event if takes_event else event.value})
+
+    forward.__name__ = forward.__qualname__ = f"{cls.__name__}.{method.__name__}"
+    forward.__annotations__["event"] = kind if takes_event else Event[kind]  # type: ignore[valid-type]  # known only at run time
+    setattr(forward, SUBSCRIBER_ATTRIBUTE, options)
+    return forward

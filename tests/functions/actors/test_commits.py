@@ -10,6 +10,7 @@ import pytest
 
 import zmesh
 from tests.support.meshes import simulated
+from tests.support.real_meshes import until
 from zmesh.functions.actors.state import Draft, StateCodec
 
 pytestmark = pytest.mark.computes
@@ -180,3 +181,47 @@ async def test_subscriber_in_an_actor_gives_a_warning(mesh, caplog):
     assert "never called" not in caplog.text
     await hub.serve(Hall)
     assert "Hall.on_motion has @zmesh.subscriber, but is never called" in caplog.text
+
+
+@zmesh.actor
+@dataclass
+class Meter:
+    total: float = 0.0
+
+    @zmesh.subscriber("usage", queue="meters")
+    @zmesh.function
+    async def add(self, amount: float) -> None:
+        self.total += amount
+
+    @zmesh.function
+    @zmesh.subscriber("refunds", queue="meters")
+    def refund(self, context: zmesh.Context, event: zmesh.Event[float]) -> None:
+        assert context.actor_key == event.key
+        self.total -= event.value
+
+    @zmesh.function
+    @zmesh.subscriber("usage")
+    def reset(self, amount: float) -> None:
+        self.total = 0.0
+
+    @zmesh.function(read_only=True)
+    async def read(self) -> float:
+        return self.total
+
+
+@simulated
+async def test_method_with_both_decorators_gets_each_event_once_on_the_actor_of_its_key(mesh, caplog):
+    a, b = await mesh.pair()
+    hosts = [await node.serve(Meter) for node in (a, b)]
+    assert "Meter.reset has @zmesh.subscriber, but is never called: in an actor, it needs" in caplog.text
+    await a.topic("usage", float).publish(100.0)
+    for key in ("hall", "hall", "attic"):
+        await a.topic("usage", float).publish(1.5, key=key)
+    await b.topic("refunds", float).publish(0.5, key="hall")
+    await asyncio.sleep(20)
+    assert [await a.remote(Meter.read, key=key)() for key in ("hall", "attic")] == [2.5, 1.5]
+    assert "Meter.add() raised an exception" in caplog.text
+
+    for host in hosts:
+        await host.close()
+    await until(lambda: not any("topic" in each.metadata for each in a.registry.agents()), "nothing subscribes")

@@ -94,7 +94,7 @@ class ActorHost:
 
     _router: KeyRouter
     _runner: KeyedRunner
-    _agent: Agent
+    agent: Agent
 
     def __init__(
         self,
@@ -115,12 +115,13 @@ class ActorHost:
             server = MethodServer(MethodType(function, cls), marks, self._runtime, network, middleware)
             self._methods[server.name] = _Method(server, marks.read_only)
         self.agents: dict[FunctionServer, Agent] = {}
+        self.subscribers: list[Agent] = []  # They call methods for events, and are closed with the host.
         self._denial = ""  # why the policy does not let this node serve the actor
 
-    async def start(self) -> Agent:
-        """Take a share of the keys, and announce the methods. Closing the returned agent stops both."""
+    async def start(self) -> None:
+        """Take a share of the keys, and announce the methods. Closing ``agent`` stops both."""
         node = self._node
-        self._router, self._agent = await start_router(
+        self._router, self.agent = await start_router(
             node.coordination, self.name, ActorState, self._idle_s, self._receive_forwarded
         )
         self._runner = self._router.runner
@@ -133,11 +134,10 @@ class ActorHost:
                 node.plane.mailboxes[agent.agent_id].make_multiplexed()
                 self.agents[method.server] = agent
         except NetworkError:
-            await self._agent.close()
+            await self.agent.close()
             raise
         self._runtime.access.on_policy.append(self._apply_policy)
         self._apply_policy()
-        return self._agent
 
     def _apply_policy(self) -> None:
         """Withdraw the methods while this node may not offer the actor, since it can neither run nor forward calls."""
@@ -153,10 +153,10 @@ class ActorHost:
 
     async def _stop_when_closed(self) -> None:
         async for _ in self._node.registry.watch():
-            if self._agent.agent_id not in self._node.plane.mailboxes:
+            if self.agent.agent_id not in self._node.plane.mailboxes:
                 with suppress(ValueError):  # The start has failed.
                     self._runtime.access.on_policy.remove(self._apply_policy)
-                for agent in self.agents.values():
+                for agent in (*self.subscribers, *self.agents.values()):
                     await agent.close()
                 await stop_router(self._node.coordination, self._router)
                 return
@@ -179,7 +179,7 @@ class ActorHost:
                 raise self._not_applied(call, UnknownAgent(self._denial))
             owner = self._router.owner_of(encoded_key)
             try:
-                if owner == self._agent.agent_id:
+                if owner == self.agent.agent_id:
                     return await self._run(method.server, message, call)
                 if owner:
                     return await self._forward(owner, method.server, message, call)
@@ -221,9 +221,9 @@ class ActorHost:
             options["on_progress"] = lambda progress: report(progress.fraction, progress.text)
         try:
             if message.is_stream:
-                items = self._agent.stream(owner, payload, ahead=FORWARDED_AHEAD, **options)
+                items = self.agent.stream(owner, payload, ahead=FORWARDED_AHEAD, **options)
                 return await server.send_or_join(message, items)
-            return (await self._agent.request(owner, payload, **options)).payload
+            return (await self.agent.request(owner, payload, **options)).payload
         except UnknownAgent:
             raise _NotOwner from None
         except InvalidArguments as error:
