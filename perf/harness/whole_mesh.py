@@ -95,6 +95,8 @@ class WholeMesh(Group):
         self._reserve_mb = _available_mb() - self._memory_mb
         self._opened_before = _tcp_counter("ActiveOpens")
         self._used_s: dict[int, float] = defaultdict(float)
+        # A phase's beginning and its end so far are each (real time, time of the nodes' clock).
+        self._began = self._ended = (0.0, 0.0)
         self._begin("enrolment")
 
     def enrol(self, kept: Path | None) -> None:
