@@ -9,7 +9,7 @@ import pytest
 import zmesh
 from tests.support.meshes import simulated
 from tests.support.real_meshes import near_size, node_of
-from zmesh.messaging.protocol.topic_codec import QueueQuery
+from zmesh.messaging.protocol.topic_codec import QueueConfirmation, QueueQuery
 from zmesh.tools.framework.terminal import StopRequest
 from zmesh.tools.node_agents import AgentDefinition, Application
 from zmesh.tools.node_lifecycle import running
@@ -82,9 +82,31 @@ async def test_members_that_begin_together_share_the_first_event(mesh, size, beg
 
 
 @simulated
-async def test_an_agent_that_rejoins_trusts_no_publisher_until_its_leaving_has_spread(mesh):
+async def test_an_agent_that_rejoins_waits_only_for_its_new_record(mesh):
     _, shop, packer = await three_nodes(mesh)
     agent = await join_group(packer, got := [])
+    for pause_s in (0, 0.001, 0.02, 0.1, 0.2, 0.5, 0):
+        await agent.leave_group("orders")
+        await asyncio.sleep(pause_s)
+        assert await seconds_of(mesh, agent.join_group("orders", queue="packers")) < 0.6
+        got.clear()
+        for number in range(50):
+            await shop.topic("orders", int).publish(number)
+            await asyncio.sleep(0.02)
+        assert got == list(range(50))
+
+
+@simulated
+async def test_an_agent_that_rejoins_trusts_an_older_publisher_only_when_its_leaving_has_spread(mesh):
+    _, shop, packer = await three_nodes(mesh)
+    agent = await join_group(packer, got := [])
+    unicast = node_of(shop).agent_manager.groups.unicast
+
+    def confirm_as_0_7(node_id, query, _body):
+        if node_of(shop).registry.queues_of(query.group):
+            unicast.send_control(node_id, QueueConfirmation(query.group, query.queue))
+
+    unicast.register(QueueQuery, confirm_as_0_7)
     for pause_s, is_slow in [(0, True), (2, False), (0.5, True)]:
         await agent.leave_group("orders")
         await asyncio.sleep(pause_s)

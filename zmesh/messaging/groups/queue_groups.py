@@ -89,6 +89,10 @@ class Queues:
         members = self._registry.table.index.all_members(queue)
         return any(self._registry.is_there(agent_id, node_id, incarnation) for agent_id in members)
 
+    def record_version(self, node_id: str) -> int:
+        """Return the version of a listed node's record."""
+        return self._registry.table.nodes[node_id].record.version
+
     async def publish(
         self, from_agent: int, group: str, payload: bytes, key: str, options: SendOptions
     ) -> Sequence[QueuedMessage]:

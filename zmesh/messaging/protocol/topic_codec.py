@@ -161,11 +161,12 @@ class QueueQuery(Struct, array_like=True, frozen=True, gc=False, tag=10):
     incarnation: _Number
 
 
-class QueueConfirmation(Struct, array_like=True, frozen=True, gc=False, tag=11):
+class QueueConfirmation(Struct, array_like=True, frozen=True, gc=False, tag=11, omit_defaults=True):
     """Answers a ``QueueQuery`` with yes. Other queries get no answer."""
 
     group: _Group
     queue: _Group
+    version: _Number = 0  # of the record that lists the member; 0 from nodes before 0.8
 
 
 def decode_retained_record(data: bytes) -> RetainedRecord:

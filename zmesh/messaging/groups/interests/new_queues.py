@@ -23,8 +23,8 @@ class _ServedQueue(Struct):
     """A queue group that has had a member on this node without interruption."""
 
     since: float
-    # This is true if publishers may still list an earlier member of this node, so that their answers prove nothing.
-    is_rejoined: bool
+    # An older version of this node's record may list an earlier member, whose leaving is still spreading.
+    min_version: int
     members: set[int] = set()
     confirmed_by: set[str] = set()
 
@@ -58,11 +58,12 @@ class NewQueues:
         clock = self._runtime.clock
         if key not in self._served:
             is_rejoined = key in self._left_at and clock() < self._left_at.pop(key) + self.spread_s
-            self._served[key] = _ServedQueue(clock(), is_rejoined)
+            version = self._queues.record_version(self._runtime.node_id) if is_rejoined else 0
+            self._served[key] = _ServedQueue(clock(), version)
         queue = self._served[key]
         queue.members.add(agent_id)
         publishers = self._connections.live_publishers
-        if is_wide or any(queue.is_rejoined or not record.is_revision_7 for record in publishers()):
+        if is_wide or any(not record.is_revision_7 for record in publishers()):
             await asyncio.sleep(queue.since + self.spread_s - clock())
             return []
         missing: list[str] = []
@@ -91,9 +92,12 @@ class NewQueues:
 
     def _receive_query(self, node_id: str, query: QueueQuery, _body: bytes | None) -> None:
         if self._queues.has_member_on((query.group, query.queue), node_id, query.incarnation):
-            self._unicast.send_control(node_id, QueueConfirmation(query.group, query.queue))
+            version = self._queues.record_version(node_id)
+            self._unicast.send_control(node_id, QueueConfirmation(query.group, query.queue, version))
 
     def _receive_confirmation(self, node_id: str, confirmation: QueueConfirmation, _body: bytes | None) -> None:
         queue = self._served.get((confirmation.group, confirmation.queue))
-        if queue is not None:
+        if queue is None:
+            return
+        if confirmation.version >= queue.min_version or self._runtime.clock() >= queue.since + self.spread_s:
             queue.confirmed_by.add(node_id)
