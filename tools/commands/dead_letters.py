@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import zmesh
-from zmesh.base.model import Capability
+from zmesh.base.model import Capability, is_store_node
 from zmesh.errors import UsageError
 from zmesh.tools.commands.messages import parse_agent_id, parse_destination
 from zmesh.tools.framework.command_socket import command_socket_path
@@ -294,6 +294,7 @@ def _with_letters(
     """Act on a node's file, or ask the program that has it open. Raises ``NodeIsRunning`` if that cannot be asked."""
     from zmesh.node.files.file_service import FileClient, NoFileService  # slow to import
 
+    node = _node_with_letters(settings) if node is None else node
     try:
         return _with_stored(settings, node, on_stopped)
     except NodeIsRunning as error:
@@ -311,6 +312,18 @@ def _with_letters(
         raise NodeIsRunning(name, text) from None
     with closing(client):
         return on_running(client)
+
+
+def _node_with_letters(settings: ClientSettings) -> str | None:
+    """The only node that may have dead letters. A running node may have its journal just for the list of groups."""
+    keystore = keystore_of(settings.network_config())
+    names = list(_message_journals(keystore))
+    empty = _letter_reports([])
+    for name in sorted({each.node_id for each in keystore.running()}.intersection(names)):
+        with suppress(NodeIsRunning):
+            if len(names) > 1 and list_on_disk(settings, name) == empty:
+                names.remove(name)
+    return names[0] if len(names) == 1 else None
 
 
 def _with_stopped(
@@ -360,10 +373,16 @@ def _with_stored(
     return [*damage_reports(stored.losses, path), *reports]  # complete only after closing
 
 
+def _message_journals(keystore: Keystore) -> dict[str, Path]:
+    """The store node has no agents, so its journal has only the list of durable queue groups."""
+    return {name: path for name, path in keystore.journals().items() if not is_store_node(name)}
+
+
 def _journal_of(keystore: Keystore, name: str | None) -> Path | None:
     running = {node.node_id: node.pid for node in keystore.running()}
     journals = keystore.journals()
     if name is None:
+        journals = _message_journals(keystore)
         if len(journals) > 1:
             raise UsageError(
                 f"several nodes on this machine have stored messages: choose one with --node, {' or '.join(journals)}"

@@ -260,6 +260,20 @@ def test_it_must_be_said_whose_letters_where_several_nodes_have_journals(filled:
     assert "no node 'attic' on this machine (--node; known: desk, sender)" in refusal(filled, "list", "--node", "attic")
 
 
+def test_a_journal_with_only_the_list_of_groups_needs_no_choice(filled: Path) -> None:
+    (filled / "default/nodes/sender/messages.sqlite").unlink()
+
+    async def keep_the_list(name: str) -> bytes:
+        async with zmesh.AgentNetwork(config_of(filled, node_id=name)) as network:
+            await network.topic("orders", int).subscribe(queue="billing", durable=True)
+            assert name in Keystore(filled, "default").journals()
+            return (await asyncio.to_thread(run_here, "zmesh", "dead-letters", "list", home=filled)).stdout
+
+    # The store node is stopped while the second one runs.
+    for name in "desk/store", "sender":
+        assert b"to agent 9" in asyncio.run(keep_the_list(name))
+
+
 def test_a_journal_that_somebody_else_has_open_is_reported(filled: Path) -> None:
     held = sqlite3.connect(filled / "default" / "nodes" / "desk" / "messages.sqlite")
     try:
