@@ -83,6 +83,9 @@ _compiled: Final[Callable[[str], re.Pattern[str]]] = cache(partial(re.compile, f
 # Chinese and Japanese have no spaces, so three of their characters count as a word.
 _WORD: Final = re.compile(r"(?<!\S)[^\W\d_]+(?:['\u2019][a-z]+)?[.,:;!?]?(?!\S)|[\u3040-\u9fff]{3}")
 
+# ``tempfile`` gives such a name to a file or a directory, unless the caller chooses a prefix.
+TEMPORARY_NAME: Final = re.compile(rb"[/\\]tmp[a-z0-9_]{8}(?![a-z0-9_])")
+
 # The value under such a name belongs to a process or to a single request.
 _VOLATILE_NAME: Final = re.compile(
     r"(?:.*[-_])?(?:(?:access|api|auth|idempotency|refresh|security|session)[-_]?(?:key|token)"
@@ -116,7 +119,9 @@ class _Place(Enum):
     MESSAGE = auto()
 
 
-def plain_checksum(key: int | str, value: object, name: str = "", *, as_prose: bool = False) -> int:
+def plain_checksum(
+    key: int | str, value: object, name: str = "", *, as_prose: bool = False, ignores_temporary: bool = False
+) -> int:
     """Return the checksum of an argument. ``key`` is its position, or its ``name`` if it has no position."""
     if _is_volatile(name, value, _Place.DATA):
         return WILDCARD
@@ -124,6 +129,8 @@ def plain_checksum(key: int | str, value: object, name: str = "", *, as_prose: b
         form = canonical((key, _plain(value, _Place.PROMPT if as_prose else _place_under(name, _Place.DATA))))
     except (Mismatch, RecursionError):
         return WILDCARD
+    if ignores_temporary:
+        form = TEMPORARY_NAME.sub(b"/tmp", form)
     return int.from_bytes(hashlib.blake2b(form, digest_size=8).digest())
 
 

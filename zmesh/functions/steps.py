@@ -23,7 +23,7 @@ from zmesh.functions.introspection.proxies import FunctionProxy
 from zmesh.functions.jobs.diagnostics.differences import MAX_PATHS, checksums_of
 from zmesh.functions.jobs.options import NO_RETRIES, RetryPolicy
 from zmesh.functions.jobs.replay.mutations.baselines import TrackedArgument
-from zmesh.functions.plain_values import WILDCARD, abridged, plain_checksum
+from zmesh.functions.plain_values import TEMPORARY_NAME, WILDCARD, abridged, plain_checksum
 from zmesh.functions.signatures import ContextParameter, Signature, declared_signature, result_reader
 from zmesh.messaging.mailboxes.handlers import is_coroutine_function
 from zmesh.serialization.encoding import Mismatch, Reader, reader_of, write_in_order
@@ -122,7 +122,7 @@ class Step:
         self._has_only_scalars = SCALARS.issuperset(map(type, (*args, *kwargs.values())))
         self.id = step_id
         # The arguments do not identify a step whose id the user has chosen, so it reads only a part of large ones.
-        self._has_chosen_id = step_id is not None and not is_wrapped
+        self.has_chosen_id = step_id is not None and not is_wrapped
         # A recorded call can be this call only if their first checksums agree. This is the number of those checksums.
         self.binding = MAX_PATHS if is_wrapped else 0
         self.retry_policy = retry_policy
@@ -191,7 +191,7 @@ class Step:
                 "context.step_with(id=...)"
             ) from None
 
-    def checksums(self, is_in_use: Callable[[object], bool]) -> dict[str, int]:
+    def checksums(self, is_in_use: Callable[[object], bool], *, ignores_temporary: bool = False) -> dict[str, int]:
         """The checksums of the arguments, by path, so that a blocked job can say which one differs.
 
         A replay also compares those of a step with an id. ``is_in_use`` says whether another step may be changing an
@@ -202,6 +202,7 @@ class Step:
         positions = {name: position for position, name in enumerate(self._parameters.positional)}
         work: object = self.call.func
         checksums = {"the actor": plain_checksum("actor", work._key if isinstance(work, RemoteFunction) else None)}
+        checksum = partial(plain_checksum, as_prose=self.has_chosen_id, ignores_temporary=ignores_temporary)
         # A wrapped function without arguments is not identified by its closure, which may hold a counter.
         data = self._data if self.call.args or self.call.keywords or not self.binding else []
         for name, value, form in sorted(data, key=lambda each: str(positions.get(each[0], each[0]))):
@@ -210,18 +211,26 @@ class Step:
                 is_ignored = is_large or is_in_use(value)
                 # Users choose an id because the arguments have random ids, so those must not count anywhere.
                 key = positions.get(name, name)
-                checksums[name] = (
-                    WILDCARD if is_ignored else plain_checksum(key, value, name, as_prose=self._has_chosen_id)
-                )
+                checksums[name] = WILDCARD if is_ignored else checksum(key, value, name)
         return checksums
 
-    @property
-    def spelling(self) -> bytes | None:
-        """The call as it is written. Unlike ``identity``, it does not depend on defaults or on names of parameters."""
+    def spelling(self, is_in_use: Callable[[object], bool]) -> bytes | None:
+        """The call as it is written. Unlike ``identity``, it does not depend on defaults or on names of parameters.
+
+        A wrapped call has a spelling only if it has a temporary path: its checksums without the path's random name.
+        Its stored checksums keep that name, because workers of version 0.7 compare them.
+        """
+        if self.binding and self._has_temporary_path:
+            checksums = self.checksums(is_in_use, ignores_temporary=True)
+            return canonical((self.id, *checksums.values()))
         try:
             return canonical((self.label, *self._as_passed), keeps_defaults=True) if self.id is None else None
         except Mismatch:
             return None
+
+    @cached_property
+    def _has_temporary_path(self) -> bool:
+        return TEMPORARY_NAME.search(self.fingerprint) is not None
 
     @property
     def fingerprint(self) -> bytes:
@@ -240,7 +249,7 @@ class Step:
             named = [(f"*{number}", value) for number, value in enumerate(values)]
         data = []
         for name, argument in named:
-            value = abridged(argument) if self._has_chosen_id else argument
+            value = abridged(argument) if self.has_chosen_id else argument
             with suppress(Mismatch):
                 data.append((name, value, canonical(value)))
         return data
@@ -276,6 +285,8 @@ class Step:
     def checkpoint(self) -> ContentsCheckpoint:
         """Save the contents of the arguments, as far as they are tracked. Warn once about an argument that is not."""
         arguments = self.mutable_arguments()
+        if not self.has_chosen_id:
+            return ContentsCheckpoint(arguments.values())
         saved: set[int] = set()
         for key, argument in arguments.items():
             tracked = TrackedArgument(argument)
@@ -285,7 +296,7 @@ class Step:
                 warn_once(
                     f"the argument {names.get(key, key)} of the step {qualified_name(self.call.func)} is too large to "
                     "track all changes to it, so a resumed job may lack some of them. That is harmless if the step "
-                    "only reads it or appends to it. Otherwise, return the new values from the step"
+                    "only reads it or appends to it. Otherwise, return the new values from the step, or omit its id"
                 )
         return ContentsCheckpoint(arguments.values(), saved)
 
@@ -300,8 +311,8 @@ class Step:
         if self._is_remote:
             with suppress(TypeError, RecursionError):
                 self.call = partial(call.func, *deepcopy(call.args), **deepcopy(call.keywords))
-        elif arguments := self.mutable_arguments():
-            self._at_call = self.checkpoint() if self._has_chosen_id else ContentsCheckpoint(arguments.values())
+        elif self.mutable_arguments():
+            self._at_call = self.checkpoint()
             self._is_in_use = is_in_use
             asyncio.get_running_loop().call_soon(self.fix_arguments)
 

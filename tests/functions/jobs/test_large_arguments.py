@@ -5,6 +5,7 @@ import dataclasses
 import sys
 import tracemalloc
 from collections import deque
+from contextlib import nullcontext
 
 import msgspec
 import numpy as np
@@ -12,7 +13,7 @@ import pytest
 
 from tests.functions.jobs.test_changed_arguments import CALLS, Chat, recorded, replayed, say, start, watch_of
 from tests.functions.jobs.test_replay import on_rig
-from zmesh import JobState
+from zmesh import JobState, as_step
 from zmesh.functions.jobs.replay.mutations.baselines import (
     BYTES_PER_ITEM,
     MAX_ITEMS,
@@ -235,6 +236,18 @@ def test_a_stored_change_is_not_made_to_a_large_dict_that_the_job_has_changed():
         watch.restore(written_by_0_6([0], "MAPPING", [MANY, MANY - 1], [[7]]))
 
 
+@pytest.mark.parametrize("is_repeated", [False, True])
+def test_a_change_that_0_7_has_not_tracked_blocks_no_job_that_makes_it_again(is_repeated):
+    """Version 0.7 also limited a step without an id, and the job itself may have sorted a list while that step ran."""
+    data = recorded(list(range(MANY)), list.reverse)
+    value = list(range(MANY))
+    watch = ArgumentWatch(WatchedObjects(None), "", "", {0: value}, may_have_clients=False, is_limited=False)
+    if is_repeated:
+        value.reverse()
+    with nullcontext() if is_repeated else pytest.raises(Unrestorable, match="too large to track"):
+        watch.restore(data)
+
+
 def concurrent_watches(value):
     objects = WatchedObjects(None)
     return [ArgumentWatch(objects, name, name, {0: value}, may_have_clients=False) for name in "ab"]
@@ -304,14 +317,34 @@ async def test_a_job_resumes_with_what_its_steps_have_appended_to_a_long_list(ri
 
 
 @on_rig
-async def test_a_job_is_blocked_if_a_step_has_changed_each_of_many_records(rig, caplog):
+async def test_a_job_is_blocked_if_a_step_with_an_id_has_changed_each_of_many_records(rig, caplog):
     def tag_all(rows):
         for row in rows:
             row["tags"].append("a")
 
     warn_once.cache_clear()
-    await start(rig, lambda context, _: context.step(tag_all, records()))
+    await start(rig, lambda context, _: context.step_with(id="tag")(tag_all, records()))
     await rig.until(JobState.ASKING)
     assert "the argument rows of the step" in caplog.text
     await rig.restart()
     assert "too large to track" in (await rig.until(JobState.BLOCKED)).obstacle
+
+
+def tag_one(rows):
+    rows[1234]["tags"].append("a")
+
+
+@pytest.mark.parametrize("is_tool", [False, True])
+@on_rig
+async def test_a_step_without_an_id_has_all_its_changes_restored(rig, is_tool, caplog):
+    async def program(context, messages):
+        rows = records()
+        await (as_step(tag_one)(rows) if is_tool else context.step(tag_one, rows))
+        messages += rows[1234]["tags"]
+
+    warn_once.cache_clear()
+    await start(rig, program)
+    await rig.until(JobState.ASKING)
+    await rig.restart()
+    assert await rig.finish() == ["a"]
+    assert "too large to track" not in caplog.text

@@ -3,6 +3,7 @@
 import asyncio
 import datetime
 import uuid
+from pathlib import Path
 
 import httpx
 import msgspec
@@ -26,6 +27,11 @@ def now(rig):
     return str(datetime.datetime(2030, 1, 2) + datetime.timedelta(hours=25 * rig.restarts))
 
 
+def temporary(rig):
+    """Returns another name of ``tempfile`` in each attempt."""
+    return Path(f"/tmp/tmp_k3x9qz{rig.restarts}")
+
+
 def tool(rig, item, *arguments, **keywords):
     """Calls a tool whose effect and result is ``item``. Only the other arguments identify the call."""
 
@@ -42,6 +48,8 @@ async def request(rig, item, url, host="127.0.0.1", **options):
 
 PLAIN = {
     "argument": lambda rig, item: tool(rig, item, item, now(rig)),
+    "file": lambda rig, item: tool(rig, item, temporary(rig) / f"{item}.pdf"),
+    "upload": lambda rig, item: request(rig, item, "/", json={"order": item, "file": f"{temporary(rig)}.pdf"}),
     "keyword": lambda rig, item: tool(rig, item, **{item: 1}),
     "path": lambda rig, item: request(rig, item, f"/orders/{IDS[item]}", json={"prompt": now(rig)}),
     "port": lambda rig, item: request(rig, item, f":{ord(item)}/orders", host="shop.test"),
@@ -84,7 +92,8 @@ async def test_a_call_with_other_plain_arguments_blocks_the_job_until_it_is_unbl
     await begin(rig, calling(rig, PLAIN[kind], "a", "b"))
     await rig.restart(calling(rig, PLAIN[kind], "b", "a"))
     obstacle = (await rig.until(JobState.BLOCKED)).obstacle
-    part = {"argument": "*1", "keyword": "b", "uuid": "*1"} | dict.fromkeys(("json", "form", "input"), "the body")
+    part = {"argument": "*1", "keyword": "b", "uuid": "*1", "file": "*1"}
+    part |= dict.fromkeys(("json", "form", "input", "upload"), "the body")
     assert len(obstacle) < 200
     assert (f"The calls differ in {part.get(kind, f'the {kind}')}." in obstacle, rig.effects) == (True, ["a"])
     await rig.do("unblock")
@@ -305,6 +314,20 @@ async def test_a_step_that_another_task_has_finished_is_found_again(rig):
 def checksums(function, *arguments, **keywords):
     step = Step(function, arguments, keywords, "tool", is_wrapped=True)
     return list(step.checksums(lambda _: False).values())
+
+
+def test_the_stored_checksum_of_a_temporary_path_is_that_of_version_0_7():
+    def read(path): ...
+
+    assert checksums(read, "/tmp/tmpk3x9qz_1/a.pdf")[1] == 14624386444882472079
+
+
+@pytest.mark.parametrize("name", ["tmp_order_1{}", "tmp{}", "invoice{}", "job-k3x9qz_{}"])
+@on_rig
+async def test_a_path_that_only_resembles_a_temporary_one_identifies_the_call(rig, name):
+    await begin(rig, calling(rig, lambda rig, item: tool(rig, item, f"/tmp/{name.format(rig.restarts)}"), "a"))
+    await rig.restart()
+    assert "The calls differ in *1" in (await rig.until(JobState.BLOCKED)).obstacle
 
 
 def test_a_deploy_may_rename_a_parameter_or_add_one_with_a_default():

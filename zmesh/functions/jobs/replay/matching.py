@@ -23,7 +23,7 @@ class Likeness(enum.IntEnum):
     """How the arguments of a call compare with those of a recorded call."""
 
     SAME = 0
-    # They differ only in timestamps and random ids.
+    # They differ only in timestamps, random ids and temporary names.
     ALIKE = 1
     # They may differ in anything that a deploy is allowed to change.
     CHANGED = 2
@@ -34,6 +34,7 @@ class Likeness(enum.IntEnum):
 class _Recorded(NamedTuple):
     origin: CallOrigin
     checksums: tuple[int, ...]
+    spelling: bytes
 
 
 class _Retry(NamedTuple):
@@ -224,7 +225,7 @@ class Namesakes:
             # arguments. So those are the ones to compare.
             outcome = history.find(entry.of_try) or entry
             origin = replace(entry.origin, arguments=outcome.origin.arguments)
-            self._recorded[name] = _Recorded(origin, outcome.checksums)
+            self._recorded[name] = _Recorded(origin, outcome.checksums, outcome.spelling)
             self._recorded.setdefault(replace(name, tries=0), self._recorded[name])
             self._recorded_tasks[entry.origin.task] = None
         self._all_tasks = self._recorded_tasks.copy()
@@ -246,7 +247,7 @@ class Namesakes:
 
         Plain arguments may change only in a call of the same task, and only where their checksums are not binding.
         """
-        origin, recorded = self._recorded[name]
+        origin, recorded, spelling = self._recorded[name]
         checksums = identity.checksums
         binding = identity.call.binding
         is_same = origin.arguments == identity.origin.arguments
@@ -255,7 +256,8 @@ class Namesakes:
         # zmesh 0.6 has recorded no checksums.
         if not recorded:
             return Likeness.CHANGED
-        if agree(recorded, checksums):
+        is_spelled_alike = binding and spelling and spelling == identity.spelling and recorded[:1] != EXACT
+        if is_spelled_alike or agree(recorded, checksums):
             return Likeness.ALIKE
         may_change = origin.task == identity.origin.task and agree(recorded[:binding], checksums[:binding])
         if binding:

@@ -144,7 +144,8 @@ class StepOperation(Work):
         self.title = step.name
         self.label = step.label
         checksums = step.checksums(scope.objects.is_in_use)
-        self.call = Call(step.identity, step.legacy_identity, step.spelling, step.fingerprint, checksums, step.binding)
+        spelling = step.spelling(scope.objects.is_in_use)
+        self.call = Call(step.identity, step.legacy_identity, spelling, step.fingerprint, checksums, step.binding)
         self._invocation = invocation
         self.step = step
         self.arguments = step.mutable_arguments()

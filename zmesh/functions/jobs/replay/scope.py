@@ -249,8 +249,9 @@ class Scope:
 
     def _watch_arguments(self, operation: Work) -> StepChanges:
         has_id = operation.step is not None and operation.step.id is not None
-        name = operation.scope_id
-        watch = ArgumentWatch(self.objects, name, operation.label, operation.arguments, may_have_clients=has_id)
+        is_limited = operation.step is not None and operation.step.has_chosen_id
+        described = operation.scope_id, operation.label, operation.arguments
+        watch = ArgumentWatch(self.objects, *described, may_have_clients=has_id, is_limited=is_limited)
         return StepChanges(self.attempt, watch)
 
     @asynccontextmanager

@@ -6,12 +6,13 @@ import hashlib
 import re
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from urllib.parse import parse_qs
 
 import msgspec
 
-from zmesh.functions.plain_values import plain_checksum
+from zmesh.functions.plain_values import TEMPORARY_NAME, plain_checksum
 from zmesh.functions.steps import MAX_COMPARED_BYTES, Step
 from zmesh.registry.discovery.addresses import is_loopback
 
@@ -34,19 +35,21 @@ class RequestStep(Step):
         super().__init__(send, (hashlib.sha256(request.url.raw_path + request.content).digest(),), {}, step_id)
         url = request.url
         fields, prompt = _split_body(request)
-        self._checksums = {
+        self._parts = {
             # A local server often gets another port when it restarts.
-            "the port": plain_checksum("port", None if is_loopback(url.host) else url.port),
+            "port": None if is_loopback(url.host) else url.port,
             # The path is passed as bytes, so that all of it counts.
-            "the path": plain_checksum("path", url.raw_path.partition(b"?")[0]),
-            "the query": plain_checksum("query", parse_qs(url.query.decode("latin-1"), keep_blank_values=True)),
-            "the body": plain_checksum("body", fields),
-            "the prompt": plain_checksum("prompt", prompt),
+            "path": url.raw_path.partition(b"?")[0],
+            "query": parse_qs(url.query.decode("latin-1"), keep_blank_values=True),
+            "body": fields,
+            "prompt": prompt,
         }
-        self.binding = len(self._checksums) - 1
+        self.binding = len(self._parts) - 1
+        self._has_temporary_path = bool(TEMPORARY_NAME.search(repr((self._parts["query"], fields)).encode()))
 
-    def checksums(self, _is_in_use: Callable[[object], bool]) -> dict[str, int]:
-        return self._checksums
+    def checksums(self, _is_in_use: Callable[[object], bool], *, ignores_temporary: bool = False) -> dict[str, int]:
+        checksum = partial(plain_checksum, ignores_temporary=ignores_temporary)
+        return {f"the {name}": checksum(name, part) for name, part in self._parts.items()}
 
 
 def _split_body(request: Any) -> tuple[Any, dict[str, Any]]:

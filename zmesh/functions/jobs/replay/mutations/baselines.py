@@ -1,4 +1,4 @@
-"""Takes snapshots of a step's arguments, at a cost that is limited however large the arguments are."""
+"""Takes snapshots of a step's arguments. For a step with an id, the cost is limited however large they are."""
 
 from __future__ import annotations
 
@@ -107,17 +107,17 @@ def _first_items(value: Any, size: int) -> Contents:
 class TrackedArgument:
     """The snapshots of the objects in one argument, as far as the limits allow."""
 
-    def __init__(self, argument: Any) -> None:
+    def __init__(self, argument: Any, is_limited: bool = True) -> None:
         self.baselines: dict[int, Baseline] = {}  # The keys are the objects' ``id()``.
         # If a step changes one of these objects, it has probably changed untracked ones too.
         self.sampled: set[int] = set()
         self._seen: set[int] = set()
-        self.is_complete = self._read_all(argument)
+        self.is_complete = self._read_all(argument, is_limited)
         if not self.is_complete:
             self.baselines.clear()
             self._read_part(argument)
 
-    def _read_all(self, argument: Any) -> bool:
+    def _read_all(self, argument: Any, is_limited: bool) -> bool:
         """Read one level of nesting at a time. Return false before reading a level that exceeds a limit."""
         parts = [argument]
         room = MAX_ITEMS
@@ -126,10 +126,10 @@ class TrackedArgument:
             for part in parts:
                 if type(part) not in SCALARS and id(part) not in self.baselines and has_contents(part):
                     level[id(part)] = part
-                    if len(self.baselines) + len(level) > MAX_OBJECTS:
+                    if is_limited and len(self.baselines) + len(level) > MAX_OBJECTS:
                         return False
             room -= sum(map(_count_items, level.values()))
-            if room < 0:
+            if is_limited and room < 0:
                 return False
             parts = []
             for key, value in level.items():

@@ -133,7 +133,14 @@ class ArgumentWatch:
     """Detects and records changes to the arguments of one step, and reapplies the changes in a replay."""
 
     def __init__(
-        self, objects: WatchedObjects, name: str, label: str, arguments: Mapping[Any, Any], *, may_have_clients: bool
+        self,
+        objects: WatchedObjects,
+        name: str,
+        label: str,
+        arguments: Mapping[Any, Any],
+        *,
+        may_have_clients: bool,
+        is_limited: bool = True,
     ) -> None:
         self.has_started = False
         self.has_finished = False
@@ -152,7 +159,8 @@ class ArgumentWatch:
         # This counts the objects that other steps have added to the arguments.
         self._added = 0
         # If two arguments share an object, the snapshot from a fully tracked one comes last and wins.
-        each_argument = sorted(map(TrackedArgument, arguments.values()), key=lambda each: each.is_complete)
+        each_argument = [TrackedArgument(each, is_limited) for each in arguments.values()]
+        each_argument.sort(key=lambda each: each.is_complete)
         tracked = {key: baseline for each in each_argument for key, baseline in each.baselines.items()}
         # A change to one of these objects is not restored, because it probably comes with untracked ones.
         self._sampled = tracked.keys() - {key for each in each_argument for key in each.baselines.keys() - each.sampled}
@@ -339,13 +347,18 @@ class ArgumentWatch:
         """Apply recorded changes to the arguments. Raises ``Unrestorable``."""
         recorded = msgspec.msgpack.decode(data, type=RecordedChanges)
         # There is nothing to restore if the job's own code has already made the same changes.
-        if _digest(self._patches(self._changed())) == recorded.digest:
+        own = self._patches(self._changed())
+        if _digest(own) == recorded.digest:
             return
         if recorded.problem:
             raise Unrestorable(recorded.problem)
         known = self._known()
         reader = EditReader(known)
+        # Version 0.7 limited every step, and recorded only that a large object had changed, whoever had changed it.
+        repeated = {(*each.path, each.sizes[1]) for each in own if each.problem != UNTRACKED}
         for patch in recorded.patches:
+            if patch.problem == UNTRACKED and (*patch.path, patch.sizes[1]) in repeated:
+                continue
             try:
                 self._apply(patch, known, reader, is_shared=recorded.is_shared)
             except EDIT_ERRORS as error:
