@@ -59,6 +59,8 @@ class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
     durable: bool = False
     program: str = ""
     """The name under which ``zmesh topics`` shows a client's subscription."""
+    command: str = ""
+    """For a durable loop, a hash of its script's path and arguments. Only that command's next version replaces it."""
 
     def __post_init__(self) -> None:
         hint = mqtt_hint(checked_group(self.topic))

@@ -16,6 +16,7 @@ from zmesh.errors import NO_JOURNAL, JournalError, NotJoined
 from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.service import FunctionService
 from zmesh.messaging.agent import Agent
+from zmesh.messaging.durable.groups.table import LOOP_PREFIX
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.security.policy.rules import Act
@@ -159,6 +160,9 @@ async def join(
 ) -> None:
     """Subscribe an agent. ``function`` is the qualified name of a decorated subscriber, which a deploy may update."""
     agent.is_lasting = options.durable
+    if options.command:
+        # Each pattern of a program counts as a function of its own.
+        function = f"{LOOP_PREFIX}{options.command:.16}:{blake2b(options.topic.encode(), digest_size=8).hexdigest()}"
     await node.agent_manager.recipients.prepare_subscription(
         agent, options.topic, options.queue, function, former_pattern
     )

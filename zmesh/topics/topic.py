@@ -10,6 +10,7 @@ from functools import partial
 from itertools import chain, repeat
 from math import inf
 from typing import Any, Final, Generic, Self, TypeVar
+from zlib import crc32
 
 from msgspec import Struct
 
@@ -223,7 +224,9 @@ class Topic(Generic[T]):
         Raises:
             UsageError: The options cannot be combined, or the name has MQTT's wildcards.
         """
-        options = SubscribeOptions(self.name, queue, newest, last_values, durable)
+        script = getattr(sys.modules.get("__main__"), "__file__", None) if durable else None
+        command = f"{crc32(ascii((script, sys.argv[1:])).encode()):08x}" if script else ""
+        options = SubscribeOptions(self.name, queue, newest, last_values, durable, command=command)
         return Subscription(self._backend, options, self._reader)
 
     def __repr__(self) -> str:

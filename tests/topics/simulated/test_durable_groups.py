@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sys
+from contextlib import suppress
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -19,7 +22,7 @@ from zmesh.messaging.protocol.frames import DurableGroup, GroupState
 TOPICS_ONLY = b'[everyone]\nmay.publish-to = ["orders.>"]\nmay.subscribe-to = ["orders.>"]\n'
 
 
-async def serve(node, got, pattern="orders.*", name="bill", agent_id=None, queue="billing"):
+async def serve(node, got, pattern="orders.*", name="bill", agent_id=None, queue="billing", module=__name__):
     """Start a durable subscriber that appends its values to ``got``, and fails for those that are negative."""
 
     @zmesh.subscriber(pattern, queue=queue, durable=True)
@@ -28,6 +31,7 @@ async def serve(node, got, pattern="orders.*", name="bill", agent_id=None, queue
             raise ValueError(value)
         got.append(value)
 
+    handle.__module__ = module
     return await node.call(node.network.serve, handle, name=name, agent_id=agent_id)
 
 
@@ -463,6 +467,68 @@ async def test_new_service_does_not_replace_one_that_starts_late_or_runs_elsewhe
     await serve(a, bills)
     await asyncio.sleep(directory.PRESUMED_S + 2)
     assert (sorted(bills), audits) == ([1, 2], [2])
+
+
+async def run_program(node, kind, name, pattern):
+    """Run a durable subscriber for longer than a replacement takes, and return its values."""
+    got = []
+    if kind == "function":
+        agent = await serve(node, got, pattern, module=name)
+        await asyncio.sleep(directory.PRESUMED_S + 2)
+        await node.call(agent.close)
+        return got
+
+    async def loop():
+        with mock.patch.object(sys, "argv", ["script.py", name]):
+            subscription = node.network.topic(pattern, int).subscribe(queue="billing", durable=True)
+        async with subscription as events:
+            with suppress(zmesh.RequestTimeout):
+                while True:
+                    got.append((await events.receive(directory.PRESUMED_S + 2)).value)
+
+    await node.call(loop)
+    return got
+
+
+@pytest.mark.parametrize("kinds", ["loop loop", "function function", "function loop", "loop function"])
+@directed
+async def test_programs_that_take_turns_on_one_machine_keep_their_own_events(mesh, kinds, caplog):
+    (a,) = await nodes(mesh, "a")
+    programs = list(zip(kinds.split(), ("invoices", "archive"), ("orders.new", "orders.>"), strict=True))
+    for values in [], [1, 2], [3]:
+        await publish(a, *values)
+        assert [await run_program(a, *program) for program in programs] == [values, values]
+    assert caplog.text.count("'orders.>' is new, and the one of 'orders.new' keeps its own events") == 1
+
+
+@directed
+async def test_loop_takes_over_the_backlog_of_its_own_former_pattern(mesh):
+    (a,) = await nodes(mesh, "a")
+    await run_program(a, "loop", "invoices", "orders.new")
+    await publish(a, 1)
+    assert await run_program(a, "loop", "invoices", "orders.>") == [1]
+    assert await groups(a) == [("orders.>", False, 0)]
+
+
+@directed
+async def test_loop_that_joins_the_group_of_a_function_does_not_take_its_place(mesh):
+    (a,) = await nodes(mesh, "a")
+    for kind in "function", "loop":
+        await run_program(a, kind, "invoices", "orders.new")
+    await publish(a, 1)
+    assert await run_program(a, "function", "invoices", "orders.>") == [1]
+
+
+@directed
+async def test_replacement_of_another_program_that_0_7_has_begun_is_not_completed(mesh):
+    (a,) = await nodes(mesh, "a")
+    for pattern in "orders.new", "orders.>":
+        await run_program(a, "loop", pattern, pattern)
+    known = node_of(a.network).agent_manager.recipients._directory.table
+    old = known.records["orders.new", "billing"]
+    known.merge(table.changed(old, 0, state=GroupState.PRESUMED_REPLACED, successor="orders.>"))
+    await publish(a, 1)
+    assert [await run_program(a, "loop", pattern, pattern) for pattern in ("orders.>", "orders.new")] == [[1], [1]]
 
 
 @pytest.mark.parametrize(("pattern", "agent_id"), [("orders.*", 8), ("orders.>", 7)])

@@ -1078,7 +1078,7 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
     state: GroupState
     successor: Annotated[str, Meta(max_length=255)]  # the pattern that replaces this one, or ""
     since_ms: _Number
-    function: Annotated[str, Meta(max_length=255)]  # the qualified name of its decorated subscriber, or ""
+    function: Annotated[str, Meta(max_length=255)]  # the qualified name of its subscriber, or "" if it is unknown
     machine: Annotated[str, Meta(max_length=255)]  # where the group has begun
     seen_ms: _Number  # when it last had a member; the latest time counts, whichever record has it
     author: Annotated[str, Meta(max_length=255)] = ""  # the node that has written and signed this version

@@ -16,6 +16,7 @@ Key = tuple[str, str]  # a pattern and a queue name
 
 SEEN_MS: Final = 3_600_000  # how often it is recorded that a member is still present
 MAX_GROUPS: Final = 10_000  # Each user of the directory holds all of it.
+LOOP_PREFIX: Final = "@"  # The ``function`` of a loop begins with this, and has its command in place of a module.
 
 
 class GroupTable:
@@ -27,8 +28,8 @@ class GroupTable:
 
     - Both have the same function, or a supervisor says that one subscriber replaces the other. The old group is ROLLING
       for as long as it has members, and an event that matches both patterns is stored once.
-    - The old group has begun on the same machine, and has no member. It is PRESUMED_REPLACED for a few seconds, in case
-      it is only starting late. Its copies from that time are provisional.
+    - Both belong to one program on one machine, and the old group has no member. It is PRESUMED_REPLACED for a few
+      seconds, in case it is only starting late. Its copies from that time are provisional.
 
     The old group is then REPLACED, and the successor's members handle its backlog. Only ``merge`` changes the table:
     the other methods return the records to merge.
@@ -144,9 +145,10 @@ class GroupTable:
                 known.successor == former_pattern or not self._is_served((known.successor, known.queue))
             )
             if not is_rollback:
+                is_guest = known.function and own.function.startswith(LOOP_PREFIX)
                 renamed = own.function not in ("", known.function) and known.state is GroupState.ACTIVE
-                return [changed(known, now_ms, function=own.function)] if renamed else []
-        overlapping = [old for old in self._overlapping(own) if old.key not in served_here]
+                return [changed(known, now_ms, function=own.function)] if renamed and not is_guest else []
+        overlapping = [old for old in self.overlapping(own) if old.key not in served_here]
         versions = [
             replace(old, function=own.function)  # ``confirm`` recognizes versions by their function.
             for old in overlapping
@@ -158,13 +160,13 @@ class GroupTable:
         ] or [
             changed(old, now_ms, state=GroupState.PRESUMED_REPLACED)
             for old in overlapping
-            if old.machine == own.machine and not self._is_served(old.key)
+            if old.machine == own.machine and _is_same_program(old, own) and not self._is_served(old.key)
         ]
         since_ms = min(group.since_ms for group in (own, *versions))
         own = replace(own, changed_ms=max(now_ms, _after(known)), since_ms=since_ms)
         return [own, *(replace(old, successor=own.pattern) for old in changes)]
 
-    def _overlapping(self, group: DurableGroup) -> Iterator[DurableGroup]:
+    def overlapping(self, group: DurableGroup) -> Iterator[DurableGroup]:
         for other in self.records.values():
             is_other = other.queue == group.queue and other.pattern != group.pattern
             if is_other and not other.has_ended and overlaps(other.pattern, group.pattern):
@@ -182,10 +184,20 @@ class GroupTable:
             return [changed(group, now_ms, state=GroupState.ACTIVE, successor="")]
         return [replace(group, seen_ms=now_ms)] if now_ms - group.seen_ms >= SEEN_MS else []
 
+    def is_replaceable(self, group: DurableGroup) -> bool:
+        """Whether a group's successor may end it. Version 0.7 has also presumed that of two programs' groups."""
+        successor = self.records.get((group.successor, group.queue))
+        return group.state is GroupState.ROLLING or (successor is not None and _is_same_program(group, successor))
+
     def predecessors(self, keys: Collection[Key]) -> list[DurableGroup]:
         """The groups that these groups have replaced, or are about to replace."""
         groups = (self.records[key] for key in self._succeeded)
         return [group for group in groups if (group.successor, group.queue) in keys]
+
+
+def _is_same_program(one: DurableGroup, other: DurableGroup) -> bool:
+    """Whether both groups are known to belong to one module, or to the loops of one command."""
+    return bool(one.function) and one.function.partition(":")[0] == other.function.partition(":")[0]
 
 
 def changed(group: DurableGroup, now_ms: int, **changes: object) -> DurableGroup:
