@@ -160,9 +160,9 @@ async def join(
 ) -> None:
     """Subscribe an agent. ``function`` is the qualified name of a decorated subscriber, which a deploy may update."""
     agent.is_lasting = options.durable
-    if options.command:
-        # Each pattern of a program counts as a function of its own.
-        function = f"{LOOP_PREFIX}{options.command:.16}:{blake2b(options.topic.encode(), digest_size=8).hexdigest()}"
+    # A client before 0.8 tells only the name of its script. Each pattern of a loop counts as a function of its own.
+    if command := options.command or options.program.partition("[")[0]:
+        function = f"{LOOP_PREFIX}{command:.60}:{options.topic}"[:255]
     await node.agent_manager.recipients.prepare_subscription(
         agent, options.topic, options.queue, function, former_pattern
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator
@@ -224,8 +225,8 @@ class Topic(Generic[T]):
         Raises:
             UsageError: The options cannot be combined, or the name has MQTT's wildcards.
         """
-        script = getattr(sys.modules.get("__main__"), "__file__", None) if durable else None
-        command = f"{crc32(ascii((script, sys.argv[1:])).encode()):08x}" if script else ""
+        script = getattr(sys.modules.get("__main__"), "__file__", None) or os.getpid()
+        command = f"{crc32(ascii((script, sys.argv[1:])).encode()):08x}" if durable else ""
         options = SubscribeOptions(self.name, queue, newest, last_values, durable, command=command)
         return Subscription(self._backend, options, self._reader)
 

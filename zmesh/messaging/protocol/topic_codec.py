@@ -161,7 +161,7 @@ class QueueQuery(Struct, array_like=True, frozen=True, gc=False, tag=10):
     incarnation: _Number
 
 
-class QueueConfirmation(Struct, array_like=True, frozen=True, gc=False, tag=11, omit_defaults=True):
+class QueueConfirmation(Struct, array_like=True, frozen=True, gc=False, tag=11):
     """Answers a ``QueueQuery`` with yes. Other queries get no answer."""
 
     group: _Group

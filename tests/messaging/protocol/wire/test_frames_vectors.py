@@ -158,6 +158,8 @@ def test_unicast_messages_are_read_and_made_as_the_page_says() -> None:
         assert msgpack.packb(meaning) == data
         message = decode_unicast(data)
         expected = with_default_encoding(meaning) if isinstance(message, ConflatedRound) else meaning
+        if meaning == [11, "jobs", "q"]:  # Version 0.7 has omitted the record's version.
+            expected = [*meaning, 0]
         assert encode(message) == msgpack.packb(expected)
     for data, reason in refused("05-broadcast", of="parcel").values():
         with pytest.raises(ProtocolViolation) as refusal:

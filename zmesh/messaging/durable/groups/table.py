@@ -145,7 +145,8 @@ class GroupTable:
                 known.successor == former_pattern or not self._is_served((known.successor, known.queue))
             )
             if not is_rollback:
-                is_guest = known.function and own.function.startswith(LOOP_PREFIX)
+                # A loop that helps a decorated subscriber does not take its place.
+                is_guest = own.function.startswith(LOOP_PREFIX) and known.function[:1] not in ("", LOOP_PREFIX)
                 renamed = own.function not in ("", known.function) and known.state is GroupState.ACTIVE
                 return [changed(known, now_ms, function=own.function)] if renamed and not is_guest else []
         overlapping = [old for old in self.overlapping(own) if old.key not in served_here]
