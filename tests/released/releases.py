@@ -3,7 +3,14 @@
 from pathlib import Path
 
 # The oldest release comes first. The programs of 0.4.0 and 0.5.0 both report their version as 0.4.0.dev0.
-VERSIONS = {"3bc55f2": "0.1.0", "380d5272": "0.3.0", "24b7f1a7": "0.4.0", "991073b9": "0.5.0", "5c7896a0": "0.6.0"}
+VERSIONS = {
+    "3bc55f2": "0.1.0",
+    "380d5272": "0.3.0",
+    "24b7f1a7": "0.4.0",
+    "991073b9": "0.5.0",
+    "5c7896a0": "0.6.0",
+    "fa555892": "0.7.0",
+}
 RELEASES = [Path(__file__).with_name(commit) for commit in VERSIONS]
 COMMITS_WITH_JOBS = list(VERSIONS)[2:]
 COMMITS_WITH_CLIENTS = list(VERSIONS)[3:]
