@@ -46,7 +46,7 @@ from zmesh.state.protocol.crdt import (
     put_versioned,
     shard_of,
 )
-from zmesh.state.protocol.interests import Interests, interest_in
+from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.placement import Placement, PlacementCandidate
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.storage import CommitLog, Crash, Record
@@ -182,6 +182,7 @@ PAUSES_S = (0.01, 0.1, 0.5, 3.0)  # between two actions of a user
 REMOVALS = 0.25
 CLAIMS = 0.1  # of the writes are to be on the disks of others
 CLAIMED_S = 5.0
+RENEWED = b"renewed"  # A real link also tells the other side that messages may have been lost.
 
 
 class StoreProcess(Process):
@@ -228,7 +229,10 @@ class StoreProcess(Process):
         self._meet()
 
     def receive(self, now: float, sender: str, message: bytes) -> None:
-        self._perform(self.machine.receive(now, sender, decode_anti_entropy(message)))
+        if message != RENEWED:
+            self._perform(self.machine.receive(now, sender, decode_anti_entropy(message)))
+        elif self.is_connected_to(sender):
+            self._perform(self.machine.connected(now, sender))
 
     def disconnected(self, now: float, peer: str) -> None:
         """Note the end of a connection, unless a newer one is open."""
@@ -277,6 +281,7 @@ class StoreProcess(Process):
         return self._link(node).is_open
 
     def _connected(self, node: str, now: float) -> None:
+        self._link(node).send(RENEWED)
         self._perform(self.machine.connected(now, node))
 
     def _see(self, number: int, keys: Iterable[str]) -> None:
@@ -344,9 +349,9 @@ class StoreProcess(Process):
                 self._write(key, number)
         self.host.after(rng.expovariate(1.0 / self._pause_s), self._act)
 
-    def _choose_interests(self, key: str) -> Interests:
+    def _choose_interests(self, key: str) -> list[Need] | None:
         """All changes, none, or those of one key. So a copy often changes between whole and partial."""
-        return self._interests_rng.choice((None, frozenset(), frozenset(), frozenset({interest_in(key)})))
+        return self._interests_rng.choice((None, [], [], [(key, None)]))
 
     def _release(self, number: int) -> None:
         self.machine.release(self.host.now, number)
@@ -452,9 +457,8 @@ class ClientProcess(StoreProcess):
     def _hand_over(self) -> None:
         shards = [shard for shard in map(self.machine.shard, SHARDS_USED) if shard is not None]
         is_ready = all(shard.is_clean for shard in shards) and all(map(self.is_connected_to, self.machine.partners))
-        questions = self.machine.hand_over(lambda node: True)
-        if questions or not is_ready:
-            self._perform(questions)
+        if not self.machine.has_handed_over(lambda node: True) or not is_ready:
+            self._perform(self.machine.hand_over(lambda node: True))
             self._commit_soon()
             self.host.after(ASK_S, self._hand_over)
             return

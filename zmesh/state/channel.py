@@ -88,6 +88,8 @@ class Channel:
         """``link_to`` returns the link to a node, and makes it on first use."""
         # These callbacks get a node's name when recent messages to or from that node may have been lost.
         self.on_lost: list[Callable[[str], None]] = []
+        # These run first if the messages were dropped from a full queue here, because the other node cannot know that.
+        self.on_overflow: list[Callable[[str], None]] = []
         self._is_leaving = False
         self._runtime = runtime
         self._dispatcher = dispatcher
@@ -129,7 +131,7 @@ class Channel:
                 queue.link.flush_soonest()
         elif queue.queued_bytes + len(data) > MAX_QUEUED_BYTES:
             queue.drop_waiting()
-            self._runtime.loop.call_soon(self._report_lost, node_id)
+            self._runtime.loop.call_soon(self._report_overflow, node_id)
         else:
             if not queue.streams:
                 self._runtime.tasks.spawn(self._drain(queue))
@@ -197,6 +199,11 @@ class Channel:
 
     def _lose(self, node_id: str) -> None:
         del self._queues[node_id]
+        self._report_lost(node_id)
+
+    def _report_overflow(self, node_id: str) -> None:
+        for report in self.on_overflow:
+            report(node_id)
         self._report_lost(node_id)
 
     def _report_lost(self, node_id: str) -> None:

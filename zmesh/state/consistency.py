@@ -18,13 +18,14 @@ from zmesh.errors import InternalError, MinorityPartition, ProtocolViolation, Us
 from zmesh.state.api.shared_state import Seen
 from zmesh.state.protocol.anti_entropy import QuorumRefused, ReadAnswer, ReadAnswered, ReadRequest
 from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, Shard
+from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally
 from zmesh.state.strong.store import StrongStore
 from zmesh.state.values import Versioned, is_replica_id
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.store import WeakStore
-from zmesh.state.weak.usage import WHOLE_SHARD, Need, ShardUse
+from zmesh.state.weak.usage import WHOLE_SHARD, ShardUse
 
 
 class Level(Protocol):

@@ -114,7 +114,7 @@ async def test_a_first_read_without_any_replica_has_the_own_writes(mesh: Directe
     began = mesh.now
     await robot.call(robot.network.state.register(NEIGHBOUR).set, 1)
     assert mesh.now - began <= 1.3
-    assert await robot.call(robot.network.state.counter(KEY).value) == 12
+    assert await robot.call(robot.network.state.counter(KEY).value) == 11
 
 
 async def stops_reading(mesh: DirectedMesh) -> None:

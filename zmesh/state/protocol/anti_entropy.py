@@ -8,7 +8,8 @@ it is an **observer** at one of the replicas, its home.
    write once. An observer gets only the writes that meet its ``interests``, in batches if there are many observers.
 2. **Copies are compared.** Every 2 s, and on each new connection, two nodes exchange a ``Digest``: the context and the
    hash of each shard that both have. A copy lacks something if the other context has dots that its own has not, or if
-   the contexts are equal and the hashes are not.
+   the contexts are equal and the hashes are not. If the shard has many writers, an observer is compared only with the
+   part of it that is in its ``Scope``.
 3. **Differences are listed.** The copy that lacks something sends a ``PageRequest`` with its context and the hashes of
    its 64 buckets. The other one answers with a ``ShardPage`` that lists all items in the buckets that differ: in full
    if the context does not cover them, else only their dots. A local item that the other copy has seen and does not list
@@ -16,6 +17,9 @@ it is an **observer** at one of the replicas, its home.
    context then covers the items that have arrived, so they are not sent twice.
 4. **Quorums ask.** A ``Push`` with tickets is answered by an ``Ack`` when it is on the disk, a ``ReadRequest`` by the
    replica's items of a key.
+
+Links report every loss, so a digest or a page request is not repeated while its answer is outstanding: a slow peer gets
+less work, not more.
 
 A node sends only data that is on its disk. The caller writes the result of ``begin_commits`` there, reports
 ``committed`` or ``failed``, and carries out effects in order. Users read and write the shards that ``shard`` returns.
@@ -27,7 +31,7 @@ database maintenance", 1987.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
@@ -51,7 +55,16 @@ from zmesh.state.protocol.crdt import (
     total_of,
     with_siblings,
 )
-from zmesh.state.protocol.interests import Interests, ShardObservers, interest_in_removals, short_hash
+from zmesh.state.protocol.interests import (
+    Interests,
+    Need,
+    Scope,
+    ShardObservers,
+    interest_in,
+    interest_in_removals,
+    needs_in_scope,
+    short_hash,
+)
 
 # -- messages, in their wire format ------------------------------------------------------------------------------------
 
@@ -66,6 +79,8 @@ class ShardDigest(Struct, array_like=True, frozen=True, gc=False):
     shard: ShardNumber
     context: CausalContext
     total: Hash
+    scope: Scope | None = None  # The sender needs only this part of the shard. Since version 0.8.
+    projected_for: Count | None = None  # The digest describes only the part for the scope with this tag.
 
 
 class Digest(Struct, array_like=True, frozen=True, gc=False, tag=0):
@@ -91,6 +106,7 @@ class PageRequest(Struct, array_like=True, frozen=True, gc=False, tag=1):
     context: CausalContext
     buckets: Annotated[tuple[Hash, ...], Meta(min_length=BUCKETS, max_length=BUCKETS)]
     after: Cursor | None  # list only items after this position
+    scope: Scope | None = None  # Only this part of the shard is to be listed. Since version 0.8.
 
 
 class KeyListing(Struct, array_like=True, frozen=True, gc=False):
@@ -114,6 +130,7 @@ class ShardPage(Struct, array_like=True, frozen=True, gc=False, tag=2):
     keys: tuple[KeyListing, ...]
     after: Cursor | None
     until: Cursor | None  # None: up to the end
+    projected_for: Count | None = None  # This is the tag of the request's scope, if the sender has applied it.
 
 
 class Push(Struct, array_like=True, frozen=True, gc=False, tag=3):
@@ -196,6 +213,7 @@ class ObserveSome(Observe, frozen=True, tag=12):
     """Like ``Observe``, but asks only for the changes that meet these interests. Since version 0.7."""
 
     interests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
+    sends_scopes: bool = False  # This is true since version 0.8.
 
 
 Message = (
@@ -240,6 +258,7 @@ class Synchronised(NamedTuple):
     shard: int
     node: str
     epoch: int
+    is_projected: bool = False  # Only the part in this node's scope has been merged.
 
 
 class Dropped(NamedTuple):
@@ -278,6 +297,9 @@ Effect = SendShardMessage | KeysChanged | Synchronised | Dropped | Acked | ReadA
 
 # -- a node's copies ---------------------------------------------------------------------------------------------------
 
+# A download moves to another node that has the data after this time, which doubles until a page arrives.
+PAGE_TIMEOUT_S: Final = 5.0
+
 
 class PeerCopy(Struct):
     """The state of another node's copy, by its last digest over the present connection."""
@@ -286,6 +308,8 @@ class PeerCopy(Struct):
     epoch: int
     # one of the two may have missed a removal although its context covers it: only a listing shows that
     may_differ: bool
+    scope: Scope | None = None  # That node keeps only this part of the shard.
+    is_projected: bool = False  # ``context`` has only the part in this node's scope.
 
 
 class Download(Struct):
@@ -294,6 +318,9 @@ class Download(Struct):
     node: str
     deadline: float | None  # for the next page; None while the last one is being committed
     interests: Interests = None  # the copy's ``announced`` interests when the download began
+    scope: Scope | None = None
+    requested_at: float = 0.0
+    is_late: bool = False  # The page is overdue, so the download does not count towards ``MAX_DOWNLOADS``.
     total: int = 0  # this copy's hash when the page was requested
     context: CausalContext | None = None  # of the first page: joined when all pages have arrived
     after: Cursor | None = None
@@ -315,16 +342,20 @@ class ShardCopy(Struct):
     peer_index: int = 0  # determines the next replica to compare with
     observers: ShardObservers = field(default_factory=ShardObservers)  # nodes whose home is this node
     push_at: float = 0.0  # the earliest time for the next batch of changes to them
-    interests: Interests = None  # of the users on this node
+    needs: tuple[Need, ...] = ()  # of the users on this node
+    interests: Interests = None  # the hashes of those needs
+    has_many_writers: bool = False  # A replica has answered with a projection.
     announced: Interests = None  # the interests by which the home selects changes
     is_behind: bool = False  # the interests have grown, and the changes that were left out before are still missing
     # replica ids that no node writes under any more, each with its last write
     free_replica_ids: list[Dot] = field(default_factory=list)
     peers: dict[str, PeerCopy] = field(default_factory=dict)
+    unmerged: dict[str, None] = field(default_factory=dict)  # the peers that may have data that is not committed here
     # by node whose writes are all committed here: its epoch then
     synchronised: dict[str, int] = field(default_factory=dict)
-    asked: dict[str, None] = field(default_factory=dict)  # the nodes that have not answered ``ask_replicas`` yet
+    asked: dict[str, int] = field(default_factory=dict)  # the round of each node's unanswered digest
     download: Download | None = None
+    page_timeout_s: float = PAGE_TIMEOUT_S
     download_at: float | None = None  # when to fetch missing data if it has not arrived
 
     def recipients(self, source: str, *, needs_acks: bool = False) -> list[str]:
@@ -345,25 +376,59 @@ class ShardCopy(Struct):
             return False
         return peer.may_differ or self.catches_up_with(node) or not self.shard.context.includes(peer.context)
 
+    def find_source(self, except_for: str = "") -> str | None:
+        """A node to download missing data from."""
+        nodes = (*self.unmerged, *self.replicas) if self.is_behind else self.unmerged
+        return next((node for node in nodes if node != except_for and self.lacks(node)), None)
+
     def catches_up_with(self, node: str) -> bool:
         """Whether this copy is behind, and that node can list what it has missed."""
         return self.is_behind and (node in self.replicas if self.is_replica else node == self.home)
 
     def interests_to_announce(self, few_writers: int) -> Interests:
         """The users' interests, or everything if that is cheap: a whole copy serves any further key without waiting."""
-        if self.interests is None or (self.interests and len(self.shard.context.vector) <= few_writers):
+        is_cheap = not self.has_many_writers and len(self.shard.context.vector) <= few_writers
+        if self.interests is None or (self.interests and is_cheap):
             return None
         return self.interests | {interest_in_removals(self.shard.replica_id)}
+
+    def scope(self, *more_writers: str) -> Scope | None:
+        """The part of the shard that this copy needs, or None for all of it.
+
+        A new copy does not know yet how many writers there are, so it names its scope even if it asks for all changes.
+        """
+        is_whole = self.announced is None and (self.synchronised or self.has_many_writers)
+        if self.is_replica or self.interests is None or is_whole:
+            return None
+        own_ids = (self.shard.replica_id, *(last.replica_id for last in self.free_replica_ids))
+        tag = 1 + short_hash(repr((own_ids, self.needs)).encode())
+        return Scope(tag, tuple(dict.fromkeys((*own_ids, *self.shard.context.replica_ids, *more_writers))), self.needs)
+
+    def digest(self, scope: Scope | None = None) -> ShardDigest:
+        """Describe this copy, or its projection for another node's scope."""
+        context = self.shard.committed_context
+        if scope is None:
+            return ShardDigest(self.number, context, self.shard.hashes.total(), self.scope())
+        writers = scope.writers_in(self.shard)
+        return ShardDigest(self.number, context.of_writers(writers), self.shard.hashes.total(writers), None, scope.tag)
 
     def skips_comparison(self, round_number: int) -> bool:
         """Whether a copy that gets only some changes stays out of this round of comparisons.
 
         Its comparison fetches the changes of all writers. Rounds are skipped in proportion to their number, so that an
-        observer's cost does not grow with the mesh.
+        observer's cost does not grow with the mesh. A projection only has to close the gaps in its context.
         """
         if self.announced is None or self.is_behind or self.home not in self.synchronised:
             return False
-        return round_number % (1 + len(self.shard.context.vector) // WRITERS_PER_ROUND) != 0
+        context = self.shard.context
+        has_few_gaps = sum(map(len, context.cloud.values())) <= FEW_SPANS
+        least = PROJECTION_ROUNDS if self.has_many_writers and has_few_gaps else 1
+        return round_number % max(least, 1 + len(context.vector) // WRITERS_PER_ROUND) != 0
+
+    def forget_digest(self, node: str) -> None:
+        self.peers.pop(node, None)
+        self.unmerged.pop(node, None)
+        self.synchronised.pop(node, None)
 
     def greets(self, node: str) -> bool:
         """Whether to compare this copy with a replica as soon as that connects, or a move of shards begins.
@@ -490,7 +555,10 @@ WRITERS_PER_ROUND: Final = 4  # see ``ShardCopy.skips_comparison``
 BATCH_S_PER_READER: Final = 0.005  # a replica with many observers sends them 200 pushes per second and shard
 MAX_BATCH_S: Final = 0.5  # but no change waits longer
 LAG_S: Final = 0.1  # data that a digest shows to be missing is probably on its way
-PAGE_TIMEOUT_S: Final = 5.0
+PROJECTION_ROUNDS: Final = 15  # see ``ShardCopy.skips_comparison``
+FEW_SPANS: Final = 100  # A longer cloud makes each commit slower.
+# A question counts as lost after this time, because a node before version 0.8 may drop it without saying so.
+LOST_AFTER_S: Final = 60.0
 MAX_DOWNLOADS: Final = 8  # at once: 2 MiB in transit to this node
 MAX_FREE_REPLICA_IDS: Final = 64  # per shard: enough for the clients that write to it at once
 MAX_EARLY: Final = 1000  # requests that wait until the epoch is known; their senders repeat them
@@ -538,7 +606,6 @@ class AntiEntropy:
         self._connected: dict[str, None] = {}
         self._compare_at = 0.0
         self._round = self._offset  # counts the comparisons
-        self._downloads = 0
         self.ack_requests: dict[int, AckRequest] = {}  # by ticket
         self._announced: dict[int, dict[str, None]] = {}  # by sent ticket: the nodes that had no copy then
         # arrived before an epoch was known
@@ -619,7 +686,7 @@ class AntiEntropy:
         for copy in copies:
             self._forget_peer(now, copy, node)
             self.share_replica_ids(copy, node)
-        self._send_digest(node, [copy for copy in copies if copy.greets(node) or node in copy.observers])
+        self._compare(node, [copy for copy in copies if copy.greets(node) or node in copy.observers])
         for ticket in self._announced:
             request = self.ack_requests[ticket]
             asking = self.copies.get(request.shard)
@@ -642,13 +709,14 @@ class AntiEntropy:
         self._find_home(copy)
         return self._take_effects()
 
-    def follow(self, number: int, interests: Interests) -> list[Effect]:
-        """Set which changes of a shard this node's users need. Until then, they get all.
+    def follow(self, number: int, needs: Collection[Need] | None) -> list[Effect]:
+        """Set which changes of a shard this node's users need. Until then, and with None, they get all.
 
-        If that makes the copy ``is_behind``, a user of a new interest should wait until it has caught up.
+        If that makes the copy ``is_behind``, a user of a new need should wait until it has caught up.
         """
         copy = self._open(number)
-        copy.interests = interests
+        copy.needs = needs_in_scope(needs or ())
+        copy.interests = None if needs is None else frozenset(interest_in(*need) for need in needs)
         self._find_home(copy)
         return self._take_effects()
 
@@ -656,9 +724,8 @@ class AntiEntropy:
         """Compare an open shard with each replica that has not described its copy yet."""
         copy = self.copies[number]
         for node in copy.replicas:
-            if node in self._connected and node not in copy.peers and node not in copy.asked:
-                copy.asked[node] = None
-                self._send_digest(node, [copy])
+            if node not in copy.peers:
+                self._compare(node, [copy])
         return self._take_effects()
 
     def release(self, now: float, number: int) -> None:
@@ -689,17 +756,22 @@ class AntiEntropy:
     def hand_over(self, is_up: Callable[[str], bool]) -> list[Effect]:
         """Before this node leaves, ask replicas to fetch data that they may lack.
 
-        Repeat it until it returns nothing.
+        Repeat it until ``has_handed_over``.
         """
         asked: dict[str, list[ShardCopy]] = {}
         for copy in self.copies.values():
             for node in copy.replicas_lacking_data(is_up):
-                if node in self._fallback_replicas.get(copy.number, ()):
+                if node in self._fallback_replicas.get(copy.number, ()) and node not in copy.asked:
                     self._send(node, KeepCopy(copy.number))  # it may not know yet that it is a fallback replica
                 asked.setdefault(node, []).append(copy)
         for node, copies in asked.items():
-            self._send_digest(node, copies)
+            self._compare(node, copies)
         return self._take_effects()
+
+    def has_handed_over(self, is_up: Callable[[str], bool]) -> bool:
+        """Whether no connected replica lacks data of this node."""
+        lacking = (node for copy in self.copies.values() for node in copy.replicas_lacking_data(is_up))
+        return not any(node in self._connected for node in lacking)
 
     def leave(self) -> list[Effect]:
         """Give away this node's replica ids after the handover. Writes from now on reach no other node."""
@@ -711,10 +783,31 @@ class AntiEntropy:
         self._receivers[type(message)](now, sender, message)
         return self._take_effects()
 
-    def describe(self, node: str, digest: Digest) -> list[Effect]:
-        """Answer a digest without taking anything from it, so that its sender knows which of its data is here."""
-        copies = [self.copies[reported.shard] for reported in digest.shards if reported.shard in self.copies]
-        self._send_digest(node, copies, is_answer=True)
+    def refuse(self, now: float, sender: str, message: Message, *, may_describe: bool) -> list[Effect]:
+        """Take nothing from a message, but leave neither node waiting for an answer.
+
+        With ``may_describe``, a digest is answered, so that its sender knows which of its data is here.
+        """
+        if isinstance(message, PageRequest):
+            self._reply(sender, Unobserve(message.shard))
+        elif isinstance(message, Digest) and not message.is_answer:
+            described = []
+            for reported in message.shards:
+                if may_describe and reported.shard in self.copies:
+                    described.append(self.copies[reported.shard].digest())
+                else:
+                    self._reply(sender, Unobserve(reported.shard))
+            self._send_digests(sender, described, is_answer=True)
+        elif isinstance(message, Digest | ShardPage | Unobserve):
+            for copy in self.copies.values():
+                self._forget_questions(now, copy, sender)
+        return self._take_effects()
+
+    def report_loss(self, node: str) -> list[Effect]:
+        """Tell a node that messages to it were dropped here, which its link does not report."""
+        for copy in self.copies.values():
+            if node in copy.peers or node in copy.observers:
+                self._reply(node, Unobserve(copy.number), is_urgent=True)
         return self._take_effects()
 
     def handle_timeout(self, now: float) -> list[Effect]:
@@ -725,14 +818,17 @@ class AntiEntropy:
             due: dict[str, list[ShardCopy]] = {}
             for copy in self.copies.values():
                 copy.peer_index += 1
-                self._find_home(copy, is_reminder=True)
+                copy.asked = {
+                    node: at for node, at in copy.asked.items() if (self._round - at) * COMPARE_S < LOST_AFTER_S
+                }
+                self._find_home(copy, is_reminder=copy.home not in copy.asked)
                 if self._stays(now, copy) and copy.skips_comparison(self._round):
                     continue
                 for node in copy.next_peers(now, self._connected):
                     if self._round % QUIET_ROUNDS == 0 or not copy.is_replica or not copy.was_equal(node, self.epoch):
                         due.setdefault(node, []).append(copy)
             for node, copies in due.items():
-                self._send_digest(node, copies)
+                self._compare(node, copies)
             self._drop_unneeded(now)
         self._continue_downloads(now)
         for copy in self.copies.values():
@@ -743,7 +839,7 @@ class AntiEntropy:
         copies = self.copies.values()
         times = [copy.download.deadline for copy in copies if copy.download is not None]
         times += [copy.push_at for copy in copies if copy.observers.unsent]
-        if self._downloads < MAX_DOWNLOADS:
+        if self._may_download():
             times += [copy.download_at for copy in copies]
         return min((self._compare_at, *(at for at in times if at is not None)))
 
@@ -853,14 +949,21 @@ class AntiEntropy:
 
     # -- comparing copies ----------------------------------------------------------------------------------------------
 
-    def _send_digest(self, node: str, copies: Iterable[ShardCopy], *, is_answer: bool = False) -> None:
-        digests = (
-            ShardDigest(copy.number, copy.shard.committed_context.shortened(MAX_SPANS), copy.shard.hashes.total())
-            for copy in copies
-        )
-        send = self._reply if is_answer else self._send
-        for piece in pack(digests, self._settings.piece_bytes):
-            send(node, Digest(self.epoch, piece, is_answer))
+    def _compare(self, node: str, copies: Iterable[ShardCopy]) -> None:
+        """Send the digests of these copies, except where the node has yet to answer the last one."""
+        self._send_digest(node, [copy for copy in copies if node not in copy.asked])
+
+    def _send_digest(self, node: str, copies: Sequence[ShardCopy]) -> None:
+        """Send the digests of these copies in any case, because something has changed that the node must know."""
+        if node in self._connected:
+            for copy in copies:
+                copy.asked[node] = self._round
+            self._send_digests(node, [copy.digest() for copy in copies], is_answer=False)
+
+    def _send_digests(self, node: str, digests: Iterable[ShardDigest], *, is_answer: bool) -> None:
+        shortened = (replace(digest, context=digest.context.shortened(MAX_SPANS)) for digest in digests)
+        for piece in pack(shortened, self._settings.piece_bytes):
+            self._reply(node, Digest(self.epoch, piece, is_answer))
 
     def _receive_digest(self, now: float, sender: str, digest: Digest) -> None:
         here = []
@@ -869,80 +972,127 @@ class AntiEntropy:
             if copy is None:
                 self._reply(sender, Unobserve(reported.shard))
                 continue
-            copy.asked.pop(sender, None)
-            copy.peers[sender] = PeerCopy(
-                reported.context, digest.epoch, needs_listing(copy, copy.peers.get(sender), reported)
-            )
+            if digest.is_answer:
+                copy.asked.pop(sender, None)
+            is_projected = reported.projected_for is not None
+            if is_projected and not self._accept_projection(copy, sender, reported):
+                continue
+            scope = reported.scope if self._has_many_writers(copy) else None
+            own = copy.digest(scope)
+            here.append(own)
+            if scope is not None and copy.observers.gets_everything(sender):
+                copy.observers.add(sender, scope.interests)
+            before = copy.peers.get(sender)
+            if before is not None and before.is_projected and not is_projected:
+                copy.synchronised.pop(sender, None)
+            may_differ = needs_listing(own, before, reported)
+            copy.peers[sender] = PeerCopy(reported.context, digest.epoch, may_differ, scope, is_projected)
+            copy.unmerged[sender] = None
             self._report_synchronised(copy)
-            here.append(copy)
             self._send_unsent(copy, sender)  # or the answer would make it download them
             # A partial copy that is about to be dropped must not keep getting ahead of the replicas' last digests.
             is_wanted = copy.announced is None or self._stays(now, copy) or copy.peers[sender].may_differ
             if is_wanted and copy.lacks(sender) and copy.download is None and copy.download_at is None:
                 copy.download_at = now + LAG_S if copy.synchronised else now
         if not digest.is_answer:
-            self._send_digest(sender, here, is_answer=True)
+            self._send_digests(sender, here, is_answer=True)
+
+    def _has_many_writers(self, copy: ShardCopy) -> bool:
+        return len(copy.shard.context.vector) > self._settings.few_writers
+
+    def _accept_projection(self, copy: ShardCopy, sender: str, reported: ShardDigest) -> bool:
+        """Whether a projection has the part of the shard that is needed here now. If not, ask for a current one."""
+        scope = copy.scope()
+        copy.has_many_writers = True
+        # A home that has projected its copy has also stopped sending all changes.
+        self._find_home(copy, is_reminder=copy.announced is None)
+        if scope is not None and scope.tag == reported.projected_for and copy.announced is not None:
+            return True
+        self._compare(sender, [copy])
+        return False
 
     def _report_synchronised(self, copy: ShardCopy) -> None:
         """Report each node whose writes are now all committed here."""
-        for node, peer in copy.peers.items():
-            is_reported = copy.synchronised.get(node) == peer.epoch
-            if not is_reported and not peer.may_differ and copy.shard.committed_context.includes(peer.context):
+        for node in list(copy.unmerged):
+            peer = copy.peers[node]
+            is_outdated = peer.is_projected and copy.catches_up_with(node)
+            if peer.may_differ or is_outdated or not copy.shard.committed_context.includes(peer.context):
+                continue
+            del copy.unmerged[node]
+            if copy.synchronised.get(node) != peer.epoch:
                 copy.synchronised[node] = peer.epoch
                 self._adopt_replica_id(copy)
-                self._effects.append(Synchronised(copy.number, node, peer.epoch))
+                self._effects.append(Synchronised(copy.number, node, peer.epoch, peer.is_projected))
 
     def report_again(self) -> None:
         """Repeat reports in a new epoch, because some nodes knew it before this one did."""
         for copy in self.copies.values():
             copy.synchronised = {node: epoch for node, epoch in copy.synchronised.items() if epoch < self.epoch}
+            copy.unmerged = dict.fromkeys(copy.peers)
             self._report_synchronised(copy)
 
     def _forget_peer(self, now: float, copy: ShardCopy, node: str) -> None:
         """Forget the reports made over an earlier connection."""
-        self._forget_digest(now, copy, node)
+        copy.forget_digest(node)
+        self._forget_questions(now, copy, node)
         if copy.home == node:
             copy.home = ""
         if not copy.home:
             self._find_home(copy)
 
-    def _forget_digest(self, now: float, copy: ShardCopy, node: str) -> None:
-        copy.peers.pop(node, None)
+    def _forget_questions(self, now: float, copy: ShardCopy, node: str) -> None:
+        """Stop waiting for a node's answers."""
         copy.asked.pop(node, None)
-        copy.synchronised.pop(node, None)
         if copy.download is not None and copy.download.node == node:
-            self._end_download(copy)
+            copy.download = None
             copy.download_at = now
 
     # -- downloads of missing data -------------------------------------------------------------------------------------
 
     def _continue_downloads(self, now: float) -> None:
-        """Begin downloads that are due, and abandon those without progress."""
+        """Begin downloads that are due, and move those without progress to other nodes."""
         for copy in self.copies.values():
             download = copy.download
             if download is not None and download.deadline is not None and download.deadline <= now:
-                self._forget_digest(now, copy, download.node)
-            if copy.download_at is not None and copy.download_at <= now and self._downloads < MAX_DOWNLOADS:
+                download.is_late = True
+                download.deadline = now + PAGE_TIMEOUT_S
+                if copy.find_source(except_for=download.node) or now >= download.requested_at + LOST_AFTER_S:
+                    copy.forget_digest(download.node)
+                    copy.page_timeout_s = min(2 * copy.page_timeout_s, LOST_AFTER_S)
+                    copy.download = None
+                    copy.download_at = now
+            if copy.download_at is not None and copy.download_at <= now and self._may_download():
                 copy.download_at = None
-                node = next((node for node in copy.peers if copy.lacks(node)), None)
+                node = copy.find_source()
                 if node is not None and copy.download is None:
-                    copy.download = Download(node, None, copy.announced)
-                    self._downloads += 1
+                    peer = copy.peers[node]
+                    is_projected = peer.is_projected and copy.announced is not None
+                    scope = copy.scope(*peer.context.replica_ids) if is_projected else None
+                    copy.download = Download(node, None, copy.announced, scope)
                     self._request_page(now, copy, copy.download)
 
-    def _end_download(self, copy: ShardCopy) -> None:
-        if copy.download is not None:
-            copy.download = None
-            self._downloads -= 1
+    def _may_download(self) -> bool:
+        downloads = [copy for copy in self.copies.values() if copy.download is not None and not copy.download.is_late]
+        return len(downloads) < MAX_DOWNLOADS
 
     def _request_page(self, now: float, copy: ShardCopy, download: Download) -> None:
         """Request the next page, unless the download has ended."""
         if copy.download is download:
-            download.deadline = now + PAGE_TIMEOUT_S
+            download.requested_at = now
+            download.deadline = now + copy.page_timeout_s
             buckets = copy.shard.hashes.buckets()
             download.total = total_of(buckets)
-            context = copy.shard.committed_context.shortened(MAX_SPANS)
-            self._send(download.node, PageRequest(copy.number, context, buckets, download.after))
+            context = copy.shard.committed_context
+            peer = copy.peers.get(download.node)
+            if peer is not None and peer.scope is not None:
+                context = context.of_writers(peer.scope.replica_ids)
+            scope = download.scope
+            if scope is not None:
+                # The page must cover each writer that has an item here, or that an earlier page has covered.
+                writers = (*scope.replica_ids, *context.replica_ids, *(download.context or context).replica_ids)
+                scope = replace(scope, replica_ids=tuple(dict.fromkeys(writers)))
+            request = PageRequest(copy.number, context.shortened(MAX_SPANS), buckets, download.after, scope)
+            self._send(download.node, request)
 
     def _receive_page_request(self, _now: float, sender: str, request: PageRequest) -> None:
         copy = self.copies.get(request.shard)
@@ -958,8 +1108,11 @@ class AntiEntropy:
             return
         if (download.node, download.total, download.after) != (sender, page.total, page.after):
             return
+        if page.projected_for is not None and (download.scope is None or download.scope.tag != page.projected_for):
+            return
+        copy.page_timeout_s = PAGE_TIMEOUT_S
         if download.context is not None and not page.context.includes(download.context):
-            self._end_download(copy)  # the other copy has lost data that it had listed
+            copy.download = None  # the other copy has lost data that it had listed
             copy.download_at = now
             return
         self._joined(copy, sender, read_page(copy.shard, page))
@@ -987,8 +1140,9 @@ class AntiEntropy:
             copy.peers[download.node].may_differ = False
         if copy.catches_up_with(download.node) and download.interests == copy.announced:
             copy.is_behind = False
-        self._end_download(copy)
-        if any(copy.lacks(node) for node in copy.peers):
+        copy.download = None
+        self._report_synchronised(copy)
+        if copy.find_source() is not None:
             # the other copy must first commit the removals that it was sent
             copy.download_at = now if download.is_exact else now + LAG_S
 
@@ -1084,6 +1238,7 @@ class AntiEntropy:
             # Changes were left out, as if a connection had been lost. Only a listing shows all that they have removed.
             self._set_announced(copy, None)
             copy.peers.clear()
+            copy.unmerged.clear()
             copy.synchronised.clear()
             new = list(copy.replicas)
         if copy.is_replica:
@@ -1116,12 +1271,14 @@ class AntiEntropy:
             if interests is None:
                 self._send(copy.home, Observe(copy.number, is_new))
             else:
-                self._send(copy.home, ObserveSome(copy.number, is_new, tuple(sorted(interests))))
+                self._send(copy.home, ObserveSome(copy.number, is_new, tuple(sorted(interests)), sends_scopes=True))
 
     def _set_announced(self, copy: ShardCopy, interests: Interests) -> None:
         if copy.announced is not None and (interests is None or not interests <= copy.announced):
             copy.is_behind = True
             copy.download_at = 0.0
+            for node in [node for node, peer in copy.peers.items() if peer.is_projected and node != copy.home]:
+                copy.forget_digest(node)
         copy.announced = interests
 
     def _leave_home(self, copy: ShardCopy) -> None:
@@ -1135,14 +1292,17 @@ class AntiEntropy:
             self._reply(sender, Unobserve(observe.shard))
         elif sender not in copy.replicas:
             interests = frozenset(observe.interests) if isinstance(observe, ObserveSome) else None
-            if interests is not None and sender not in copy.observers:
+            if isinstance(observe, ObserveSome) and sender not in copy.observers:
                 # The sender may not know that it was forgotten here, and its own next comparison may be minutes away.
-                self._send_digest(sender, [copy])
+                # No scope has the tag 0, so this projection only makes the sender compare the copies.
+                prompt = ShardDigest(copy.number, CausalContext(), 0, projected_for=0)
+                is_projected = observe.sends_scopes and self._has_many_writers(copy)
+                self._send_digests(sender, [prompt if is_projected else copy.digest()], is_answer=False)
             copy.observers.add(sender, interests)
             if observe.is_new:
                 self._give_replica_id(copy, sender)
 
-    def _receive_unobserve(self, _now: float, sender: str, unobserve: Unobserve) -> None:
+    def _receive_unobserve(self, now: float, sender: str, unobserve: Unobserve) -> None:
         for ticket, without_copy in self._announced.items():
             if self.ack_requests[ticket].shard == unobserve.shard:
                 without_copy[sender] = None
@@ -1150,7 +1310,8 @@ class AntiEntropy:
         if copy is not None:
             copy.observers.discard(sender)
             copy.peers.pop(sender, None)
-            copy.asked.pop(sender, None)
+            copy.unmerged.pop(sender, None)
+            self._forget_questions(now, copy, sender)
             if copy.home == sender:
                 copy.home = ""  # the next comparison chooses another one
 
@@ -1163,7 +1324,6 @@ class AntiEntropy:
 
     def _drop_unneeded(self, now: float) -> None:
         for copy in [copy for copy in self.copies.values() if not copy.is_needed(now, self.epoch)]:
-            self._end_download(copy)
             self._give_away_replica_ids(copy)
             self._leave_home(copy)
             del self.copies[copy.number]
@@ -1229,14 +1389,14 @@ class AntiEntropy:
         return effects
 
 
-def needs_listing(copy: ShardCopy, before: PeerCopy | None, reported: ShardDigest) -> bool:
+def needs_listing(own: ShardDigest, before: PeerCopy | None, reported: ShardDigest) -> bool:
     """Whether only a listing can show what one of the two copies has missed.
 
     Messages of an earlier connection may be lost, and later messages may hide that. A write that was replaced in the
     meantime is sent as a dot without an item, which does not show what that write itself had replaced.
     """
-    if reported.context == copy.shard.committed_context:
-        return reported.total != copy.shard.hashes.total()
+    if reported.context == own.context:
+        return reported.total != own.total
     return bool(reported.context) if before is None else before.may_differ
 
 
@@ -1254,15 +1414,17 @@ def _covers_request(change: KeyDelta | None, copy: ShardCopy, request: AckReques
 def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage:
     """The next page of items that the other copy may lack."""
     after = request.after
+    scope = request.scope
+    writers = None if scope is None else scope.writers_in(shard)
     buckets = tuple(
         bucket
-        for bucket, (ours, theirs) in enumerate(zip(shard.hashes.buckets(), request.buckets, strict=True))
+        for bucket, (ours, theirs) in enumerate(zip(shard.hashes.buckets(writers), request.buckets, strict=True))
         if ours != theirs and (after is None or bucket >= after.bucket)
     )
     found: dict[str, tuple[list[CrdtItem], list[Dot]]] = {}
     size = 0
     until = None
-    for cursor, item in _walk(shard, buckets, after):
+    for cursor, item in _walk(shard, buckets, after, writers):
         is_seen = request.context.covers(item.dot)
         cost = 4 * len(cursor.key) + (dot_bytes(item.dot) if is_seen else item_bytes(item))
         if size and size + cost > piece_bytes:
@@ -1277,17 +1439,21 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
     else:
         until = None
     keys = tuple(KeyListing(key, tuple(items), tuple(seen)) for key, (items, seen) in found.items())
-    context = shard.committed_context.shortened(MAX_SPANS)
-    return ShardPage(request.shard, total_of(request.buckets), context, buckets, keys, after, until)
+    context = shard.committed_context if writers is None else shard.committed_context.of_writers(writers)
+    tag = None if scope is None else scope.tag
+    total = total_of(request.buckets)
+    return ShardPage(request.shard, total, context.shortened(MAX_SPANS), buckets, keys, after, until, tag)
 
 
-def _walk(shard: Shard, buckets: Sequence[int], after: Cursor | None) -> Iterator[tuple[Cursor, CrdtItem]]:
+def _walk(
+    shard: Shard, buckets: Sequence[int], after: Cursor | None, writers: Collection[str] | None
+) -> Iterator[tuple[Cursor, CrdtItem]]:
     for bucket in buckets:
         for key in shard.hashes.keys(bucket):
             if after is not None and (bucket, key) < (after.bucket, after.key):
                 continue
             items = shard.committed_items(key)
-            for dot in sorted(items):
+            for dot in sorted(items if writers is None else (dot for dot in items if dot.replica_id in writers)):
                 cursor = Cursor(bucket, key, dot)
                 if after is None or cursor > after:
                     yield cursor, items[dot]
@@ -1364,7 +1530,15 @@ def cut(delta: Delta, piece_bytes: int) -> Iterator[Delta]:
 
 def pack(digests: Iterable[ShardDigest], piece_bytes: int) -> Iterator[tuple[ShardDigest, ...]]:
     """Group digests so that each group fits into a message."""
-    return _batches(digests, lambda each: context_bytes(each.context) + 2 * NUMBER_BYTES + HEAD_BYTES, piece_bytes)
+    return _batches(digests, _digest_bytes, piece_bytes)
+
+
+def _digest_bytes(digest: ShardDigest) -> int:
+    size = context_bytes(digest.context) + 2 * NUMBER_BYTES + HEAD_BYTES
+    if digest.scope is not None:
+        size += sum(len(replica_id) + HEAD_BYTES for replica_id in digest.scope.replica_ids)
+        size += sum(4 * len(key) + len(name or b"") + 3 * HEAD_BYTES for key, name in digest.scope.needs)
+    return size
 
 
 def _batches(parts: Iterable[T], size_of: Callable[[T], int], piece_bytes: int) -> Iterator[tuple[T, ...]]:

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import enum
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from heapq import heappop, heappush
 from types import MappingProxyType
@@ -828,6 +828,17 @@ class CausalContext:
         copied.cloud = {replica_id: list(spans) for replica_id, spans in self.cloud.items()}
         return copied
 
+    @property
+    def replica_ids(self) -> tuple[str, ...]:
+        """The writers of the dots in this context. An id may appear twice."""
+        return (*self.vector, *self.cloud)
+
+    def of_writers(self, replica_ids: Collection[str]) -> CausalContext:
+        """Return a copy of this context that has only the dots of these replica ids."""
+        copied = CausalContext({each: self.vector[each] for each in replica_ids if each in self.vector})
+        copied.cloud = {each: list(self.cloud[each]) for each in replica_ids if each in self.cloud}
+        return copied
+
     def without(self, dots: Iterable[Dot]) -> CausalContext:
         """Return a copy of this context without the given dots."""
         holes: dict[str, list[int]] = {}
@@ -961,6 +972,8 @@ class BucketHashes:
         self._keys: list[dict[str, int]] = [{} for _ in range(BUCKETS)]
         # These items have not been hashed yet. The value is 1 for an added item, and -1 for a removed item.
         self._waiting: dict[tuple[str, Dot], int] = {}
+        # This maps each replica id to the share that its items have in the buckets' hashes.
+        self._by_writer: dict[str, dict[int, int]] = {}
 
     def update(self, key: str, added: Iterable[Dot], removed: Iterable[Dot]) -> None:
         waiting = self._waiting
@@ -970,13 +983,19 @@ class BucketHashes:
             if waiting.pop((key, dot), 0) != 1:
                 waiting[key, dot] = -1
 
-    def buckets(self) -> tuple[int, ...]:
+    def buckets(self, writers: Iterable[str] | None = None) -> tuple[int, ...]:
+        """The hash of each bucket. With ``writers``, only the items of these replica ids count."""
         self._catch_up()
-        return tuple(self._buckets)
+        if writers is None:
+            return tuple(self._buckets)
+        buckets = [0] * BUCKETS
+        for replica_id in writers:
+            for bucket, share in self._by_writer.get(replica_id, {}).items():
+                buckets[bucket] = (buckets[bucket] + share) & SUM_BITS
+        return tuple(buckets)
 
-    def total(self) -> int:
-        self._catch_up()
-        return total_of(self._buckets)
+    def total(self, writers: Iterable[str] | None = None) -> int:
+        return total_of(self.buckets(writers))
 
     def keys(self, bucket: int) -> list[str]:
         """Return the bucket's keys, sorted."""
@@ -988,7 +1007,14 @@ class BucketHashes:
         self._waiting = {}
         for (key, dot), sign in waiting.items():
             bucket = bucket_of(key)
-            self._buckets[bucket] = (self._buckets[bucket] + sign * _hash_item(key, dot)) & SUM_BITS
+            change = sign * _hash_item(key, dot)
+            self._buckets[bucket] = (self._buckets[bucket] + change) & SUM_BITS
+            shares = self._by_writer.setdefault(dot.replica_id, {})
+            share = (shares.pop(bucket, 0) + change) & SUM_BITS
+            if share:
+                shares[bucket] = share
+            elif not shares:
+                del self._by_writer[dot.replica_id]
             keys = self._keys[bucket]
             keys[key] = keys.get(key, 0) + sign
             if not keys[key]:
@@ -1016,9 +1042,14 @@ def total(items: Items) -> int:
     one includes it.
     """
     sums = [item for item in items.values() if item.kind == ItemKind.COUNTER]
-    if len(sums) == 1:
-        return int(sums[0].value)
-    return sum(int(item.value) for item in sums if not any(contains_sum(other, item.dot) for other in sums))
+    if len({item.dot.replica_id for item in sums}) < len(sums):
+        by_writer: dict[str, list[CrdtItem]] = {}
+        for item in sums:
+            by_writer.setdefault(item.dot.replica_id, []).append(item)
+        sums = [
+            item for item in sums if not any(contains_sum(other, item.dot) for other in by_writer[item.dot.replica_id])
+        ]
+    return sum(int(item.value) for item in sums)
 
 
 def contains_sum(later: CrdtItem, dot: Dot) -> bool:

@@ -2,20 +2,26 @@
 
 A node that only adds to a counter needs none of the other writers' additions, and a node that reads one key needs no
 other key. An observer therefore names what it needs, as 32-bit hashes. A collision only sends it a needless change.
+When it compares its copy with a replica's, it names the same needs in a ``Scope``.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from hashlib import blake2b
-from typing import Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
-from zmesh.state.protocol.crdt import KeyDelta
+from msgspec import Meta, Struct
 
+from zmesh.state.protocol.crdt import Count, ItemKind, Key, KeyDelta, Shard
+
+# What a user needs to be up to date: a key, and either None or the name of the one part that it replaces.
+Need: TypeAlias = tuple[Key, bytes | None]
 # None stands for all changes of the shard.
 Interests: TypeAlias = frozenset[int] | None
 
 _EVERYTHING: Final = (-1,)  # no hash is negative
+MAX_NAME_BYTES: Final = 512  # A scope names the whole key instead of a longer element or field.
 
 
 def short_hash(data: bytes) -> int:
@@ -30,6 +36,37 @@ def interest_in(key: str, name: bytes | None = None) -> int:
 def interest_in_removals(replica_id: str) -> int:
     """The interest in the removal of a writer's items. A counter's writer would otherwise restore a deleted total."""
     return interest_in("", replica_id.encode())
+
+
+class Scope(Struct, array_like=True, frozen=True, gc=False):
+    """The part of a shard that an observer keeps: all writes of some writers.
+
+    Those are the ``replica_ids``, of which the first is the observer's own, and the writers of the items that it
+    ``needs``. A replica with many writers describes and lists only that part, its *projection*. A projection is a valid
+    copy of the shard, so the observer merges it like any other, at a cost that does not depend on the other writers.
+    """
+
+    tag: Count  # A projection repeats the tag, so that the observer recognises the answer to an earlier scope.
+    replica_ids: Annotated[tuple[str, ...], Meta(min_length=1)]
+    needs: Annotated[tuple[Need, ...], Meta(max_length=256)]
+
+    @property
+    def interests(self) -> frozenset[int]:
+        return frozenset((interest_in_removals(self.replica_ids[0]), *(interest_in(*need) for need in self.needs)))
+
+    def writers_in(self, shard: Shard) -> dict[str, None]:
+        """The replica ids of a copy's projection."""
+        writers = dict.fromkeys(self.replica_ids)
+        for key, name in self.needs:
+            for items in (shard.items(key),) if name is None else (shard.part(key, kind, name) for kind in ItemKind):
+                writers |= {dot.replica_id: None for dot in items}
+        return writers
+
+
+def needs_in_scope(needs: Iterable[Need]) -> tuple[Need, ...]:
+    """The needs as a scope lists them."""
+    short = {(key, None if name is not None and len(name) > MAX_NAME_BYTES else name) for key, name in needs}
+    return tuple(sorted(short, key=repr))
 
 
 def _interests_met_by(change: KeyDelta) -> Iterator[int]:
@@ -64,6 +101,9 @@ class ShardObservers:
             self._interests[node] = interests
             for interest in _EVERYTHING if interests is None else interests:
                 self._nodes.setdefault(interest, {})[node] = None
+
+    def gets_everything(self, node: str) -> bool:
+        return node in self._interests and self._interests[node] is None
 
     def discard(self, node: str) -> None:
         self._unindex(node)

@@ -57,11 +57,12 @@ class RollbackRecovery:
         """Store no further serials, because the disk is about to be closed."""
         self._is_open = False
 
-    def synchronised(self, number: int, node_id: str) -> None:
-        """Record that this node's copy of a shard has everything that another node had."""
+    def synchronised(self, number: int, node_id: str, *, is_projected: bool) -> None:
+        """Record that this node's copy of a shard has everything that another node had, or at least its own writes."""
         if number in self.unverified:
             self.unverified[number] = True
-        self.incomplete.synchronised(number, node_id)
+        if not is_projected:
+            self.incomplete.synchronised(number, node_id)
 
     def check_rollback(self, shard: Shard) -> None:
         """Report a rollback, once, if another node knew dots of this node that the disk lacks."""

@@ -98,6 +98,7 @@ class Replicator:
         self._quorum_answers: dict[int, Callable[[QuorumAnswer], None]] = {}  # by ticket
         self._message_arrived = asyncio.Event()  # set and replaced for each message
         channel.on_lost.append(self._connection_lost)
+        channel.on_overflow.append(self._report_loss)
         epochs.on_epoch.append(self._set_epoch)
 
     def open(self, machine: AntiEntropy, disk: ShardsDisk) -> None:
@@ -148,7 +149,7 @@ class Replicator:
     def follow(self, use: ShardUse) -> None:
         """Ask for the changes that the users of a shard need now."""
         if self.machine is not None:
-            self.perform(self.machine.follow(use.number, use.interests))
+            self.perform(self.machine.follow(use.number, use.followed))
 
     def _connect(self, node_id: str) -> None:
         """Notify the machine that another node is connected. The registry may not list that node yet."""
@@ -161,6 +162,10 @@ class Replicator:
         if self.machine is not None and self._connected.pop(node_id, None) is not None:
             self.perform(self.machine.lost(self._clock(), node_id))
 
+    def _report_loss(self, node_id: str) -> None:
+        if self.machine is not None:
+            self.perform(self.machine.report_loss(node_id))
+
     # -- messages ------------------------------------------------------------------------------------------------------
 
     def receive(self, node_id: str, payload: bytes) -> None:
@@ -171,11 +176,14 @@ class Replicator:
         self._connect(node_id)
         received = decode_anti_entropy(payload)
         message = self._access_check.admit(node_id, received)
-        if isinstance(received, Digest):
-            self._use_digest_for_redaction(machine, node_id, received, is_admitted=message is not None)
         if message is None:
             self._ignored.add(node_id)
+            # A replica's digest shows a node that may have no copies what it can delete.
+            may_describe = self._access_check.may_replicate(self._own)
+            self.perform(machine.refuse(self._clock(), node_id, received, may_describe=may_describe))
             return
+        if isinstance(received, Digest):
+            self._use_digest_for_redaction(node_id, received)
         if node_id in self._ignored:
             # The next comparison may be minutes away. A new connection begins with one.
             self._ignored.remove(node_id)
@@ -194,14 +202,9 @@ class Replicator:
         self._message_arrived.set()
         self._message_arrived = asyncio.Event()
 
-    def _use_digest_for_redaction(
-        self, machine: AntiEntropy, node_id: str, digest: Digest, *, is_admitted: bool
-    ) -> None:
-        """Show a node that may have no copies what it can delete, and learn what this node can delete."""
-        if not is_admitted:
-            if not digest.is_answer and self._access_check.may_replicate(self._own):
-                self.perform(machine.describe(node_id, digest))
-        elif not self._access_check.is_open and any(each.node == node_id for each in self._shard_map.candidates):
+    def _use_digest_for_redaction(self, node_id: str, digest: Digest) -> None:
+        """Learn what this node can delete."""
+        if not self._access_check.is_open and any(each.node == node_id for each in self._shard_map.candidates):
             for call in self.on_full_replica_digest:
                 call(digest)
             if self._redactor.is_restricted:
@@ -234,7 +237,7 @@ class Replicator:
         self.perform(self.machine.ask_replicas(number))
         with suppress(TimeoutError):
             async with asyncio.timeout(DIGEST_S):
-                while copy.asked:
+                while any(node not in copy.peers for node in copy.asked):
                     await self.wait_for_message()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
@@ -327,7 +330,9 @@ class Replicator:
         if not use.is_synchronised:
             use.is_synchronised = True
             use.synchronised.set()
-        self._recovery.synchronised(effect.shard, effect.node)
+        self._recovery.synchronised(effect.shard, effect.node, is_projected=effect.is_projected)
+        if effect.is_projected:
+            return
         if effect.shard in self._recovery.incomplete:
             self._mark_caught_up((effect.shard,))
         self._epochs.synchronised(effect.shard, effect.node, effect.epoch)
@@ -371,11 +376,11 @@ class Replicator:
         while True:
             self.update_placement()  # the shards of a replica that went down meanwhile have other replicas now
             self.connect_partners()
-            questions = machine.hand_over(shard_map.is_up)
-            is_done = not questions and not (is_needed and not shard_map.candidates and shard_map.is_any_silent())
+            is_waiting = is_needed and not shard_map.candidates and shard_map.is_any_silent()
+            is_done = machine.has_handed_over(shard_map.is_up) and not is_waiting
             if is_done or self._clock() >= deadline:
                 return is_done
-            self.perform(questions)
+            self.perform(machine.hand_over(shard_map.is_up))
             await asyncio.sleep(POLL_S)
 
     def leave(self) -> None:

@@ -21,6 +21,7 @@ from zmesh.security.policy.rules import Act
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.anti_entropy import AntiEntropy, ShardCopy
 from zmesh.state.protocol.crdt import MAX_SKEW_MS, Dot, Shard, shard_of
+from zmesh.state.protocol.interests import Need
 from zmesh.state.strong.store import StrongStore
 from zmesh.state.weak.access_check import WeakAccessCheck
 from zmesh.state.weak.disk import MemoryDisk, ShardsDisk, ShardsStorage
@@ -29,7 +30,7 @@ from zmesh.state.weak.recovery import RollbackRecovery
 from zmesh.state.weak.redaction import DiskRedactor
 from zmesh.state.weak.replicator import Replicator
 from zmesh.state.weak.shard_map import ShardMap
-from zmesh.state.weak.usage import WHOLE_SHARD, KeyWatchers, Need, ShardUse
+from zmesh.state.weak.usage import WHOLE_SHARD, KeyWatchers, ShardUse
 
 FLUSH_S: Final = 3.0  # how long ``flushed`` waits for a disk that fails
 PLACEMENT_S: Final = 0.2  # the interval between checks of which nodes are up
@@ -234,7 +235,7 @@ class WeakStore:
             raise NotJoined("this node has left the mesh")
         use.is_touched = True
         if use.shard is None:
-            self.replicator.perform(machine.follow(use.number, use.interests) + machine.observe(use.number))
+            self.replicator.perform(machine.follow(use.number, use.followed) + machine.observe(use.number))
             use.shard = machine.shard(use.number)
             self.replicator.connect_partners()
         if use.shard is None:

@@ -5,17 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable
 from itertools import chain
-from typing import Final, TypeAlias
+from typing import Final
 
 from zmesh.base.incidents import IncidentLog
 from zmesh.errors import Refused
 from zmesh.security.policy.enforcer import PausedWatches
 from zmesh.state.protocol.crdt import Shard
-from zmesh.state.protocol.interests import Interests, interest_in
+from zmesh.state.protocol.interests import Need
 from zmesh.state.weak.access_check import WeakAccessCheck
 
-# What a user needs to be up to date: a key, and either None or the name of the one part that it replaces.
-Need: TypeAlias = tuple[str, bytes | None]
 WHOLE_SHARD: Final[Need] = ("", None)
 MAX_NEEDS: Final = 16  # Each new need may cost a round trip, so a node with more gets the whole shard.
 
@@ -58,12 +56,10 @@ class ShardUse:
         return need in needs or WHOLE_SHARD in needs or (need[0], None) in needs
 
     @property
-    def interests(self) -> Interests:
-        """The changes to ask the shard's home for."""
+    def followed(self) -> set[Need] | None:
+        """The needs whose changes to ask the shard's home for, or None for all changes."""
         needs = self.needs | self.earlier_needs
-        if WHOLE_SHARD in needs:
-            return None
-        return frozenset(interest_in(*need) for need in needs)
+        return None if WHOLE_SHARD in needs else needs
 
     def add_need(self, need: Need) -> Need:
         """Count a need among the interests. Returns the need to add to ``needs`` once its changes have arrived."""

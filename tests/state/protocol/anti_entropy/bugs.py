@@ -171,8 +171,8 @@ def gives_a_replica_away_and_keeps_it(patch: Patch) -> None:
 def asks_for_nothing_that_was_covered_since(patch: Patch) -> None:
     """A write that follows a break names the dot of one that was lost with it, but not what that had replaced."""
 
-    def may_differ(copy: ShardCopy, _: PeerCopy | None, told: ShardDigest) -> bool:
-        return told.context == copy.shard.committed_context and told.total != copy.shard.hashes.total()
+    def may_differ(own: ShardDigest, _: PeerCopy | None, told: ShardDigest) -> bool:
+        return told.context == own.context and told.total != own.total
 
     patch.setattr(anti_entropy, "needs_listing", may_differ)
 

@@ -29,6 +29,7 @@ class Mesh:
         self._cut: dict[str, None] = {}
         self._silent: dict[str, None] = {}
         self._under_way: deque[tuple[str, str, bytes]] = deque()
+        self._paused: dict[str, list[tuple[str, str, bytes]]] = {}
         self.epoch = 0
         self.place(replicas)
         for name in self.machines:
@@ -67,9 +68,23 @@ class Mesh:
                 self.do(name, self.machines[name].connected(self.now, other))
                 self.do(other, self.machines[other].connected(self.now, name))
 
+    def pause(self, name: str) -> None:
+        """Make a node slow: it stays connected, and its messages wait until ``resume``."""
+        self._paused[name] = []
+
+    def resume(self, name: str) -> None:
+        self._under_way += self._paused.pop(name)
+
+    def waiting_for(self, name: str) -> list[Message]:
+        """The messages that a paused node has yet to read."""
+        return [decode_anti_entropy(data) for _, _, data in self._paused[name]]
+
     def silence(self, name: str) -> None:
         """Lose all that it says, until it connects again."""
         self._silent[name] = None
+
+    def unsilence(self, name: str) -> None:
+        del self._silent[name]
 
     def cut(self, name: str) -> None:
         """From all others, and they learn of it; what was under way is lost."""
@@ -95,6 +110,9 @@ class Mesh:
         while self._under_way or self._commit():
             while self._under_way:
                 sender, name, data = self._under_way.popleft()
+                if name in self._paused:
+                    self._paused[name].append((sender, name, data))
+                    continue
                 self.do(name, self.machines[name].receive(self.now, sender, decode_anti_entropy(data)))
 
     def run_for(self, seconds: float) -> None:

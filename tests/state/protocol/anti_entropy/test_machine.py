@@ -93,18 +93,18 @@ def test_a_node_that_leaves_asks_until_all_replicas_have_what_it_has() -> None:
     mesh.cut("c")
     write(mesh, "a", b"1")
     mesh.settle()
-    mesh.connect("c")
-    mesh.lose_messages()  # both have the write, or may have lost it: neither has said so
+    mesh.connect("c")  # A new connection begins with a digest, so only b has yet to be asked.
     asked = a.hand_over(there.__contains__)
-    assert sorted(effect.node for effect in asked if isinstance(effect, SendShardMessage)) == ["b", "c"]
+    assert [effect.node for effect in asked if isinstance(effect, SendShardMessage)] == ["b"]
+    assert a.hand_over(there.__contains__) == []  # Both questions are open.
     mesh.do("a", asked)
     mesh.settle()
-    assert [effect.node for effect in a.hand_over(there.__contains__) if isinstance(effect, SendShardMessage)] == ["c"]
-    assert a.hand_over({"b": None}.__contains__) == []  # c has gone
+    assert not a.has_handed_over(there.__contains__)
+    assert a.has_handed_over({"b": None}.__contains__)  # c has gone
     mesh.run_for(1.0)  # c fetches it
     mesh.do("a", a.hand_over(there.__contains__))
     mesh.settle()
-    assert a.hand_over(there.__contains__) == []
+    assert a.has_handed_over(there.__contains__)
     assert read(mesh, "c") == b"1"
 
 

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.anti_entropy import AntiEntropy, Digest, ObserveSome, PageRequest, Push
+from zmesh.state.protocol.anti_entropy import AntiEntropy, Digest, ObserveSome, Push
 from zmesh.state.protocol.crdt import shard_of
-from zmesh.state.protocol.interests import Interests, interest_in, interest_in_removals
+from zmesh.state.protocol.interests import Need, interest_in, interest_in_removals
 
 KEY = "parcels"
 NUMBER = shard_of(KEY)
 
 
-def observed_by(count: int, interests: Interests) -> tuple[Mesh, list[str]]:
+def observed_by(count: int, needs: list[Need] | None) -> tuple[Mesh, list[str]]:
     names = [f"robot-{number}" for number in range(count)]
     mesh = Mesh(["home", *names], only(NUMBER, "home"))
     for name in names:
-        mesh.do(name, mesh.machines[name].follow(NUMBER, interests) + mesh.machines[name].observe(NUMBER))
+        mesh.do(name, mesh.machines[name].follow(NUMBER, needs) + mesh.machines[name].observe(NUMBER))
     mesh.run_for(1.0)
     return mesh, names
 
@@ -69,19 +69,8 @@ def test_no_change_waits_longer_than_half_a_second() -> None:
     assert {total(mesh, name) for name in names} == {2}
 
 
-def test_writers_fetch_the_other_writes_more_rarely_the_more_they_are() -> None:
-    mesh, names = observed_by(40, frozenset())
-    for _ in range(12):
-        mesh.sent.clear()
-        for name in names:
-            add(mesh, name)
-        mesh.run_for(2.0)
-    assert 0 < count_sent(mesh, PageRequest) <= len(names) / 4
-    assert total(mesh, "home") == 12 * len(names)
-
-
 def test_a_forgotten_observer_catches_up_at_its_next_reminder() -> None:
-    mesh, names = observed_by(40, frozenset({interest_in(KEY)}))
+    mesh, names = observed_by(40, [(KEY, None)])
     for name in names:
         add(mesh, name)
     mesh.run_for(3.0)

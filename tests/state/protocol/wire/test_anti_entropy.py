@@ -115,7 +115,8 @@ MESSAGES = st.one_of(
 )
 
 
-VECTORS = accepted("10-anti-entropy")
+VECTORS = accepted("10-anti-entropy", "message")
+RELEASED = accepted("10-anti-entropy", "message before 0.8")
 WRONG = refused("10-anti-entropy")
 
 
@@ -131,6 +132,12 @@ def test_a_vector_is_made_again_by_both_codecs(name: str) -> None:
     assert msgpack.unpackb(data) == meaning
     assert msgpack.packb(meaning) == data
     assert encode_anti_entropy(decode_anti_entropy(data)) == data
+
+
+def test_a_message_of_a_released_node_has_no_scope() -> None:
+    digest, request, page, observe = (decode_anti_entropy(data) for data, _ in RELEASED.values())
+    assert {(each.scope, each.projected_for) for each in digest.shards} == {(None, None)}
+    assert (request.scope, page.projected_for, observe.sends_scopes) == (None, None, False)
 
 
 def test_keys_and_hashes_are_as_the_page_says() -> None:
