@@ -220,6 +220,10 @@ class StoreProcess(Process):
         self.host.observe(Restored({number: shard.last_counter for number, shard in shards.items()} | used, items))
         self.machine.restore(shards, used)
         self.place(now)
+        # A power cut breaks no stream in the simulator. Real nodes learn of the restart from the membership.
+        for name in self.host.world.hosts if self.host.run > 1 else ():
+            if name != self.host.name:
+                self._link(name)
         self.host.after(self._rng.random(), self._act)
 
     def place(self, now: float) -> None:

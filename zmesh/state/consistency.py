@@ -16,7 +16,7 @@ from zmesh.base.limits import FRAME_BYTES, MAX_NUMBER, DefaultTimeout
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import InternalError, MinorityPartition, ProtocolViolation, UsageError
 from zmesh.state.api.shared_state import Seen
-from zmesh.state.protocol.anti_entropy import QuorumRefused, ReadAnswer, ReadAnswered, ReadRequest
+from zmesh.state.protocol.anti_entropy import LOST_AFTER_S, QuorumRefused, ReadAnswer, ReadAnswered, ReadRequest
 from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, Shard
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
@@ -301,7 +301,7 @@ class Quorum(Eventual):
     async def _ask(
         self, use: ShardUse, timeout_s: float, ask: Callable[[int, QuorumOperation], Awaitable[None]]
     ) -> list[ReadAnswer]:
-        """Ask the replicas, and repeat it with a new ticket until a majority has answered.
+        """Ask the replicas until a majority has answered. If an answer may be missing, ask again with a new ticket.
 
         Answers to all tickets of an epoch count, so the work of a slow replica is not wasted.
         """
@@ -320,6 +320,8 @@ class Quorum(Eventual):
                 ticket = next(self._tickets)
                 store.replicator.expect_answers(ticket, operation.take)
                 tickets.callback(store.replicator.forget, ticket)
+                operation.was_refused = False
+                operation.interruptions = store.replicator.interruptions
                 await ask(ticket, operation)
                 if store.counts_own_copy(use.number, epoch):
                     operation.add(self._own)
@@ -353,7 +355,7 @@ class Quorum(Eventual):
                 is_possible = operation.tally.can_be_done(self._store.shard_map.may_answer)
                 missing_s = 0.0 if is_possible else missing_s + POLL_S
                 polls += 1
-                if polls * POLL_S >= attempt_s:
+                if polls * POLL_S >= (attempt_s if self._may_be_unanswered(operation) else LOST_AFTER_S):
                     return False
                 if missing_s > GONE_S:
                     why = self._store.why_no_quorum(use.number)
@@ -366,6 +368,11 @@ class Quorum(Eventual):
                 return False
         return True
 
+    def _may_be_unanswered(self, operation: QuorumOperation) -> bool:
+        """Whether a missing answer may have another cause than a slow replica. A policy drops requests silently."""
+        is_interrupted = operation.interruptions != self._store.replicator.interruptions
+        return operation.was_refused or is_interrupted or not self._store.access_check.is_open
+
 
 class QuorumOperation:
     """One request to the replicas of a shard, in one epoch."""
@@ -374,6 +381,8 @@ class QuorumOperation:
         self.tally = tally
         self.epoch = epoch
         self.answers: list[ReadAnswer] = []
+        self.was_refused = False  # A replica's answer to the last request did not count.
+        self.interruptions = 0  # This is the replicator's count at the time of that request.
         self.newer_epoch = 0  # the newer epoch that a replica named when it refused the request
         self.changed = asyncio.Event()  # a majority has answered, or there is a newer epoch
 
@@ -391,6 +400,8 @@ class QuorumOperation:
             if isinstance(answer, ReadAnswered):
                 self.answers.append(answer.answer)
             self.add(answer.node)
+        else:
+            self.was_refused = True
 
     def add(self, node: str) -> None:
         """Count a replica that has done what was asked."""

@@ -80,6 +80,24 @@ async def test_without_successors_the_only_vote_leaves_with_its_node(
 
 
 @simulated
+async def test_an_open_question_is_not_asked_again(mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch) -> None:
+    a, _ = await mesh.pair()
+    await mesh.node("c")
+    await a.state.put("k", b"0", consistency=QUORUM)
+    await asyncio.sleep(5.0)  # The shards move to all three nodes.
+    send = Replicator.send
+    asked = list[str]()
+
+    def delay(store: Replicator, node_id: str, message: Message) -> None:
+        asked.append(node_id)
+        asyncio.get_running_loop().call_later(8.0, send, store, node_id, message)
+
+    monkeypatch.setattr(Replicator, "send", delay)
+    assert (await a.state.get("k", consistency=QUORUM, timeout_s=30.0)).data == b"0"
+    assert sorted(asked) == ["b", "c"]
+
+
+@simulated
 async def test_a_lost_question_is_asked_again(mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch) -> None:
     """As to who has just started. Ablation: nobody asks again, and the whole time goes by."""
     a, _ = await mesh.pair()
@@ -91,6 +109,8 @@ async def test_a_lost_question_is_asked_again(mesh: SimulatedMesh, monkeypatch: 
     def lose_the_first(store: Replicator, node_id: str, message: Message) -> None:
         if node_id in lost:
             send(store, node_id, message)
+        else:
+            store._connection_lost(node_id)  # A link reports every loss.
         lost.append(node_id)
 
     monkeypatch.setattr(Replicator, "send", lose_the_first)

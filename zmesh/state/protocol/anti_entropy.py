@@ -561,7 +561,7 @@ FEW_SPANS: Final = 100  # A longer cloud makes each commit slower.
 LOST_AFTER_S: Final = 60.0
 MAX_DOWNLOADS: Final = 8  # at once: 2 MiB in transit to this node
 MAX_FREE_REPLICA_IDS: Final = 64  # per shard: enough for the clients that write to it at once
-MAX_EARLY: Final = 1000  # requests that wait until the epoch is known; their senders repeat them
+MAX_EARLY: Final = 1000  # requests that wait until the epoch is known; further ones are refused
 MAX_SPANS: Final = 1000  # of a context's cloud in a message; a longer cloud is left out
 
 
@@ -609,7 +609,7 @@ class AntiEntropy:
         self.ack_requests: dict[int, AckRequest] = {}  # by ticket
         self._announced: dict[int, dict[str, None]] = {}  # by sent ticket: the nodes that had no copy then
         # arrived before an epoch was known
-        self._early: deque[tuple[str, Push | ReadRequest]] = deque(maxlen=MAX_EARLY)
+        self._early: deque[tuple[str, Push | ReadRequest]] = deque()
         self._effects: list[Effect] = []
         self._receivers: Mapping[type, Callable[[float, str, Any], None]] = {
             Digest: self._receive_digest,
@@ -1188,7 +1188,7 @@ class AntiEntropy:
         Before a restart, this node may have known a later epoch than the sender does, and others rely on it to refuse
         requests of earlier epochs (``MoveProgress``).
         """
-        if self.epoch or question.shard not in self.copies:
+        if self.epoch or question.shard not in self.copies or len(self._early) >= MAX_EARLY:
             return False
         self._early.append((sender, question))
         return True

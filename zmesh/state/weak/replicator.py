@@ -30,6 +30,7 @@ from zmesh.state.protocol.anti_entropy import (
     ShardDigest,
     ShardPage,
     Synchronised,
+    Unobserve,
 )
 from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy, encode_anti_entropy
 from zmesh.state.protocol.crdt import MAX_SKEW_MS, SHARDS, CausalContext, HybridClock, Shard
@@ -90,6 +91,7 @@ class Replicator:
         self.uses = [ShardUse(number) for number in range(SHARDS)]
         self.stamps = HybridClock()
         self.has_left = False
+        self.interruptions = 0  # This counts the events after which a request may stay unanswered.
         # These callbacks get the digests of *full replicas*, the nodes that may store every key.
         self.on_full_replica_digest: list[Callable[[Digest], None]] = []
         self._connected: dict[str, bool] = {}  # Each connected node maps to whether it has been listed as up.
@@ -159,6 +161,7 @@ class Replicator:
 
     def _connection_lost(self, node_id: str) -> None:
         """Notify the machine that the last messages to a node may be lost."""
+        self.interruptions += 1
         if self.machine is not None and self._connected.pop(node_id, None) is not None:
             self.perform(self.machine.lost(self._clock(), node_id))
 
@@ -196,6 +199,8 @@ class Replicator:
             if isinstance(message, ReadRequest):
                 return
             message = replace(message, tickets=())
+        if isinstance(message, Unobserve):
+            self.interruptions += 1
         self.perform(machine.receive(self._clock(), node_id, message))
         if isinstance(message, ShardPage):
             self.committer.schedule()  # the page may contain only removals, which must be committed too
