@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, Unpack
@@ -88,6 +89,12 @@ class Unsubscribe(Struct, frozen=True):
 CARRIED: Final = (DataFrame, PublishedFrame, Subscribe, Unsubscribe)
 
 
+def _size_of(message: object) -> int:
+    if isinstance(message, DataFrame):
+        return sum(map(len, message.parts))
+    return len(message.data) if isinstance(message, PublishedFrame) else 0
+
+
 def address_of(endpoint: str) -> str:
     """The host in ``tcp://HOST:PORT``. Ports do not matter, since a simulated address has one node."""
     return endpoint.removeprefix("tcp://").rpartition(":")[0]
@@ -129,7 +136,9 @@ class SimulatedTransport:
     def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
         """Send a frame. Returns False if there is no connection."""
         frame = DataFrame(tuple(bytes(part) for part in parts))
-        return self._stream is not None and self._stream.send(frame, sum(map(len, parts)))
+        size = _size_of(frame)
+        self.host.spend_on_message(size)
+        return self._stream is not None and self._stream.send(frame, size)
 
     def _opened(self, now: float) -> None:
         self._loop.call_soon(self._report_connected, self._stream)
@@ -206,6 +215,7 @@ class SimulatedPublishSocket:
     def publish(self, data: bytes) -> None:
         topic = data[: data.find(b"\0") + 1]
         frame = PublishedFrame(data)
+        self._host.spend_on_message(len(data))
         for node_id, topics in self._topics.items():
             if topic not in topics:
                 continue
@@ -278,7 +288,7 @@ def _ignore(data: bytes) -> None:
 
 
 class SimulatedTransports:
-    """The ``Transports`` of a simulated node. ``take`` is called in its loop with each message for it."""
+    """The ``Transports`` of a simulated node. ``receive`` is called with each message for it."""
 
     def __init__(self, host: Host, loop: VirtualLoop) -> None:
         self.pid = 1
@@ -288,6 +298,8 @@ class SimulatedTransports:
         self._subscriptions: list[SimulatedSubscription] = []
         self._inbound: SimulatedInbound | None = None
         self._publish_socket: SimulatedPublishSocket | None = None
+        # These messages wait for a limited CPU. Each key is a connection, and the first is read next.
+        self._unread: dict[tuple[str, bool], deque[object]] = {}
 
     def clock(self) -> float:
         return self._host.now
@@ -318,8 +330,28 @@ class SimulatedTransports:
         self._subscriptions.append(subscription)
         return subscription
 
-    def take(self, sender: str, message: object) -> None:
-        """Handle a message of one of the kinds in ``CARRIED``."""
+    def receive(self, sender: str, message: object) -> None:
+        """Accept a message of one of the kinds in ``CARRIED``. It waits for its turn if the host's CPU is limited."""
+        if not self._unread:
+            if not self._host.message_cost_s:
+                self._loop.call_soon(self._take, sender, message)
+                return
+            self._host.after(0.0, self._read_next)
+        self._unread.setdefault((sender, isinstance(message, DataFrame)), deque()).append(message)
+
+    def _read_next(self) -> None:
+        """Read one message. Connections take turns as in ZeroMQ, and timers and the control plane run in between."""
+        connection = next(iter(self._unread))
+        waiting = self._unread.pop(connection)
+        message = waiting.popleft()
+        if waiting:
+            self._unread[connection] = waiting
+        self._host.spend_on_message(_size_of(message))
+        self._loop.call_soon(self._take, connection[0], message)
+        if self._unread:
+            self._host.after(self._host.busy_s, self._read_next)
+
+    def _take(self, sender: str, message: object) -> None:
         if isinstance(message, DataFrame) and self._inbound is not None:
             self._inbound.take(sender, message)
         elif isinstance(message, PublishedFrame):
@@ -968,7 +1000,7 @@ class SimulatedPlanes:
         opened = self._open
         if isinstance(message, CARRIED):
             if opened is not None and opened.is_open:
-                self._loop.call_soon(opened.transports.take, sender, message)
+                opened.transports.receive(sender, message)
             return True
         if is_control(message):
             if opened is not None and opened.is_serving:

@@ -340,6 +340,7 @@ class Host:
         "address",
         "armed",
         "busy_s",
+        "byte_cost_s",
         "chance",
         "changed_at",
         "clock",
@@ -352,6 +353,8 @@ class Host:
         "is_open",
         "is_paused",
         "links",
+        "message_cost_s",
+        "message_time_s",
         "name",
         "newer",
         "number",
@@ -393,6 +396,12 @@ class Host:
         """Internal. While the host has power, its kernel answers for processes that are gone."""
         self.cost_s = 0.0
         """Internal. The CPU time that every input takes, which simulates a slow node."""
+        self.message_cost_s = 0.0
+        """Internal. The CPU time in which a node's data plane sends or receives a frame. 0.0 is no limit."""
+        self.byte_cost_s = 0.0
+        """Internal. The CPU time for each byte of such a frame, in addition."""
+        self.message_time_s = 0.0
+        """Internal. The sum of those costs so far."""
         self.busy_s = 0.0
         """Internal. The CPU time of the current input so far, which delays everything that is sent now."""
         self.sent = self.sent_bytes = self.received = 0
@@ -604,6 +613,12 @@ class Host:
             self.world.network.lost += 1
         else:
             self.inbox.append((action, first, second))
+
+    def spend_on_message(self, size: int) -> None:
+        """Internal. Spend the CPU time for sending or receiving a frame of ``size`` bytes."""
+        cost_s = self.message_cost_s + size * self.byte_cost_s
+        self.message_time_s += cost_s
+        self.spend(cost_s)
 
     def arm(self) -> None:
         """Internal. Schedule the process's next deadline."""
