@@ -248,6 +248,7 @@ class SendSession:
     __slots__ = (
         "_probe_at",
         "_probe_wait_s",
+        "_resent_below",
         "acked",
         "congestion",
         "held",
@@ -267,6 +268,7 @@ class SendSession:
         self.congestion = CongestionWindow()
         self._probe_at: float | None = None
         self._probe_wait_s = PROBE_WAIT.first_s
+        self._resent_below = 0  # The acks of earlier records do not show how slow the peer is (Karn's algorithm).
 
     @property
     def room_bytes(self) -> int:
@@ -316,12 +318,14 @@ class SendSession:
             self.limit = limit
         if ack > self.acked:
             held = self.held
+            committed_at = now
             while held:
                 frame = held[0]
                 end = frame.first + frame.count
                 if end > ack:
                     break
                 self.acked = end
+                committed_at = frame.committed_at
                 self.in_flight_bytes -= frame.size
                 held.popleft()
             if self.acked != ack:
@@ -331,7 +335,11 @@ class SendSession:
                     f"the peer acknowledged record {ack}, which is in the middle of the frame that ends at record "
                     f"{end}",
                 )
-            self._probe_wait_s = wait_s = PROBE_WAIT.first_s
+            # A peer that acknowledges late is probed later, because each probe would add to its backlog.
+            wait_s = PROBE_WAIT.first_s
+            if 2 * (now - committed_at) > wait_s and ack > self._resent_below:
+                wait_s = PROBE_WAIT.longer(now - committed_at)
+            self._probe_wait_s = wait_s
             self._probe_at = now + wait_s if held else None
             if self.congestion.measured:
                 self.congestion.acknowledged(now, ack, peer_ms / 1000)
@@ -339,13 +347,17 @@ class SendSession:
             return _NOTHING
         if ack == 1 and self.acked > 1:
             return (ReplaceSession(),)
-        return (Resend(tuple(self.held)),) if ack == self.acked and self.held else _NOTHING
+        return self._resend() if ack == self.acked and self.held else _NOTHING
 
     def connected(self, now: float) -> tuple[DeliveryEffect, ...]:
         """Send everything held again, because there is a new connection."""
         if not self.held:
             return _NOTHING
         self._probe_at = now + self._probe_wait_s
+        return self._resend()
+
+    def _resend(self) -> tuple[DeliveryEffect, ...]:
+        self._resent_below = self.next_record
         return (Resend(tuple(self.held)),)
 
     def want_probe(self, now: float) -> None:

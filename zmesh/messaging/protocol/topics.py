@@ -300,10 +300,14 @@ class TopicPublisher:
         subscriber = self.subscribers.get(node_id) or self._subscriber(now, node_id, position)
         end = self.next_record
         if subscriber.position < position <= end:
+            # A subscriber that reports late is reminded later, or it would ask for frames that it has yet to read.
+            wait_s = TAIL_WAIT.first_s
+            if 2 * (now - subscriber.progress_at) > wait_s:
+                wait_s = TAIL_WAIT.longer(now - subscriber.progress_at)
             subscriber.position = position
             subscriber.progress_at = now
             subscriber.lagging = subscriber.is_invited = False
-            subscriber.tail_wait_s = wait_s = TAIL_WAIT.first_s
+            subscriber.tail_wait_s = wait_s
             subscriber.tail_at = now + wait_s
         for subscriber in self.subscribers.values():
             if subscriber.position < end:
@@ -622,6 +626,8 @@ class TopicSubscriber(Generic[T]):
 
     def _advance(self, now: float, expected: int, size: int) -> None:
         self.expected = expected
+        if self._repair_at is not None:  # While the missing frames keep arriving, they are only slow.
+            self._repair_at = now + (self._repair_wait_s if expected < self._repair_end else GAP_WAIT_S)
         self._unreported_bytes += size
         self.is_report_due = self._unreported_bytes >= self._window // POSITION_WINDOW_DIVISOR
         if self.is_report_due:

@@ -146,13 +146,22 @@ def test_a_stalled_ack_is_probed_after_200_ms_then_doubling_to_3_s(session: Send
     assert waits == pytest.approx([0.2, 0.4, 0.8, 1.6, 3.0, 3.0, 3.0])
 
 
-def test_progress_makes_the_wait_200_ms_again(session: SendSession) -> None:
+@pytest.mark.parametrize(("took_s", "wait_s"), [(0.01, 0.2), (0.5, 1.0), (10.0, 3.0)])
+def test_a_peer_that_acknowledges_late_is_probed_later(session: SendSession, took_s: float, wait_s: float) -> None:
+    commit(session)
+    commit(session)
+    session.receive(took_s, 2, 0, False)
+    assert session.next_deadline() == pytest.approx(took_s + wait_s)
+
+
+def test_progress_after_a_retransmission_makes_the_wait_200_ms_again(session: SendSession) -> None:
     commit(session)
     commit(session)
     for _ in range(4):
         now = session.next_deadline()
         assert now is not None
         session.handle_timeout(now)
+    session.receive(9.9, 1, 0, True)
     session.receive(10.0, 2, 0, False)
     assert session.next_deadline() == pytest.approx(10.2)
 

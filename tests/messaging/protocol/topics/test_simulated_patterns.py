@@ -99,6 +99,6 @@ class ForgetsTheLagging(TopicPublisher):
     ],
 )
 def test_the_simulation_notices_when_a_rule_is_missing(machine: type[TopicPublisher], complaint: str) -> None:
-    seeds = (74, *range(SEEDS))  # one that finds what is rare comes first
+    seeds = (113, *range(SEEDS))  # one that finds what is rare comes first
     found = next((failure for seed in seeds if (failure := failure_of(seed, machine))), "")
     assert re.search(complaint, found), found

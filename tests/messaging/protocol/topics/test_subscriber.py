@@ -121,6 +121,16 @@ def test_a_gap_that_closes_by_itself_is_not_asked_for(started: TopicSubscriber[s
     assert started.next_deadline() is None
 
 
+def test_a_repair_is_not_asked_for_again_while_its_frames_keep_arriving(started: TopicSubscriber[str]) -> None:
+    started.receive_position(2.0, 30)
+    assert started.handle_timeout(2.1) == [ReportPosition(2, repair=True)]
+    for number in range(2, 20):
+        now = 2.0 + 0.2 * number
+        started.receive(now, number, 1, 1, "frame")
+        assert started.handle_timeout(now + 0.1) == [ReportPosition(number + 1, repair=False)]
+    assert started.handle_timeout(now + 0.6) == [ReportPosition(20, repair=True)]
+
+
 def test_the_tail_shows_a_gap_at_the_end(started: TopicSubscriber[str]) -> None:
     started.receive_position(10.0, 3)
     assert started.handle_timeout(10.0) == [ReportPosition(2, repair=False)]
