@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.directed import directed
 from zmesh.base.incidents import IncidentLog
-from zmesh.errors import NotJoined
+from zmesh.errors import MinorityPartition, NotJoined
 from zmesh.state.protocol.kv_codec import RenewLeases
 from zmesh.state.protocol.kv_store import HeldLease
 from zmesh.state.strong.client.requests import GroupRequests
@@ -52,6 +52,16 @@ async def test_unanswered_renewals_overlap_and_only_a_candidate_waits_beyond_its
     sent, lost, _ = await renew_for_15_s(100.0, name)
     assert sent[:3] == pytest.approx([4, 7, 10], abs=0.25)
     assert lost == pytest.approx([lost_at], abs=0.1)
+
+
+@directed
+async def test_a_renewal_is_not_repeated_to_a_member_that_has_yet_to_answer(mesh):
+    loop = asyncio.get_running_loop()
+    sent = []
+    requests = GroupRequests(loop, loop.time, lambda node_id, _: sent.append(node_id), lambda: ["a", "b"], lambda _: ())
+    with pytest.raises(MinorityPartition):
+        await requests.ask(lambda ticket: RenewLeases(ticket, [1]), 10.0)
+    assert sorted(sent) == ["a", "b"]
 
 
 @directed

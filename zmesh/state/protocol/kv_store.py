@@ -895,12 +895,13 @@ class HeldLease:
     The holder counts from before it sent the request, the leader from the later moment at which it granted it.
     """
 
-    __slots__ = ("_asked_at", "_promised_until", "lease_id", "ttl_s", "validity_s")
+    __slots__ = ("_asked_at", "_promised_until", "is_queued", "lease_id", "ttl_s", "validity_s")
 
     def __init__(self, lease_id: int, ttl_s: float, asked_at: float) -> None:
         """``asked_at`` is when the ``GrantLease`` was first sent."""
         self.lease_id = lease_id
         self.ttl_s = self.validity_s = ttl_s
+        self.is_queued = False  # The lease only keeps a place in the queue for a lock, so nothing relies on it yet.
         self._asked_at = asked_at
         self._promised_until = 0.0
 

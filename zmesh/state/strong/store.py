@@ -579,7 +579,12 @@ class HeldLeases:
                         await self._has_changed.wait()
 
     def _is_over(self, number: int, now: float, is_waiting: bool) -> bool:
-        """A holder is told at once. A candidate keeps its place a little longer if a renewal may still succeed."""
+        """A holder is told at once. A candidate keeps its place a little longer if a renewal may still succeed.
+
+        A lease that waits for a lock lasts until a renewal fails, because queueing again would slow the store further.
+        """
+        if self._held[number][0].is_queued and self._failure is None:
+            return False
         grace_s = ASK_S if is_waiting and number not in self._names else 0.0
         return not self._held[number][0].is_held(now - grace_s)
 
@@ -741,7 +746,8 @@ class LocalLock:
     async def _queue(self) -> bool:
         """Queue for the lock, and wait until it is free. Returns False if the lease expired meanwhile."""
         self._lost = asyncio.Event()
-        self._lease = await self._client.grant(self._ttl_s, ANSWER_S, self._lose)
+        lease = self._lease = await self._client.grant(self._ttl_s, ANSWER_S, self._lose)
+        lease.is_queued = True
         txn = enter(self._prefix, self._lease.lease_id, self._value, self._label)
         try:
             self.fencing_token = (await self._client.transact(txn, ANSWER_S)).revision
@@ -752,6 +758,8 @@ class LocalLock:
             waiting, revision = await self._client.by_age(own_and_predecessor, ANSWER_S)
             before = ahead_of(waiting, self.fencing_token)
             self._queued(before)
+            while before is None and not (lease.is_held(self.clock()) or self._lost.is_set()):
+                await asyncio.sleep(TICK_S)  # The answer to a renewal decides whether the lease has lasted.
             if self._lost.is_set() or all(item.create_revision != self.fencing_token for item in waiting):
                 return False
             if before is None:
@@ -769,6 +777,7 @@ class LocalLock:
 
     def _begin_to_hold(self, lease: HeldLease, key: str) -> None:
         self._denial = ""
+        lease.is_queued = False
         self._client.held_leases.rely_on(lease, self._validity_s)
         if self._name:
             self._client.held_leases.name(lease.lease_id, self._name, self.why_denied)

@@ -112,6 +112,7 @@ class GroupRequests:
         self._questions: dict[int, _Question] = {}
         self.latency_s = 0.0  # of the leader's recent answers
         self._progress_at = -NEVER  # when the leader was last seen to commit or to transfer data
+        self._last_results = _Results("", 0, -NEVER)
         self._inquiry_results: list[bytes] = []  # of the last inquiry; they contain the store's revision
         self._next_index = 0
         self._retry_s = RETRY.first_s
@@ -302,6 +303,7 @@ class GroupRequests:
             return
         if not attempt.is_inquiry:
             self._leader_answered(node_id, attempt.sent_at)
+            self._last_results = _Results(node_id, message.ticket, self._clock())
             if attempt.make is SubmitCommands or attempt.requests[0].is_large:
                 self._progress_at = self._clock()
             _resolve(attempt.requests, message.results)
@@ -463,8 +465,9 @@ class GroupRequests:
     async def _ask_once(
         self, target: str, make: Callable[[int], MemberRequest], timeout_s: float, answers: _Answers
     ) -> tuple[str, StrongMessage | None]:
-        """Return the next answer and its sender. It may be the late answer to an earlier attempt."""
-        if answers.empty():
+        """Return the next answer and its sender. A member that has yet to answer is not asked again."""
+        is_open = any(each.answers is answers and each.node_id == target for each in self._questions.values())
+        if answers.empty() and not is_open:
             ticket = next(self._tickets)
             self._questions[ticket] = _Question(target, self._clock(), answers)
             self._send(target, make(ticket))
@@ -485,7 +488,12 @@ class GroupRequests:
         for ticket, attempt in list(self.late.items()):
             if all(request.future.done() for request in attempt.requests):
                 del self.late[ticket]
+        last = self._last_results
         for ticket, attempt in list(self._attempts.items()):
+            # A leader that is still answering earlier requests has not reached this one, and needs no inquiry.
+            if attempt.node_id == last.node_id and ticket > last.ticket and last.at > attempt.sent_at:
+                attempt.until = max(attempt.until, last.at + self.attempt_s)
+                self._progress_at = max(self._progress_at, last.at)
             waiting = self._unanswered_of(attempt.requests)
             if now > attempt.until:
                 del self._attempts[ticket]
@@ -550,6 +558,14 @@ class _Attempt(Struct):
     requests: list[GroupRequest]
     make: Submit
     is_inquiry: bool
+
+
+class _Results(NamedTuple):
+    """Which member has answered which ``_Attempt``, and when."""
+
+    node_id: str
+    ticket: int
+    at: float
 
 
 class _Question(NamedTuple):
