@@ -9,12 +9,13 @@ from itertools import chain
 from typing import Final, NamedTuple, NoReturn
 
 from zmesh.base.process.tasks import race
+from zmesh.coordinator.retry import retry_until_available
 from zmesh.functions.jobs.dispatch.job_queue import JobQueue
 from zmesh.functions.jobs.dispatch.messages import ClaimState, Demand, DispatchChannel, Offer, Supply
 from zmesh.functions.jobs.replay.attempt import WorkerContext
-from zmesh.functions.jobs.retry import watch_forever
+from zmesh.functions.jobs.retry import STORE_TIMEOUT_S, watch_forever
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog
-from zmesh.state.protocol.kv_store import KeyValue
+from zmesh.state.protocol.kv_store import Get, KeyValue
 
 # Loading the queue yields to the event loop after this many jobs.
 LOAD_BATCH: Final = 2000
@@ -318,6 +319,9 @@ class JobDispatcher:
                 await self._has_offers.wait()
             await asyncio.sleep(next(iter(self._offers.values())).expires_at - self._loop.time() + 0.001)
             now = self._loop.time()
+            if any(each.expires_at <= now for each in self._offers.values()):
+                # The claims may be waiting for a slow store, where second claims would only add to the load.
+                await retry_until_available(self._store.strong.read, (Get(self._keys.interval),), STORE_TIMEOUT_S)
             expired = [job_id for job_id, each in self._offers.items() if each.expires_at <= now]
             for job_id in reversed(expired):
                 self._withdraw(job_id)
