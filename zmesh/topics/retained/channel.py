@@ -9,6 +9,7 @@ from itertools import count
 from math import inf
 from typing import Any, Final
 
+from zmesh.base.backoff import Backoff
 from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.state.channel import Service
@@ -16,7 +17,8 @@ from zmesh.topics.retained.messages import RetainedServiceMessage, ServerReply, 
 
 # More servers would each have fewer connections, but a subscription with a wildcard connects to all of them.
 MAX_SERVERS: Final = 32
-REQUEST_TIMEOUT_S: Final = 3.0
+# The timeout grows for a slow server, which would otherwise answer only requests that have been abandoned.
+REQUEST_TIMEOUT: Final = Backoff(3.0, 60.0)
 # After a server has failed, its shards go to other servers for this long.
 AVOID_S: Final = 10.0
 # An estimate of a server's clock is trusted for this long, because either clock may be set at any time.
@@ -48,6 +50,7 @@ class RetainedChannel:
         self._rankings: dict[int, list[str]] = {}
         self._has_released_nodes = False
         self._avoided_until: dict[str, float] = {}
+        self._took_s: dict[str, float] = {}  # by server: how long the last request has waited
         # For each server, this has how far its clock is ahead of this node's, and when that was last measured.
         self._offsets_ms: dict[str, tuple[int, float]] = {}
 
@@ -82,6 +85,7 @@ class RetainedChannel:
             self._servers = servers
             self._rankings = {}
             self._avoided_until = {name: until for name, until in self._avoided_until.items() if name in servers}
+            self._took_s = {name: took_s for name, took_s in self._took_s.items() if name in servers}
             self._offsets_ms = {name: offset for name, offset in self._offsets_ms.items() if name in servers}
 
     def offset_ms(self, server: str) -> int:
@@ -98,11 +102,14 @@ class RetainedChannel:
         answered: asyncio.Future[ServerReply] = runtime.loop.create_future()
         self._replies[server, ticket] = answered
         sent_ms = runtime.wall_ms()
+        sent_at = runtime.clock()
+        timeout_s = max(REQUEST_TIMEOUT.first_s, REQUEST_TIMEOUT.longer(self._took_s.get(server, 0.0)))
         try:
             self.send(server, make_request(ticket))
-            await asyncio.wait([answered], timeout=runtime.with_min_wait(REQUEST_TIMEOUT_S))
+            await asyncio.wait([answered], timeout=runtime.with_min_wait(timeout_s))
         finally:
             del self._replies[server, ticket]
+        self._took_s[server] = runtime.clock() - sent_at
         if not answered.done() or answered.result().is_refused:
             self._avoided_until[server] = runtime.clock() + AVOID_S
             return None
