@@ -233,6 +233,7 @@ nav:
           - design/20-a-node-at-rest.md
           - design/21-relays.md
           - design/22-socket-patterns.md
+          - design/23-overload.md
           - design/24-workers.md
       - Wire protocol:
           - spec/01-overview.md

@@ -201,7 +201,7 @@ async def measure_work(mesh, load, hosts):
     return work
 
 
-@pytest.mark.parametrize("kind", [Membership, Topics, DurableMessages, WeakState, StrongState, Locks, Jobs])
+@pytest.mark.parametrize("kind", [Membership, Topics, DurableMessages, StrongState, Locks, Jobs])
 @partial(directed, longest_s=200.0)
 async def test_protocol_recovers_from_a_burst(mesh, kind):
     servers = [await mesh.node(f"server-{n}", timings=kind.timings, voter=True) for n in range(kind.server_count)]

@@ -44,6 +44,18 @@ def limits(network):
     return [problem.reason for problem in node_of(network).problems() if problem.kind == "retained_limit"]
 
 
+@directed
+async def test_subscriber_gets_the_value_from_a_server_that_answers_after_the_first_timeout(mesh):
+    server = await mesh.node("server")
+    await server.call(lambda: server.network.topic("setpoint").publish(18, retain=True))
+    robot = await mesh.node("robot", client=True)
+    await asyncio.sleep(3.0)
+    channel = await server.call(lambda: node_of(server.network).state_host.channel)
+    send = channel.send
+    channel.send = lambda *message, **options: server.host.after(4.0, partial(send, *message, **options))
+    assert await robot.call(retained, robot.network, "setpoint", 20.0) == [18]
+
+
 @pytest.mark.parametrize("newest", [False, True])
 @pytest.mark.parametrize("skew_s", [0, 30, -30])
 @simulated

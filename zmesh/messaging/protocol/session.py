@@ -336,10 +336,8 @@ class SendSession:
                     f"{end}",
                 )
             # A peer that acknowledges late is probed later, because each probe would add to its backlog.
-            wait_s = PROBE_WAIT.first_s
-            if 2 * (now - committed_at) > wait_s and ack > self._resent_below:
-                wait_s = PROBE_WAIT.longer(now - committed_at)
-            self._probe_wait_s = wait_s
+            is_late = 2 * (now - committed_at) > PROBE_WAIT.first_s and ack > self._resent_below
+            self._probe_wait_s = wait_s = PROBE_WAIT.longer(now - committed_at) if is_late else PROBE_WAIT.first_s
             self._probe_at = now + wait_s if held else None
             if self.congestion.measured:
                 self.congestion.acknowledged(now, ack, peer_ms / 1000)

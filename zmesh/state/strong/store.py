@@ -758,8 +758,10 @@ class LocalLock:
             waiting, revision = await self._client.by_age(own_and_predecessor, ANSWER_S)
             before = ahead_of(waiting, self.fencing_token)
             self._queued(before)
+            # If renewals are overdue, their answer decides whether the lease has lasted.
             while before is None and not (lease.is_held(self.clock()) or self._lost.is_set()):
-                await asyncio.sleep(TICK_S)  # The answer to a renewal decides whether the lease has lasted.
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._lost.wait(), TICK_S)
             if self._lost.is_set() or all(item.create_revision != self.fencing_token for item in waiting):
                 return False
             if before is None:
