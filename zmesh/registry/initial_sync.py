@@ -102,6 +102,10 @@ class InitialSync:
             self._unreported = self._unreported & self._awaited()
         return not self._unreported
 
+    def has_all_records(self) -> bool:
+        """Like ``is_complete``, but without a timeout: a large mesh takes long to list."""
+        return self.is_complete() and not self._awaited()
+
     def undiscovered(self) -> set[str]:
         """The names or addresses of nodes that are known to run, but whose agents are not in the registry."""
         return self._awaited() | self._stalled()

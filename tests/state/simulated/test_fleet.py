@@ -14,6 +14,7 @@ import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh.registry.member_table import MeshMemberTable
+from zmesh.registry.protocol.messages import Records
 from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.anti_entropy import Observe, ReadRequest
 from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy
@@ -22,7 +23,9 @@ from zmesh.state.protocol.kv_codec import SubmitCommands, SubmitReads, decode_st
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.protocol.placement import Placement
 from zmesh.state.strong.client import StrongClient
+from zmesh.state.strong.client.requests import GroupRequests
 from zmesh.state.weak.store import WeakStore
+from zmesh.testing.environment import ControlProcess
 
 QUORUM = zmesh.ConsistencyLevel.QUORUM
 KEYS = [f"key/{number}" for number in range(8)]
@@ -232,3 +235,37 @@ async def test_a_fleet_grows_and_shrinks_around_32_replicas(mesh: DirectedMesh, 
     assert shard_map.epoch is None
     for found, stored in zip(shard_map.previous_replicas, weak(depot).shard_map.replicas, strict=True):
         assert {*filter(shard_map.is_up, stored)} <= {*found}
+
+
+@directed
+async def test_nodes_that_do_not_use_the_raft_store_send_it_nothing(mesh: DirectedMesh, monkeypatch) -> None:
+    """A new node lists its seed, a follower, before the leader. Later, a member of the store fails."""
+    depots = [await mesh.node(f"depot-{number}", voter=True) for number in range(3)]
+    await depots[0].call(depots[0].network.state.strong("speed", int).put, 1)
+    await mesh.until(lambda: any(len(each.voters) == 3 for each in depots[0].network.registry.records_up()), 30.0)
+    _, leader = node_of(depots[0].network).state_host.strong_membership()
+    follower = next(each for each in depots if each.name != leader)
+    probes = []
+    ask = GroupRequests.ask_who_leads
+    monkeypatch.setattr(GroupRequests, "ask_who_leads", lambda *each: probes.append(each) or ask(*each))
+    send = ControlProcess._send
+    held = []
+
+    def send_leader_late(process: ControlProcess, to: object, message: object) -> None:
+        if isinstance(message, Records) and leader in dict(message.records):
+            held.append((process, to, message))
+            message = Records(tuple(each for each in message.records if each[0] != leader))
+        send(process, to, message)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ControlProcess, "_send", send_leader_late)
+        joining = asyncio.create_task(mesh.node("robot", voter=False, bootstrap=follower.network.info().addresses))
+        await asyncio.sleep(1.5)
+    process, to, records = held[0]
+    process.host.call(lambda _now: send(process, to, records))
+    await joining
+    await asyncio.sleep(2.0)
+    assert probes == []
+    mesh.kill(follower.name)
+    await asyncio.sleep(5.0)
+    assert probes == []

@@ -306,8 +306,11 @@ class QuorumMonitor:
             self._has_failed = is_missed
             return bool(self.known)
         self._has_failed = self._has_failed and is_missed
-        has_lost_one = status is None and not set(before).issubset(members)  # only the others know whether it voted
-        if has_lost_one or (now >= self._check_at and (is_missed or not is_led)):
+        # Unless the leader names the voters, only the other members know whether a lost one has voted.
+        has_lost_one = status is None and not set(before).issubset(members) and not self._placement.current.has_leader
+        # A node without a replica may just not have the leader's record yet.
+        lacks_leader = not is_led and (status is not None or self._peers.has_all_records())
+        if has_lost_one or (now >= self._check_at and (is_missed or lacks_leader)):
             self._start_check()
         is_settled = (
             now > self._changed_at + MEETING_S

@@ -62,7 +62,6 @@ class ShardMap:
         self.is_leaving = False
         # The following fields are computed by ``update``. ``previous_replicas`` is empty unless shards are moving.
         self.candidates: list[PlacementCandidate] = []
-        self.chosen: tuple[PlacementCandidate, ...] = ()
         self.replicas: ReplicasByShard = ()
         self.previous_replicas: ReplicasByShard = ()
         self.fallback_replicas: Mapping[int, tuple[str, ...]] = NOBODY
@@ -263,18 +262,14 @@ class ShardMap:
             return False
         self._updated_at = self.version
         candidates = self.find_candidates()
-        chosen = self.choose(candidates)
-        announced = tuple(
+        self.candidates = candidates
+        self.announced = tuple(
             PlacementCandidate(record.node_id, record.zone) for record in self._eligible if record.is_in_full_epoch
         )
-        if not force and (candidates, chosen, announced) == (self.candidates, self.chosen, self.announced):
-            return False
-        self.candidates = candidates
-        self.chosen = chosen
-        self.announced = announced
         if self.epoch is None:
+            chosen = self.choose(candidates)
             self._placement.move_to(chosen)
-            before = announced or (tuple(candidates) if len(chosen) < len(candidates) else ())
+            before = self.announced or (tuple(candidates) if len(chosen) < len(candidates) else ())
             self._previous_placement.move_to(before)
         else:
             before = self.epoch.before
