@@ -9,7 +9,7 @@ import pytest
 from zmesh.base.records import AgentRecord
 from zmesh.security.policy.enforcer import AccessControl
 from zmesh.security.policy.parser import read_policy
-from zmesh.state.protocol.anti_entropy import (
+from zmesh.state.protocol.anti_entropy_messages import (
     Digest,
     KeyListing,
     Message,

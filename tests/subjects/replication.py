@@ -22,7 +22,6 @@ from zmesh.state.protocol.anti_entropy import (
     Dropped,
     Effect,
     KeysChanged,
-    ReadRequest,
     SendShardMessage,
     Synchronised,
 )
@@ -34,6 +33,7 @@ from zmesh.state.protocol.anti_entropy_codec import (
     encode_context,
     encode_items,
 )
+from zmesh.state.protocol.anti_entropy_messages import ReadRequest
 from zmesh.state.protocol.crdt import (
     SHARDS,
     Commit,

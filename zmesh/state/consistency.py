@@ -16,7 +16,8 @@ from zmesh.base.limits import FRAME_BYTES, MAX_NUMBER, DefaultTimeout
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import InternalError, MinorityPartition, ProtocolViolation, UsageError
 from zmesh.state.api.shared_state import Seen
-from zmesh.state.protocol.anti_entropy import LOST_AFTER_S, QuorumRefused, ReadAnswer, ReadAnswered, ReadRequest
+from zmesh.state.protocol.anti_entropy import LOST_AFTER_S, QuorumRefused, ReadAnswered
+from zmesh.state.protocol.anti_entropy_messages import ReadAnswer, ReadRequest
 from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, Shard
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn

@@ -16,8 +16,8 @@ from tests.support.real_meshes import node_of
 from zmesh.registry.member_table import MeshMemberTable
 from zmesh.registry.protocol.messages import Records
 from zmesh.state.channel import Channel, Service
-from zmesh.state.protocol.anti_entropy import Observe, ReadRequest
 from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy
+from zmesh.state.protocol.anti_entropy_messages import Observe, ReadRequest
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.kv_codec import SubmitCommands, SubmitReads, decode_strong
 from zmesh.state.protocol.kv_store import Get

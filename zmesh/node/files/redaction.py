@@ -26,8 +26,8 @@ from zmesh.security.crypto.keys import explained, read_private
 from zmesh.security.keystore import NodeStore, StateFiles
 from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import ANYTHING, Act, Policy
-from zmesh.state.protocol.anti_entropy import Digest
 from zmesh.state.protocol.anti_entropy_codec import decode_context, decode_items, encode_context, encode_items
+from zmesh.state.protocol.anti_entropy_messages import Digest
 from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, key_of_row
 from zmesh.state.state import StateHost
 from zmesh.state.strong.disk import ReplicaFileStorage

@@ -8,7 +8,9 @@ For the weak store:
 
 - ``crdt``: a shard, the delta CRDT that all value types are built on
 - ``anti_entropy``: how the copies of a shard become equal
-- ``interests``: which changes of a shard each observer gets
+- ``anti_entropy_messages``: its messages
+- ``anti_entropy_pages``: how a shard is listed in pages, and how messages are split
+- ``interests``: which changes of a shard each observer gets, and which part it compares
 - ``anti_entropy_codec``: the encoding of its messages, and of stored rows
 - ``placement``: which nodes store a shard, how shards move, and quorums
 

@@ -31,25 +31,47 @@ database maintenance", 1987.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import Annotated, Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
-from msgspec import Meta, Struct, field
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from zmesh.errors import check
+from zmesh.state.protocol.anti_entropy_messages import (
+    Ack,
+    Cursor,
+    Digest,
+    KeepCopy,
+    Message,
+    Observe,
+    ObserveSome,
+    PageRequest,
+    Push,
+    QuorumRefusal,
+    ReadAnswer,
+    ReadRequest,
+    ReplicaIdTransfer,
+    ShardDigest,
+    ShardPage,
+    Unobserve,
+)
+from zmesh.state.protocol.anti_entropy_pages import (
+    MAX_SPANS,
+    cut,
+    list_page,
+    pack,
+    read_page,
+    removed_since,
+)
 from zmesh.state.protocol.crdt import (
-    BUCKETS,
     SHARDS,
     CausalContext,
     Commit,
-    Count,
-    CrdtItem,
     Delta,
     Dot,
     ItemKind,
-    Key,
     KeyDelta,
     Shard,
     total_of,
@@ -65,173 +87,6 @@ from zmesh.state.protocol.interests import (
     needs_in_scope,
     short_hash,
 )
-
-# -- messages, in their wire format ------------------------------------------------------------------------------------
-
-ShardNumber = Annotated[int, Meta(ge=0, lt=SHARDS)]
-BucketNumber = Annotated[int, Meta(ge=0, lt=BUCKETS)]
-Hash = Annotated[int, Meta(ge=0)]  # of 64 bits: MessagePack has no larger integers
-
-
-class ShardDigest(Struct, array_like=True, frozen=True, gc=False):
-    """The dots that a copy has seen, and the hash of its items."""
-
-    shard: ShardNumber
-    context: CausalContext
-    total: Hash
-    scope: Scope | None = None  # The sender needs only this part of the shard. Since version 0.8.
-    projected_for: Count | None = None  # The digest describes only the part for the scope with this tag.
-
-
-class Digest(Struct, array_like=True, frozen=True, gc=False, tag=0):
-    """The state of shards that both nodes have, under the sender's ``epoch``. The receiver answers with its own."""
-
-    epoch: Count
-    shards: tuple[ShardDigest, ...]
-    is_answer: bool
-
-
-class Cursor(Struct, array_like=True, frozen=True, order=True, gc=False):
-    """A position in the order in which items are listed."""
-
-    bucket: BucketNumber
-    key: Key
-    dot: Dot
-
-
-class PageRequest(Struct, array_like=True, frozen=True, gc=False, tag=1):
-    """Asks for the items and removals that the sender lacks. ``buckets`` are the hashes of its buckets."""
-
-    shard: ShardNumber
-    context: CausalContext
-    buckets: Annotated[tuple[Hash, ...], Meta(min_length=BUCKETS, max_length=BUCKETS)]
-    after: Cursor | None  # list only items after this position
-    scope: Scope | None = None  # Only this part of the shard is to be listed. Since version 0.8.
-
-
-class KeyListing(Struct, array_like=True, frozen=True, gc=False):
-    """All of the sender's items of a key; of those that the receiver has seen, only the dots."""
-
-    key: Key
-    items: tuple[CrdtItem, ...]
-    seen: tuple[Dot, ...]
-
-
-class ShardPage(Struct, array_like=True, frozen=True, gc=False, tag=2):
-    """All items in these buckets between two cursors: an item that is not listed does not exist there.
-
-    ``total`` is the hash of the requesting copy at the time of the request. If that has changed, the page is outdated.
-    """
-
-    shard: ShardNumber
-    total: Hash
-    context: CausalContext
-    buckets: Annotated[tuple[BucketNumber, ...], Meta(max_length=BUCKETS)]  # those that differ
-    keys: tuple[KeyListing, ...]
-    after: Cursor | None
-    until: Cursor | None  # None: up to the end
-    projected_for: Count | None = None  # This is the tag of the request's scope, if the sender has applied it.
-
-
-class Push(Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """Changes. A replica answers each ticket with an ``Ack`` after its commit, or with a ``QuorumRefusal``."""
-
-    shard: ShardNumber
-    delta: Delta
-    epoch: Count
-    tickets: tuple[Count, ...]
-
-
-class Ack(Struct, array_like=True, frozen=True, gc=False, tag=4):
-    """The changes pushed with these tickets are on the sender's disk."""
-
-    tickets: tuple[Count, ...]
-    epoch: Count
-
-
-class ReadRequest(Struct, array_like=True, frozen=True, gc=False, tag=5):
-    """Asks a replica for its items of a key. The answer is a ``ReadAnswer`` or a ``QuorumRefusal``."""
-
-    ticket: Count
-    epoch: Count
-    shard: ShardNumber
-    key: Key
-
-
-class ReadAnswer(Struct, array_like=True, frozen=True, gc=False, tag=6):
-    """All items of a key. An item that is missing, although the context covers its dot, was removed."""
-
-    ticket: Count
-    epoch: Count
-    shard: ShardNumber
-    key: Key
-    items: tuple[CrdtItem, ...]
-    context: CausalContext
-
-
-class QuorumRefusal(Struct, array_like=True, frozen=True, gc=False, tag=7):
-    """The sender does not hold that shard, or knows a later epoch than the request's."""
-
-    tickets: tuple[Count, ...]
-    epoch: Count
-
-
-class Observe(Struct, array_like=True, frozen=True, gc=False, tag=8):
-    """Asks a replica to exchange changes of a shard with the sender. ``is_new``: see ``ReplicaIdTransfer``."""
-
-    shard: ShardNumber
-    is_new: bool
-
-
-class Unobserve(Struct, array_like=True, frozen=True, gc=False, tag=9):
-    """Ends ``Observe``, from either side. It also says that the sender has no copy to answer from."""
-
-    shard: ShardNumber
-
-
-class ReplicaIdTransfer(Struct, array_like=True, frozen=True, gc=False, tag=10):
-    """Transfers the right to write under a replica id whose last write in this shard is ``last``.
-
-    The sender gives it up.
-
-    A client has no file, so its replica id would end with it, and contexts would grow with every program that ever ran.
-    Instead the client leaves its id to a replica, and the next new client there (``Observe.is_new``) continues under
-    that id: contexts, clocks and counters have one entry for both.
-    """
-
-    shard: ShardNumber
-    last: Dot
-
-
-class KeepCopy(Struct, array_like=True, frozen=True, gc=False, tag=11):
-    """Asks the receiver to keep a copy until the replicas have everything: no replica can take it now."""
-
-    shard: ShardNumber
-
-
-class ObserveSome(Observe, frozen=True, tag=12):
-    """Like ``Observe``, but asks only for the changes that meet these interests. Since version 0.7."""
-
-    interests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
-    sends_scopes: bool = False  # This is true since version 0.8.
-
-
-Message = (
-    Digest
-    | PageRequest
-    | ShardPage
-    | Push
-    | Ack
-    | ReadRequest
-    | ReadAnswer
-    | QuorumRefusal
-    | Observe
-    | Unobserve
-    | ReplicaIdTransfer
-    | KeepCopy
-    | ObserveSome
-)
-
 
 # -- effects -----------------------------------------------------------------------------------------------------------
 
@@ -562,7 +417,6 @@ LOST_AFTER_S: Final = 60.0
 MAX_DOWNLOADS: Final = 8  # at once: 2 MiB in transit to this node
 MAX_FREE_REPLICA_IDS: Final = 64  # per shard: enough for the clients that write to it at once
 MAX_EARLY: Final = 1000  # requests that wait until the epoch is known; further ones are refused
-MAX_SPANS: Final = 1000  # of a context's cloud in a message; a longer cloud is left out
 
 
 class AntiEntropy:
@@ -1406,177 +1260,3 @@ def _covers_request(change: KeyDelta | None, copy: ShardCopy, request: AckReques
         return False
     reported = {item.dot for item in change.added}
     return all(dot in reported for dot in copy.shard.committed_items(request.key))
-
-
-# -- pages: the sender keeps no state, and each page has all that the receiver needs -----------------------------------
-
-
-def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage:
-    """The next page of items that the other copy may lack."""
-    after = request.after
-    scope = request.scope
-    writers = None if scope is None else scope.writers_in(shard)
-    buckets = tuple(
-        bucket
-        for bucket, (ours, theirs) in enumerate(zip(shard.hashes.buckets(writers), request.buckets, strict=True))
-        if ours != theirs and (after is None or bucket >= after.bucket)
-    )
-    found: dict[str, tuple[list[CrdtItem], list[Dot]]] = {}
-    size = 0
-    until = None
-    for cursor, item in _walk(shard, buckets, after, writers):
-        is_seen = request.context.covers(item.dot)
-        cost = 4 * len(cursor.key) + (dot_bytes(item.dot) if is_seen else item_bytes(item))
-        if size and size + cost > piece_bytes:
-            break
-        size = size + cost
-        until = cursor
-        items, seen = found.setdefault(cursor.key, ([], []))
-        if is_seen:
-            seen.append(item.dot)
-        else:
-            items.append(item)
-    else:
-        until = None
-    keys = tuple(KeyListing(key, tuple(items), tuple(seen)) for key, (items, seen) in found.items())
-    context = shard.committed_context if writers is None else shard.committed_context.of_writers(writers)
-    tag = None if scope is None else scope.tag
-    total = total_of(request.buckets)
-    return ShardPage(request.shard, total, context.shortened(MAX_SPANS), buckets, keys, after, until, tag)
-
-
-def _walk(
-    shard: Shard, buckets: Sequence[int], after: Cursor | None, writers: Collection[str] | None
-) -> Iterator[tuple[Cursor, CrdtItem]]:
-    for bucket in buckets:
-        for key in shard.hashes.keys(bucket):
-            if after is not None and (bucket, key) < (after.bucket, after.key):
-                continue
-            items = shard.committed_items(key)
-            for dot in sorted(items if writers is None else (dot for dot in items if dot.replica_id in writers)):
-                cursor = Cursor(bucket, key, dot)
-                if after is None or cursor > after:
-                    yield cursor, items[dot]
-
-
-def read_page(shard: Shard, page: ShardPage) -> Delta:
-    """Join a page. Returns the changes that were new."""
-    changes = [change for listed in page.keys for change in shard.join((KeyDelta(listed.key, listed.items, ()),))]
-    connected_replicas = {listed.key: {*listed.seen, *(item.dot for item in listed.items)} for listed in page.keys}
-    for bucket in page.buckets:
-        for key in shard.hashes.keys(bucket):
-            named = connected_replicas.get(key, ())
-            removed = tuple(
-                dot
-                for dot in shard.items(key)
-                if dot not in named and page.context.covers(dot) and _is_on(page, Cursor(bucket, key, dot))
-            )
-            if removed:
-                changes += shard.join((KeyDelta(key, (), removed),))
-    return tuple(changes)
-
-
-def _is_on(page: ShardPage, cursor: Cursor) -> bool:
-    return (page.after is None or cursor > page.after) and (page.until is None or cursor <= page.until)
-
-
-def removed_since(shard: Shard, page: ShardPage) -> Delta:
-    """Removals for the items that the other copy still lists, although they are known here to be removed."""
-    changes = []
-    for listed in page.keys:
-        ours = shard.committed_items(listed.key)
-        dots = (*listed.seen, *(item.dot for item in listed.items))
-        removed = tuple(dot for dot in dots if dot not in ours and shard.committed_context.covers(dot))
-        if removed:
-            changes.append(KeyDelta(listed.key, (), removed))
-    return tuple(changes)
-
-
-# -- sizes: messages are split without encoding them, by the maximum size of each part ---------------------------------
-
-NUMBER_BYTES: Final = 9
-HEAD_BYTES: Final = 5  # of a string or a list
-
-T = TypeVar("T")
-
-
-def dot_bytes(dot: Dot) -> int:
-    """The maximum size of a dot."""
-    return len(dot.replica_id) + NUMBER_BYTES + 2 * HEAD_BYTES
-
-
-def item_bytes(item: CrdtItem) -> int:
-    """The maximum size of an item."""
-    value = len(item.value) if isinstance(item.value, bytes) else NUMBER_BYTES
-    dots = dot_bytes(item.dot) + sum(map(dot_bytes, item.clock))
-    return dots + value + len(item.name) + 5 * NUMBER_BYTES + 5 * HEAD_BYTES
-
-
-def context_bytes(context: CausalContext) -> int:
-    """The maximum size of a context."""
-    id_bytes = sum(len(replica_id) + NUMBER_BYTES + 3 * HEAD_BYTES for replica_id in (*context.vector, *context.cloud))
-    return id_bytes + sum(map(len, context.cloud.values())) * (2 * NUMBER_BYTES + HEAD_BYTES)
-
-
-def _change_bytes(change: KeyDelta) -> int:
-    added = sum(map(item_bytes, change.added))
-    return added + sum(map(dot_bytes, change.removed)) + 4 * len(change.key) + 3 * HEAD_BYTES
-
-
-def cut(delta: Delta, piece_bytes: int) -> Iterator[Delta]:
-    """Split a delta into pieces that each fit into a message, in order."""
-    return _batches((part for change in delta for part in _parts(change, piece_bytes)), _change_bytes, piece_bytes)
-
-
-def pack(digests: Iterable[ShardDigest], piece_bytes: int) -> Iterator[tuple[ShardDigest, ...]]:
-    """Group digests so that each group fits into a message."""
-    return _batches(digests, _digest_bytes, piece_bytes)
-
-
-def _digest_bytes(digest: ShardDigest) -> int:
-    size = context_bytes(digest.context) + 2 * NUMBER_BYTES + HEAD_BYTES
-    if digest.scope is not None:
-        size += sum(len(replica_id) + HEAD_BYTES for replica_id in digest.scope.replica_ids)
-        size += sum(4 * len(key) + len(name or b"") + 3 * HEAD_BYTES for key, name in digest.scope.needs)
-    return size
-
-
-def _batches(parts: Iterable[T], size_of: Callable[[T], int], piece_bytes: int) -> Iterator[tuple[T, ...]]:
-    piece: list[T] = []
-    size = 0
-    for part in parts:
-        cost = size_of(part)
-        if piece and size + cost > piece_bytes:
-            yield tuple(piece)
-            piece = []
-            size = 0
-        piece.append(part)
-        size += cost
-    if piece:
-        yield tuple(piece)
-
-
-def _parts(change: KeyDelta, piece_bytes: int) -> Iterator[KeyDelta]:
-    """Split a change that is too large for a message.
-
-    The last part has a new dot, so a node that has not received all parts lacks that dot, and asks for the rest.
-    Removals travel with the item that replaces the removed ones, as far as there is room. Otherwise the key would be
-    empty for a moment.
-    """
-    if _change_bytes(change) <= piece_bytes:
-        yield change
-        return
-    key = change.key
-    added = change.added
-    removed = change.removed
-    for item in added[:-1]:
-        yield KeyDelta(key, (item,), ())
-    last = added[-1:]
-    a_dot = max(map(dot_bytes, removed), default=1)
-    room = piece_bytes - sum(map(item_bytes, last))
-    at_once = max(piece_bytes // a_dot, 1)
-    in_last = max(room // a_dot, 1)
-    before = max(len(removed) - in_last, 0)
-    for at in range(0, before, at_once):
-        yield KeyDelta(key, (), removed[at : min(at + at_once, before)])
-    yield KeyDelta(key, last, removed[before:])

@@ -1,6 +1,6 @@
 """Encoding of anti-entropy's messages and of the weak store's rows (docs/spec/10-anti-entropy.md).
 
-The structures of ``state/protocol/crdt.py`` and ``state/protocol/anti_entropy.py`` define the format and its limits.
+The structures of ``crdt.py`` and ``anti_entropy_messages.py`` define the format and its limits.
 Only a ``CausalContext`` has another form in memory. Elements that a later version appends to an array are ignored.
 """
 
@@ -14,7 +14,7 @@ from msgspec import Meta, Struct
 
 from zmesh.base.decoders import LateDecoder
 from zmesh.errors import ProtocolViolation
-from zmesh.state.protocol.anti_entropy import Message
+from zmesh.state.protocol.anti_entropy_messages import Message
 from zmesh.state.protocol.crdt import MAX_REPLICA_ID_CHARS, MAX_SUM, CausalContext, CrdtItem
 
 _Count = Annotated[int, Meta(ge=0, le=MAX_SUM)]

@@ -16,23 +16,25 @@ from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.anti_entropy import (
     Acked,
     AntiEntropy,
-    Digest,
     Dropped,
     Effect,
     KeysChanged,
-    Message,
-    QuorumRefusal,
     QuorumRefused,
     ReadAnswered,
-    ReadRequest,
     SendShardMessage,
     ShardCopy,
-    ShardDigest,
-    ShardPage,
     Synchronised,
-    Unobserve,
 )
 from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy, encode_anti_entropy
+from zmesh.state.protocol.anti_entropy_messages import (
+    Digest,
+    Message,
+    QuorumRefusal,
+    ReadRequest,
+    ShardDigest,
+    ShardPage,
+    Unobserve,
+)
 from zmesh.state.protocol.crdt import MAX_SKEW_MS, SHARDS, CausalContext, HybridClock, Shard
 from zmesh.state.protocol.placement import Epoch
 from zmesh.state.weak.access_check import WeakAccessCheck

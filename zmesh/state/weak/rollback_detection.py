@@ -14,7 +14,7 @@ from typing import Final, Protocol, TypeGuard
 import msgspec
 from msgspec.structs import replace
 
-from zmesh.state.protocol.anti_entropy import Digest, Message, Push, ReadRequest
+from zmesh.state.protocol.anti_entropy_messages import Digest, Message, Push, ReadRequest
 from zmesh.state.protocol.placement import PlacementCandidate, majority, replicas_in
 
 MAX_PARTNERS: Final = 192  # 64 shards with 3 replicas each

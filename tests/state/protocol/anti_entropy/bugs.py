@@ -9,19 +9,8 @@ from msgspec.structs import replace
 
 from tests.subjects.replication import StoreProcess
 from zmesh.state.protocol import anti_entropy
-from zmesh.state.protocol.anti_entropy import (
-    Ack,
-    AntiEntropy,
-    Download,
-    Effect,
-    Message,
-    PeerCopy,
-    Push,
-    SendShardMessage,
-    ShardCopy,
-    ShardDigest,
-    ShardPage,
-)
+from zmesh.state.protocol.anti_entropy import AntiEntropy, Download, Effect, PeerCopy, SendShardMessage, ShardCopy
+from zmesh.state.protocol.anti_entropy_messages import Ack, Message, Push, ShardDigest, ShardPage
 from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Delta, Dot, ItemKind, KeyItems, Shard
 
 Patch = pytest.MonkeyPatch

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-from zmesh.state.protocol.anti_entropy import AntiEntropy, AntiEntropySettings, Effect, Message, SendShardMessage
+from zmesh.state.protocol.anti_entropy import AntiEntropy, AntiEntropySettings, Effect, SendShardMessage
 from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy, encode_anti_entropy
+from zmesh.state.protocol.anti_entropy_messages import Message
 from zmesh.state.protocol.crdt import SHARDS, Shard
 
 Holders = Sequence[tuple[str, ...]]

@@ -16,16 +16,13 @@ from zmesh.state.protocol.anti_entropy import (
     AntiEntropySettings,
     Dropped,
     KeysChanged,
-    PageRequest,
-    Push,
     QuorumRefused,
     ReadAnswered,
-    ReadRequest,
     SendShardMessage,
     ShardCopy,
-    ShardPage,
     Synchronised,
 )
+from zmesh.state.protocol.anti_entropy_messages import PageRequest, Push, ReadRequest, ShardPage
 from zmesh.state.protocol.crdt import Dot, ItemKind, shard_of
 
 KEY = "color"

@@ -14,9 +14,17 @@ from hypothesis import strategies as st
 from tests.support.wire.ends import check_ends
 from tests.support.wire.vectors import accepted, refused
 from zmesh.errors import ProtocolViolation
-from zmesh.state.protocol.anti_entropy import (
+from zmesh.state.protocol.anti_entropy import AntiEntropySettings
+from zmesh.state.protocol.anti_entropy_codec import (
+    decode_anti_entropy,
+    decode_context,
+    decode_items,
+    encode_anti_entropy,
+    encode_context,
+    encode_items,
+)
+from zmesh.state.protocol.anti_entropy_messages import (
     Ack,
-    AntiEntropySettings,
     Cursor,
     Digest,
     KeepCopy,
@@ -33,19 +41,8 @@ from zmesh.state.protocol.anti_entropy import (
     ShardDigest,
     ShardPage,
     Unobserve,
-    context_bytes,
-    cut,
-    item_bytes,
-    pack,
 )
-from zmesh.state.protocol.anti_entropy_codec import (
-    decode_anti_entropy,
-    decode_context,
-    decode_items,
-    encode_anti_entropy,
-    encode_context,
-    encode_items,
-)
+from zmesh.state.protocol.anti_entropy_pages import context_bytes, cut, item_bytes, pack
 from zmesh.state.protocol.crdt import (
     BucketHashes,
     CausalContext,

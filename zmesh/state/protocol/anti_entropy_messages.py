@@ -1,0 +1,185 @@
+"""The messages of anti-entropy, in their wire format (docs/spec/10-anti-entropy.md)."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import Meta, Struct
+
+from zmesh.state.protocol.crdt import (
+    BUCKETS,
+    SHARDS,
+    CausalContext,
+    Count,
+    CrdtItem,
+    Delta,
+    Dot,
+    Key,
+)
+from zmesh.state.protocol.interests import (
+    Scope,
+)
+
+ShardNumber = Annotated[int, Meta(ge=0, lt=SHARDS)]
+BucketNumber = Annotated[int, Meta(ge=0, lt=BUCKETS)]
+Hash = Annotated[int, Meta(ge=0)]  # of 64 bits: MessagePack has no larger integers
+
+
+class ShardDigest(Struct, array_like=True, frozen=True, gc=False):
+    """The dots that a copy has seen, and the hash of its items."""
+
+    shard: ShardNumber
+    context: CausalContext
+    total: Hash
+    scope: Scope | None = None  # The sender needs only this part of the shard. Since version 0.8.
+    projected_for: Count | None = None  # The digest describes only the part for the scope with this tag.
+
+
+class Digest(Struct, array_like=True, frozen=True, gc=False, tag=0):
+    """The state of shards that both nodes have, under the sender's ``epoch``. The receiver answers with its own."""
+
+    epoch: Count
+    shards: tuple[ShardDigest, ...]
+    is_answer: bool
+
+
+class Cursor(Struct, array_like=True, frozen=True, order=True, gc=False):
+    """A position in the order in which items are listed."""
+
+    bucket: BucketNumber
+    key: Key
+    dot: Dot
+
+
+class PageRequest(Struct, array_like=True, frozen=True, gc=False, tag=1):
+    """Asks for the items and removals that the sender lacks. ``buckets`` are the hashes of its buckets."""
+
+    shard: ShardNumber
+    context: CausalContext
+    buckets: Annotated[tuple[Hash, ...], Meta(min_length=BUCKETS, max_length=BUCKETS)]
+    after: Cursor | None  # list only items after this position
+    scope: Scope | None = None  # Only this part of the shard is to be listed. Since version 0.8.
+
+
+class KeyListing(Struct, array_like=True, frozen=True, gc=False):
+    """All of the sender's items of a key; of those that the receiver has seen, only the dots."""
+
+    key: Key
+    items: tuple[CrdtItem, ...]
+    seen: tuple[Dot, ...]
+
+
+class ShardPage(Struct, array_like=True, frozen=True, gc=False, tag=2):
+    """All items in these buckets between two cursors: an item that is not listed does not exist there.
+
+    ``total`` is the hash of the requesting copy at the time of the request. If that has changed, the page is outdated.
+    """
+
+    shard: ShardNumber
+    total: Hash
+    context: CausalContext
+    buckets: Annotated[tuple[BucketNumber, ...], Meta(max_length=BUCKETS)]  # those that differ
+    keys: tuple[KeyListing, ...]
+    after: Cursor | None
+    until: Cursor | None  # None: up to the end
+    projected_for: Count | None = None  # This is the tag of the request's scope, if the sender has applied it.
+
+
+class Push(Struct, array_like=True, frozen=True, gc=False, tag=3):
+    """Changes. A replica answers each ticket with an ``Ack`` after its commit, or with a ``QuorumRefusal``."""
+
+    shard: ShardNumber
+    delta: Delta
+    epoch: Count
+    tickets: tuple[Count, ...]
+
+
+class Ack(Struct, array_like=True, frozen=True, gc=False, tag=4):
+    """The changes pushed with these tickets are on the sender's disk."""
+
+    tickets: tuple[Count, ...]
+    epoch: Count
+
+
+class ReadRequest(Struct, array_like=True, frozen=True, gc=False, tag=5):
+    """Asks a replica for its items of a key. The answer is a ``ReadAnswer`` or a ``QuorumRefusal``."""
+
+    ticket: Count
+    epoch: Count
+    shard: ShardNumber
+    key: Key
+
+
+class ReadAnswer(Struct, array_like=True, frozen=True, gc=False, tag=6):
+    """All items of a key. An item that is missing, although the context covers its dot, was removed."""
+
+    ticket: Count
+    epoch: Count
+    shard: ShardNumber
+    key: Key
+    items: tuple[CrdtItem, ...]
+    context: CausalContext
+
+
+class QuorumRefusal(Struct, array_like=True, frozen=True, gc=False, tag=7):
+    """The sender does not hold that shard, or knows a later epoch than the request's."""
+
+    tickets: tuple[Count, ...]
+    epoch: Count
+
+
+class Observe(Struct, array_like=True, frozen=True, gc=False, tag=8):
+    """Asks a replica to exchange changes of a shard with the sender. ``is_new``: see ``ReplicaIdTransfer``."""
+
+    shard: ShardNumber
+    is_new: bool
+
+
+class Unobserve(Struct, array_like=True, frozen=True, gc=False, tag=9):
+    """Ends ``Observe``, from either side. It also says that the sender has no copy to answer from."""
+
+    shard: ShardNumber
+
+
+class ReplicaIdTransfer(Struct, array_like=True, frozen=True, gc=False, tag=10):
+    """Transfers the right to write under a replica id whose last write in this shard is ``last``.
+
+    The sender gives it up.
+
+    A client has no file, so its replica id would end with it, and contexts would grow with every program that ever ran.
+    Instead the client leaves its id to a replica, and the next new client there (``Observe.is_new``) continues under
+    that id: contexts, clocks and counters have one entry for both.
+    """
+
+    shard: ShardNumber
+    last: Dot
+
+
+class KeepCopy(Struct, array_like=True, frozen=True, gc=False, tag=11):
+    """Asks the receiver to keep a copy until the replicas have everything: no replica can take it now."""
+
+    shard: ShardNumber
+
+
+class ObserveSome(Observe, frozen=True, tag=12):
+    """Like ``Observe``, but asks only for the changes that meet these interests. Since version 0.7."""
+
+    interests: Annotated[tuple[Hash, ...], Meta(max_length=256)]
+    sends_scopes: bool = False  # This is true since version 0.8.
+
+
+Message = (
+    Digest
+    | PageRequest
+    | ShardPage
+    | Push
+    | Ack
+    | ReadRequest
+    | ReadAnswer
+    | QuorumRefusal
+    | Observe
+    | Unobserve
+    | ReplicaIdTransfer
+    | KeepCopy
+    | ObserveSome
+)

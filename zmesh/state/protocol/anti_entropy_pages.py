@@ -1,0 +1,199 @@
+"""Lists a shard in pages, merges those, and splits deltas and digests into messages of a limited size.
+
+The sender of a page keeps no state, because each request and each page has all that the other side needs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from typing import Final, TypeVar
+
+from zmesh.state.protocol.anti_entropy_messages import (
+    Cursor,
+    KeyListing,
+    PageRequest,
+    ShardDigest,
+    ShardPage,
+)
+from zmesh.state.protocol.crdt import (
+    CausalContext,
+    CrdtItem,
+    Delta,
+    Dot,
+    KeyDelta,
+    Shard,
+    total_of,
+)
+
+MAX_SPANS: Final = 1000  # of a context's cloud in a message; a longer cloud is left out
+
+
+def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage:
+    """The next page of items that the other copy may lack."""
+    after = request.after
+    scope = request.scope
+    writers = None if scope is None else scope.writers_in(shard)
+    buckets = tuple(
+        bucket
+        for bucket, (ours, theirs) in enumerate(zip(shard.hashes.buckets(writers), request.buckets, strict=True))
+        if ours != theirs and (after is None or bucket >= after.bucket)
+    )
+    found: dict[str, tuple[list[CrdtItem], list[Dot]]] = {}
+    size = 0
+    until = None
+    for cursor, item in _walk(shard, buckets, after, writers):
+        is_seen = request.context.covers(item.dot)
+        cost = 4 * len(cursor.key) + (dot_bytes(item.dot) if is_seen else item_bytes(item))
+        if size and size + cost > piece_bytes:
+            break
+        size = size + cost
+        until = cursor
+        items, seen = found.setdefault(cursor.key, ([], []))
+        if is_seen:
+            seen.append(item.dot)
+        else:
+            items.append(item)
+    else:
+        until = None
+    keys = tuple(KeyListing(key, tuple(items), tuple(seen)) for key, (items, seen) in found.items())
+    context = shard.committed_context if writers is None else shard.committed_context.of_writers(writers)
+    tag = None if scope is None else scope.tag
+    total = total_of(request.buckets)
+    return ShardPage(request.shard, total, context.shortened(MAX_SPANS), buckets, keys, after, until, tag)
+
+
+def _walk(
+    shard: Shard, buckets: Sequence[int], after: Cursor | None, writers: Collection[str] | None
+) -> Iterator[tuple[Cursor, CrdtItem]]:
+    for bucket in buckets:
+        for key in shard.hashes.keys(bucket):
+            if after is not None and (bucket, key) < (after.bucket, after.key):
+                continue
+            items = shard.committed_items(key)
+            for dot in sorted(items if writers is None else (dot for dot in items if dot.replica_id in writers)):
+                cursor = Cursor(bucket, key, dot)
+                if after is None or cursor > after:
+                    yield cursor, items[dot]
+
+
+def read_page(shard: Shard, page: ShardPage) -> Delta:
+    """Join a page. Returns the changes that were new."""
+    changes = [change for listed in page.keys for change in shard.join((KeyDelta(listed.key, listed.items, ()),))]
+    connected_replicas = {listed.key: {*listed.seen, *(item.dot for item in listed.items)} for listed in page.keys}
+    for bucket in page.buckets:
+        for key in shard.hashes.keys(bucket):
+            named = connected_replicas.get(key, ())
+            removed = tuple(
+                dot
+                for dot in shard.items(key)
+                if dot not in named and page.context.covers(dot) and _is_on(page, Cursor(bucket, key, dot))
+            )
+            if removed:
+                changes += shard.join((KeyDelta(key, (), removed),))
+    return tuple(changes)
+
+
+def _is_on(page: ShardPage, cursor: Cursor) -> bool:
+    return (page.after is None or cursor > page.after) and (page.until is None or cursor <= page.until)
+
+
+def removed_since(shard: Shard, page: ShardPage) -> Delta:
+    """Removals for the items that the other copy still lists, although they are known here to be removed."""
+    changes = []
+    for listed in page.keys:
+        ours = shard.committed_items(listed.key)
+        dots = (*listed.seen, *(item.dot for item in listed.items))
+        removed = tuple(dot for dot in dots if dot not in ours and shard.committed_context.covers(dot))
+        if removed:
+            changes.append(KeyDelta(listed.key, (), removed))
+    return tuple(changes)
+
+
+# -- sizes: messages are split without encoding them, by the maximum size of each part ---------------------------------
+
+NUMBER_BYTES: Final = 9
+HEAD_BYTES: Final = 5  # of a string or a list
+
+T = TypeVar("T")
+
+
+def dot_bytes(dot: Dot) -> int:
+    """The maximum size of a dot."""
+    return len(dot.replica_id) + NUMBER_BYTES + 2 * HEAD_BYTES
+
+
+def item_bytes(item: CrdtItem) -> int:
+    """The maximum size of an item."""
+    value = len(item.value) if isinstance(item.value, bytes) else NUMBER_BYTES
+    dots = dot_bytes(item.dot) + sum(map(dot_bytes, item.clock))
+    return dots + value + len(item.name) + 5 * NUMBER_BYTES + 5 * HEAD_BYTES
+
+
+def context_bytes(context: CausalContext) -> int:
+    """The maximum size of a context."""
+    id_bytes = sum(len(replica_id) + NUMBER_BYTES + 3 * HEAD_BYTES for replica_id in (*context.vector, *context.cloud))
+    return id_bytes + sum(map(len, context.cloud.values())) * (2 * NUMBER_BYTES + HEAD_BYTES)
+
+
+def _change_bytes(change: KeyDelta) -> int:
+    added = sum(map(item_bytes, change.added))
+    return added + sum(map(dot_bytes, change.removed)) + 4 * len(change.key) + 3 * HEAD_BYTES
+
+
+def cut(delta: Delta, piece_bytes: int) -> Iterator[Delta]:
+    """Split a delta into pieces that each fit into a message, in order."""
+    return _batches((part for change in delta for part in _parts(change, piece_bytes)), _change_bytes, piece_bytes)
+
+
+def pack(digests: Iterable[ShardDigest], piece_bytes: int) -> Iterator[tuple[ShardDigest, ...]]:
+    """Group digests so that each group fits into a message."""
+    return _batches(digests, _digest_bytes, piece_bytes)
+
+
+def _digest_bytes(digest: ShardDigest) -> int:
+    size = context_bytes(digest.context) + 2 * NUMBER_BYTES + HEAD_BYTES
+    if digest.scope is not None:
+        size += sum(len(replica_id) + HEAD_BYTES for replica_id in digest.scope.replica_ids)
+        size += sum(4 * len(key) + len(name or b"") + 3 * HEAD_BYTES for key, name in digest.scope.needs)
+    return size
+
+
+def _batches(parts: Iterable[T], size_of: Callable[[T], int], piece_bytes: int) -> Iterator[tuple[T, ...]]:
+    piece: list[T] = []
+    size = 0
+    for part in parts:
+        cost = size_of(part)
+        if piece and size + cost > piece_bytes:
+            yield tuple(piece)
+            piece = []
+            size = 0
+        piece.append(part)
+        size += cost
+    if piece:
+        yield tuple(piece)
+
+
+def _parts(change: KeyDelta, piece_bytes: int) -> Iterator[KeyDelta]:
+    """Split a change that is too large for a message.
+
+    The last part has a new dot, so a node that has not received all parts lacks that dot, and asks for the rest.
+    Removals travel with the item that replaces the removed ones, as far as there is room. Otherwise the key would be
+    empty for a moment.
+    """
+    if _change_bytes(change) <= piece_bytes:
+        yield change
+        return
+    key = change.key
+    added = change.added
+    removed = change.removed
+    for item in added[:-1]:
+        yield KeyDelta(key, (item,), ())
+    last = added[-1:]
+    a_dot = max(map(dot_bytes, removed), default=1)
+    room = piece_bytes - sum(map(item_bytes, last))
+    at_once = max(piece_bytes // a_dot, 1)
+    in_last = max(room // a_dot, 1)
+    before = max(len(removed) - in_last, 0)
+    for at in range(0, before, at_once):
+        yield KeyDelta(key, (), removed[at : min(at + at_once, before)])
+    yield KeyDelta(key, last, removed[before:])
