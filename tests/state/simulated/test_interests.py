@@ -9,8 +9,10 @@ import pytest
 import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
 from tests.support.real_meshes import node_of
+from zmesh.state.channel import MAX_QUEUED_BYTES
 from zmesh.state.protocol.anti_entropy import ShardCopy
 from zmesh.state.protocol.crdt import Dot, ItemKind, shard_of
+from zmesh.testing import Rule
 
 KEY = "parcels"
 NEIGHBOUR = next(key for key in map("key/{}".format, range(9999)) if shard_of(key) == shard_of(KEY))
@@ -156,3 +158,17 @@ async def test_a_watch_reports_an_expiry_at_once(mesh: DirectedMesh, kind: str) 
     assert await robot.call(anext, watch) == gone
     assert 2.49 <= mesh.now - renewed <= 2.7
     await robot.call(watch.aclose)
+
+
+@directed
+async def test_a_reader_catches_up_when_its_home_has_dropped_the_answer_to_its_digest(mesh: DirectedMesh) -> None:
+    depot, robot = await mesh.node("depot"), await mesh.node("robot", client=True)
+    register = robot.network.state.register(KEY)
+    await robot.call(register.value)
+    with mesh.rules(Rule(("depot",), bytes_per_s=100_000)):
+        # The answer waits behind these values, until they overflow the queue.
+        for number in range(MAX_QUEUED_BYTES // 1_000_000 + 2):
+            await depot.call(depot.network.state.register(KEY).set, bytes([number]) * 1_000_000)
+            await asyncio.sleep(0.2)
+    await asyncio.sleep(10.0)
+    assert (await robot.call(register.value))[0] == number
