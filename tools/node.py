@@ -552,23 +552,46 @@ async def _announce_join_requests(context: CommandContext, log: NodeLog) -> None
 
 
 async def _join_nearby(network: AgentNetwork, log: NodeLog) -> str | None:
-    """Ask the first mesh on this network that is ready to admit this machine. Returns its join string."""
-    asked = set()
-    async for mesh in network.nearby_meshes():
-        if mesh.mesh_id in asked or not mesh.door:
-            continue
-        asked.add(mesh.mesh_id)
+    """Ask every mesh on this network that is ready to admit this machine. Returns the first join string.
 
-        def show(code: str, mesh: NearbyMesh = mesh) -> None:
-            line = f"to join the mesh of {mesh.node_id} ({mesh.hosts[0]}), type this code there: {code}"
-            fields = {"code": code, "node_id": mesh.node_id, "mesh": mesh.name, "mesh_id": mesh.mesh_id}
-            log.event(Report("join_code", [line], fields), always=True)
+    Each mesh is asked once, with codes of its own. So a code that is typed in one mesh is of no use to another.
+    """
+    admissions: asyncio.Queue[str] = asyncio.Queue()
+    requests: dict[str, asyncio.Task[None]] = {}
 
-        try:
-            return await network.ask_to_join(mesh, show)
-        except InvitationError as error:
-            log.event(Report("error", [f"! pairing failed: {error}"], {"text": str(error)}), always=True)
-    return None
+    async def ask_all() -> None:
+        async with asyncio.TaskGroup() as askers:
+            async for mesh in network.nearby_meshes():
+                if mesh.door and mesh.mesh_id not in requests:
+                    requests[mesh.mesh_id] = askers.create_task(_ask_to_join(network, log, mesh, admissions))
+
+    async def withdraw_unless_alone() -> None:
+        keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
+        async for event in network.registry.watch():
+            if requests and event.kind is zmesh.RegistryEventKind.NODE_JOINED and not keystore.is_alone():
+                asking.cancel()  # A machine cannot leave its own mesh once another one has joined it.
+                return
+
+    async with asyncio.TaskGroup() as group:
+        asking = group.create_task(ask_all())
+        withdrawing = group.create_task(withdraw_unless_alone())
+        join = await admissions.get()
+        asking.cancel()
+        withdrawing.cancel()
+    return join
+
+
+async def _ask_to_join(network: AgentNetwork, log: NodeLog, mesh: NearbyMesh, admissions: asyncio.Queue[str]) -> None:
+    def show(code: str) -> None:
+        line = f"to join the mesh of {mesh.node_id} ({mesh.hosts[0]}), type this code there: {code}"
+        line += "" if mesh.name == "default" else f" (mesh {mesh.name!r})"  # A machine may run several.
+        fields = {"code": code, "node_id": mesh.node_id, "mesh": mesh.name, "mesh_id": mesh.mesh_id}
+        log.event(Report("join_code", [line], fields), always=True)
+
+    try:
+        admissions.put_nowait(await network.ask_to_join(mesh, show))
+    except InvitationError as error:
+        log.event(Report("error", [f"! pairing failed ({mesh.node_id}): {error}"], {"text": str(error)}), always=True)
 
 
 def enrolling_report(config: NetworkConfig) -> Report | None:

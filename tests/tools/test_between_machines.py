@@ -64,28 +64,54 @@ def two_machines(namespaces: MachineFactory) -> tuple[Machine, Machine]:
     return left, right
 
 
-def on_a_terminal(machine: Machine, home: Path) -> contextlib.closing[Terminal]:
+def on_a_terminal(machine: Machine, home: Path, *flags: str) -> contextlib.closing[Terminal]:
     """Plain ``zmesh-node``, as people type it."""
     home.mkdir(exist_ok=True)
-    arguments = machine.inside(command("zmesh-node", "--name", home.name))
+    arguments = machine.inside(command("zmesh-node", "--name", home.name, *flags))
     return contextlib.closing(Terminal(arguments, home=home, more={"ZMESH_MDNS": "1", "ZMESH_LISTEN": ""}))
 
 
-def test_two_machines_need_one_command_each_and_one_code(two_machines: tuple[Machine, Machine], tmp_path: Path) -> None:
-    left, right = two_machines
-    with on_a_terminal(left, tmp_path / "lamp") as lamp:
-        lamp.expect("next machine")
-        with on_a_terminal(right, tmp_path / "desk") as desk:
+def install_bridges(machine: Machine, number: int) -> None:
+    """Docker and libvirt have the same address everywhere. A Compose project's leads nowhere from other machines."""
+    bridges = {"docker0": "172.17.0.1/16", "virbr0": "192.168.122.1/24", "br-0123": f"172.{20 + number}.0.1/16"}
+    for bridge, address in bridges.items():
+        machine.run_ip("link", "add", bridge, "up", "type", "bridge")
+        machine.run_ip("addr", "add", address, "dev", bridge)
+    router = f"{str(machine.ipv4).rpartition('.')[0]}.254"
+    machine.run_ip("route", "replace", "default", "via", router)
+    machine.lose_packets_for(router)
+
+
+@pytest.mark.parametrize("flags", [(), ("--mesh", "lab")], ids=["plain", "named"])
+def test_two_machines_need_one_command_each_and_one_code(
+    namespaces: MachineFactory, tmp_path: Path, flags: tuple[str, ...]
+) -> None:
+    """The README's first steps, on machines with Docker, beside the mesh of a colleague."""
+    office, left, right = machines = namespaces(3)
+    for number, machine in enumerate(machines):
+        install_bridges(machine, number)
+    with ExitStack() as stack:
+        colleague = stack.enter_context(on_a_terminal(office, tmp_path / "colleague"))
+        colleague.expect("next machine")
+        lamp = stack.enter_context(on_a_terminal(left, tmp_path / "lamp", *flags))
+        stale_code = lamp.expect(r"mesh of colleague \(\S+\), type this code there: (\d+ \d+)")[1]
+        with on_a_terminal(right, tmp_path / "desk", *flags) as desk:
             code = desk.expect(r"to join the mesh of lamp \(\S+\), type this code there: (\d+ \d+)")[1]
+            desk.expect(rf"{code} \(mesh 'lab'\)" if flags else rf"{code}\r")
             lamp.expect(r"desk \(\S+\) asks to join this mesh. Type the pairing code that it shows:")
+            colleague.expect(r"desk \(\S+\) asks to join")
+            colleague.type(f"admit desk {code}\n")
+            colleague.expect("wrong pairing code")  # Each mesh has a code of its own.
             lamp.type("no code\n")
             lamp.expect("! unknown command 'no'")
             lamp.type(f"{code}\n")
             lamp.expect("desk was admitted")
             lamp.expect(r"node desk joined")
             desk.expect(r"node lamp joined")
-        with on_a_terminal(right, tmp_path / "desk") as desk:  # after a restart it is in the same mesh
+        with on_a_terminal(right, tmp_path / "desk", *flags) as desk:  # after a restart it is in the same mesh
             desk.expect(r"node lamp joined")
+        colleague.type(f"admit lamp {stale_code}\n")
+        colleague.expect("no machine is waiting")
 
 
 def test_without_a_terminal_a_node_says_how_to_join(two_machines: tuple[Machine, Machine], tmp_path: Path) -> None:

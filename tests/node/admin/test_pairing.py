@@ -36,7 +36,7 @@ class House:
         return "zmesh1.secret"
 
     async def ask(self) -> str:
-        return await ask_to_join((HOST,), self.port, "desk", self.codes.put_nowait)
+        return await ask_to_join((HOST,), self.port, "desk", self.codes.put_nowait, "id")
 
 
 @contextlib.asynccontextmanager
@@ -144,7 +144,26 @@ async def test_the_last_slot_of_the_listener_is_usable_and_guests_that_leave_fre
 async def test_nobody_there() -> None:
     port = free_port()
     with pytest.raises(InvitationError, match=f"cannot reach port {port} of {HOST}"):
-        await ask_to_join((HOST,), port, "desk", print)
+        await ask_to_join((HOST,), port, "desk", print, "id")
+
+
+@in_loop
+async def test_an_address_at_which_another_mesh_answers_is_passed_over() -> None:
+    async with house() as at:
+        strangers: list[JoinRequest] = []
+        other = PairingListener(PairingHello("desk", "own", "other id"), str, strangers.append)
+        assert await other.open("127.0.0.2", at.port) == at.port
+        try:
+            mesh = NearbyMesh("lab", "id", "lamp", ("127.0.0.2", HOST), at.port)
+            asking = asyncio.create_task(Desk().pairing.ask_to_join(mesh, at.codes.put_nowait))
+            await until(lambda: strangers or not at.requests.empty(), "a mesh is asked")
+            assert not strangers
+            await at.requests.get_nowait().admit(await at.codes.get())
+            assert await asking == "zmesh1.secret"
+            with pytest.raises(InvitationError, match="another mesh answers"):
+                await ask_to_join(("127.0.0.2",), at.port, "desk", print, "id")
+        finally:
+            await other.close()
 
 
 @in_loop
@@ -256,7 +275,7 @@ async def test_the_pairing_port_is_open_and_announced_only_while_somebody_waits_
     async with contextlib.aclosing(desk.pairing.requests()) as requests:
         first = asyncio.ensure_future(anext(requests))
         await until(lambda: desk.ports, "the pairing port is open")
-        asking = asyncio.create_task(ask_to_join((HOST,), desk.ports[0], "guest", codes.put_nowait))
+        asking = asyncio.create_task(ask_to_join((HOST,), desk.ports[0], "guest", codes.put_nowait, "m"))
         await (await first).admit(await codes.get())
         assert await asking == "zmesh1.secret"
     assert desk.ports[1:] == [0]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import logging
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
@@ -232,18 +233,17 @@ class PairingListener:
         await connection.send(_Invitation(host.admit(proof.proof, self._invite())))
 
 
-async def ask_to_join(hosts: Sequence[str], port: int, name: str, show: Callable[[str], None]) -> str:
-    """Ask to join the mesh whose ``PairingListener`` is at this address. Returns its join string.
+async def ask_to_join(hosts: Sequence[str], port: int, name: str, show: Callable[[str], None], mesh_id: str) -> str:
+    """Ask to join the mesh whose ``PairingListener`` is at one of these addresses. Returns its join string.
 
     ``show`` gets the code that the user has to type on that machine, and another one after each mistake. Raises
     ``InvitationError``.
     """
     for _ in range(CODES):
-        connection = await _connect(hosts, port)
+        connection, hello = await _connect(hosts, port, mesh_id, HELLO_TIMEOUT_S, ANSWER_S)
         try:
-            mesh_id = (await connection.receive(PairingHello, ANSWER_S)).mesh_id
             code = new_code()
-            guest = await in_thread(PairingGuest, code, name, mesh_id)
+            guest = await in_thread(PairingGuest, code, name, hello.mesh_id)
             await connection.send(_Offer(name, guest.offer))
             show(show_code(code))
             reply = await connection.receive(_Reply, TYPING_S)
@@ -258,17 +258,28 @@ async def ask_to_join(hosts: Sequence[str], port: int, name: str, show: Callable
     raise InvitationError(f"{CODES} wrong pairing codes were entered: restart this program to try again")
 
 
-async def _connect(hosts: Sequence[str], port: int, timeout_s: float = ANSWER_S) -> _PairingConnection:
+async def _connect(
+    hosts: Sequence[str], port: int, mesh_id: str, *timeouts_s: float
+) -> tuple[_PairingConnection, PairingHello]:
+    """Connect to the first address at which this mesh answers, or any mesh for "". Each timeout is for one round.
+
+    A node also announces its Docker and VM bridges. From here, they lead to this machine, to a third one, or nowhere.
+    """
     why = ""
-    for host in hosts:
+    for timeout_s, host in itertools.product(timeouts_s, hosts):
         try:
-            async with asyncio.timeout(timeout_s):
-                return _PairingConnection(*await asyncio.open_connection(host, port))
-        except (OSError, TimeoutError) as error:
+            async with asyncio.timeout(timeout_s), contextlib.AsyncExitStack() as stack:
+                connection = _PairingConnection(*await asyncio.open_connection(host, port))
+                stack.callback(connection.close)
+                hello = await connection.receive(PairingHello, timeout_s)
+                if mesh_id in ("", hello.mesh_id):
+                    stack.pop_all()
+                    return connection, hello
+        except (OSError, InvitationError) as error:
             why = why or str(error) or "no answer"
     raise InvitationError(
-        f"cannot reach port {port} of {', '.join(hosts)}: {why}. Open that port and restart this program, or run "
-        "`zmesh invite` on that machine and `zmesh-node --join STRING` on this one"
+        f"cannot reach port {port} of {', '.join(hosts)}: {why or 'another mesh answers'}. Open that port and restart "
+        "this program, or run `zmesh invite` on that machine and `zmesh-node --join STRING` on this one"
     )
 
 
@@ -427,7 +438,7 @@ class Pairing:
     async def ask_to_join(self, mesh: NearbyMesh, show: Callable[[str], None]) -> str:
         """See ``ask_to_join``."""
         self._asked.add(mesh.mesh_id)
-        return await ask_to_join(mesh.hosts, mesh.door, self._hello.node_id, show)
+        return await ask_to_join(mesh.hosts, mesh.door, self._hello.node_id, show, mesh.mesh_id)
 
     async def requests(self) -> AsyncGenerator[JoinRequest, None]:
         """Yield each machine that asks to join. The pairing port is open while this is being iterated."""
@@ -450,11 +461,9 @@ class Pairing:
 
 async def _hello_of(host: str, port: int, timeout_s: float) -> PairingHello:
     """The first frame of the listener at this port. Raises ``InvitationError``."""
-    connection = await _connect((host,), port, timeout_s)
-    try:
-        return await connection.receive(PairingHello, timeout_s)
-    finally:
-        connection.close()
+    connection, hello = await _connect((host,), port, "", timeout_s)
+    connection.close()
+    return hello
 
 
 def how_to_join(address: str, mesh: NearbyMesh, *, by_program: bool) -> str:

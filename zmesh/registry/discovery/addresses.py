@@ -340,7 +340,8 @@ class AnnouncementTracker:
         if (seen.mesh_id, seen.node_id) == (self._mesh_id, self._node_id) or not hosts or not seen.port:
             return
         if seen.mesh_id != self._mesh_id:
-            stranger = replace(seen, hosts=hosts)
+            # Users are shown the first address. Every Docker host has 172.17.0.1, which identifies no machine.
+            stranger = replace(seen, hosts=tuple(sorted(hosts, key=_interface_addresses().__contains__)))
             if _store_if_new(self._strangers, name, stranger):
                 self._nearby(stranger)
             return
