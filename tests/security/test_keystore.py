@@ -31,6 +31,8 @@ from zmesh import NetworkConfig
 from zmesh.errors import ConfigurationError, KeystoreError, UsageError
 from zmesh.security import IdentityLock, Keystore, NodeKeys, RunningNode, default_node_name, parse_join_string
 from zmesh.security.crypto.keys import IdentityFile, save, signing_public_of
+from zmesh.tools import main as shell
+from zmesh.tools import node
 
 ROOT = Path(__file__).parents[2]
 HOST = default_node_name()
@@ -485,6 +487,23 @@ def test_an_unsearchable_mesh_is_reported_in_one_sentence(unprivileged: Path) ->
     with pytest.raises(KeystoreError, match=r"cannot access .*permission"):
         keystore.exists()
     (unprivileged / "lab").chmod(0o700)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can act as two users")
+@pytest.mark.parametrize("closed", ["user", "user/home", "user/home/lab"])
+@pytest.mark.parametrize("line", ["members", "doctor", "init", "invite --mesh lab", "backup file", "mcp", ""])
+def test_programs_name_the_owner_of_another_users_home(
+    unprivileged: Path, capsys: pytest.CaptureFixture[str], closed: str, line: str
+) -> None:
+    user = os.geteuid()
+    home = unprivileged / "user" / "home"
+    os.seteuid(0)
+    Keystore(home, "lab" if "lab" in line else "default").found(NOW)
+    for directory in (home.parent, home):
+        directory.chmod(0o700 if directory == unprivileged / closed else 0o755)
+    os.seteuid(user)
+    assert (shell.main if line else node.main)([*line.split(), "--home", str(home)]) in (1, 2)
+    assert "belongs to the user 'root', not to 'nobody': run this as 'root'" in "".join(capsys.readouterr())
 
 
 @pytest.mark.parametrize("part", ["", "lab", "lab/authority"])

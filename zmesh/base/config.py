@@ -251,8 +251,9 @@ class NetworkConfig:
         if self.mesh is not None:
             return self.mesh
         # Skip hidden directories: a mesh that another process is creating has a hidden name until it is complete.
-        present = sorted(path.parent.name for path in self.home.glob("[!.]*/mesh.msgpack") if ASIDE not in str(path))
-        with contextlib.suppress(OSError):
+        present = []
+        with contextlib.suppress(OSError):  # The keystore explains why ``home`` cannot be read.
+            present = sorted(key.parent.name for key in self.home.glob("[!.]*/mesh.msgpack") if ASIDE not in str(key))
             joined = (self.home / JOINED_LAST).read_text(encoding="utf-8").strip()
             if joined in present:
                 return joined

@@ -565,6 +565,7 @@ class Keystore:
 
     def check_key(self) -> None:
         """Raise ``KeystoreError`` if this machine's files are encrypted, and their key is missing or wrong."""
+        self.exists()  # This explains a directory of another user.
         check_key(self._directory)
 
     def state_files(self) -> dict[str, StateFiles]:

@@ -236,6 +236,10 @@ def is_there(path: Path) -> bool:
             path.stat()
         except (FileNotFoundError, NotADirectoryError):
             return False
+        except PermissionError:
+            closed = next(filter(os.path.exists, path.parents), path)
+            _check_access(closed, closed.stat(), 0, DIRECTORY_MODE)  # It names the owner, if that is another user.
+            raise
     return True
 
 
