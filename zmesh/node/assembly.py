@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,7 +25,7 @@ from zmesh.coordinator.drain import Drainer, flush_links
 from zmesh.coordinator.member_events import MemberEventHandler
 from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.shutdown import GracePeriod
-from zmesh.errors import PeerLost, RequestTimeout, UsageError
+from zmesh.errors import KeystoreError, PeerLost, RequestTimeout, UsageError
 from zmesh.messaging.agent import AgentManager
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.listing import GroupListing
@@ -52,7 +53,7 @@ from zmesh.node.own_record import OwnRecord
 from zmesh.node.peer_finder import PeerFinder
 from zmesh.registry.control_events import ControlNotice, PeerNotice, RelaysNotice, RolesNotice, ShortageNotice
 from zmesh.registry.registry import Registry
-from zmesh.security import Verifier
+from zmesh.security import Verifier, revocations
 from zmesh.security.crypto.sealing import Sealer
 from zmesh.security.policy.enforcer import AccessControl, certified_roles
 from zmesh.state.channel import Service
@@ -173,6 +174,9 @@ class Node:
         verifier = Verifier(identity.mesh_id, identity.authority_public)
         self._rulings = self.home.open_rulings()
         self._revocations = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
+        self._revoked_version = (0, 0)
+        self._revoked_at_ms: dict[str, int] = {}
+        self._certificates: dict[str, bytes] = {}
         self._role_changes = self._rulings.role_changes()
         self._roles_of = certified_roles(verifier, self._wall_ms, lambda: self._role_changes)
         self.access = AccessControl(identity.node_id, self.registry, self._roles_of)
@@ -671,6 +675,28 @@ class Node:
         certificate = self.registry.certificate_of(node_id)
         self._rulings.refresh()
         return self._revocations.revocation_of(certificate) if certificate else ""
+
+    def is_revoked(self, node_id: str, incarnation: int, at_ms: int) -> bool:
+        """Whether what this process stored at ``at_ms`` is from a revoked machine. It may have left long ago.
+
+        A new machine may have been given the revoked one's name. So what is newer than the revocation is judged by the
+        name's last known certificate.
+        """
+        with suppress(KeystoreError):  # The control plane reports damaged files.
+            self._rulings.refresh()
+        version = self._rulings.digest, self.registry.table.version
+        if version != self._revoked_version:
+            self._revoked_at_ms = {ruling.name: ruling.at_ms for ruling in revocations(self._rulings)}
+            with suppress(KeystoreError):
+                self._certificates = self._rulings.members() if self._revoked_at_ms else {}
+            self._revoked_version = version
+        machine = node_id.partition("/")[0]
+        if machine not in self._revoked_at_ms:
+            return False
+        certificate = self.registry.certificate_of(node_id) or self._certificates.get(machine)
+        if certificate is None:
+            return min(incarnation, at_ms) <= self._revoked_at_ms[machine]
+        return at_ms <= self._revoked_at_ms[machine] or bool(self._revocations.revocation_of(certificate))
 
     # -- events that concern several parts -----------------------------------------------------------------------------
 

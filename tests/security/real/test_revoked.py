@@ -88,6 +88,45 @@ def certificate_at(node: zmesh.AgentNetwork, name: str) -> bytes:
     return inspect_node(node).certificates.get(name, b"")
 
 
+async def retained_doors(node: zmesh.AgentNetwork, count: int) -> list[str]:
+    """The first values that a new subscriber gets. Stored values arrive together, the oldest first."""
+    async with asyncio.timeout(PATIENCE_S), node.topic("door", str).subscribe(last_values=True) as events:
+        return [(await anext(events)).value for _ in range(count)]
+
+
+async def retain_and_leave(mesh: Machines, name: str, value: str) -> None:
+    await mesh[name].topic("door", str).publish(value, key=value, retain=True)
+    await mesh.stop(name)
+
+
+@in_loop
+async def test_retained_values_of_a_revoked_machine_are_withheld_until_it_is_reinstated(tmp_path: Path) -> None:
+    async with machines(tmp_path, "desk", "thief") as mesh:
+        await retain_and_leave(mesh, "thief", "unlock")
+        await mesh["desk"].topic("door", str).publish("honest", key="honest", retain=True)
+        await mesh.stop("desk")
+        desk = await mesh.start("desk")
+        assert await retained_doors(desk, 2) == ["unlock", "honest"]
+        await desk.revoke("thief")
+        assert await retained_doors(desk, 1) == ["honest"]
+        assert await retained_doors(await mesh.start("new", by="desk"), 1) == ["honest"]
+        await desk.reinstate("thief")
+        assert await retained_doors(desk, 2) == ["unlock", "honest"]
+
+
+@in_loop
+async def test_a_machine_that_gets_the_name_of_a_revoked_one_retains_values(tmp_path: Path) -> None:
+    async with machines(tmp_path, "desk", "lamp") as mesh:
+        await retain_and_leave(mesh, "lamp", "old")
+        await mesh["desk"].revoke("lamp")
+        (tmp_path / "lamp").rename(tmp_path / "stolen")
+        await mesh.start("lamp", join=mesh["desk"].invite(free_name="lamp"))
+        await retain_and_leave(mesh, "lamp", "new")
+        assert await retained_doors(mesh["desk"], 1) == ["new"]
+        await mesh.stop("desk")
+        assert await retained_doors(await mesh.start("desk"), 1) == ["new"]
+
+
 @in_loop
 async def test_all_others_end_what_they_have_with_a_revoked_machine(tmp_path: Path) -> None:
     async with machines(tmp_path, "desk", "lamp", "thief") as mesh:

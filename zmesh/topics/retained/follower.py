@@ -232,6 +232,8 @@ class RetainedFollower:
         if register not in self._stored:
             return False
         version, value = self._stored[register]
+        if self._node.is_revoked(value.node_id, value.incarnation, value.ordered_at_us // 1000):
+            return False
         last = self._received.get(register)
         now_ms = self._runtime.wall_ms() + self._offset_ms
         if last is None:

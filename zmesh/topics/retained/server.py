@@ -122,6 +122,7 @@ class RetainedServer:
         self._runtime = node.plane.runtime
         self._registry = node.registry
         self._store = node.state_host.weak
+        self._is_revoked = node.is_revoked
         self._channel = channel
         self._indexes: dict[int, ShardIndex] = {}
         self._changed: dict[str, None] | None = None
@@ -189,7 +190,9 @@ class RetainedServer:
                     return ServerReply(request.ticket, now_ms, False, values, cursors, has_more=True)
                 cursors[number] = position
                 if matches(request.pattern, value.topic):
-                    values.append(value if value.is_alive(now_ms - CORRECTION_MS) else replace(value, payload=b""))
+                    is_revoked = self._is_revoked(value.node_id, value.incarnation, value.ordered_at_us // 1000)
+                    is_served = value.is_alive(now_ms - CORRECTION_MS) and not is_revoked
+                    values.append(value if is_served else replace(value, payload=b""))
                     size += values[-1].size
         return ServerReply(request.ticket, now_ms, False, values, cursors)
 
