@@ -18,6 +18,7 @@ from zmesh.base.config import nearest
 from zmesh.errors import NetworkError, UsageError
 from zmesh.gateway.errors import api_name_of
 from zmesh.gateway.services.authorization import AuthorizedRequest
+from zmesh.tools.admin.audit import NOT_AUDITED, audited_async
 from zmesh.tools.debugging import debugging_at_prompt
 from zmesh.tools.framework.console import Console, Incomplete, Report, read_input
 from zmesh.tools.framework.context import CommandContext
@@ -26,6 +27,7 @@ from zmesh.tools.framework.options import (
     DEFAULTS,
     GROUPS,
     Argument,
+    ClientSettings,
     Command,
     Parser,
     Reports,
@@ -97,7 +99,7 @@ async def admit(context: CommandContext, code: str) -> Reports:
         )
     if len(waiting) != 1:
         names = ", ".join(request.name for request in waiting)
-        raise UsageError(f"several machines are waiting to join ({names}): type 'admit {waiting[0].name} CODE'")
+        raise UsageError(f"several machines are waiting to join ({names}): type 'admit NAME CODE'")
     await waiting[0].admit(code)
     yield Report("admit", [f"{waiting[0].name} was admitted"], {"name": waiting[0].name})
 
@@ -113,6 +115,8 @@ async def leave_mesh(context: CommandContext) -> Reports:
     yield Report("quit", ["leaving the mesh"])
 
 
+# An admission has its own entry in the audit log.
+_NOT_AUDITED = NOT_AUDITED | {"admit", "dead-letters", "help", "join", "leave", "quit", "say"}
 _PROMPT_COMMANDS = {name: each for name, each in listed_commands().items() if each.run is not None}
 _PROMPT_GROUPS = {
     name: text for name, text in GROUPS.items() if any(key.startswith(f"{name} ") for key in _PROMPT_COMMANDS)
@@ -134,8 +138,11 @@ async def run_line(context: CommandContext, line: str) -> Report | None:
             raise UsageError(f"{command.name!r} would block this prompt: {advice}")
         if command.files is not None:
             arguments["files"] = {name: await _read_at_the_prompt(name) for name in command.files(arguments)}
-        with AuthorizedRequest(context.rights):
-            found, shortfall = await _all_of(command.run(context, **arguments))
+        settings = ClientSettings(home=context.config.home, mesh=context.config.mesh)
+        audit = audited_async(command.name, settings, arguments)
+        async with contextlib.nullcontext() if command.name in _NOT_AUDITED else audit:
+            with AuthorizedRequest(context.rights):
+                found, shortfall = await _all_of(command.run(context, **arguments))
     except NetworkError as error:
         typed = line.encode(errors="surrogateescape").decode(errors="backslashreplace")
         return Report("error", [f"! {error}"], {"command": typed, "error": api_name_of(error), "text": str(error)})

@@ -11,7 +11,7 @@ import re
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
 from msgspec.structs import replace
@@ -22,6 +22,7 @@ from zmesh.errors import KeystoreError, NetworkError
 from zmesh.tools.framework.console import Incomplete, Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.options import (
+    COMMANDS,
     SWITCH,
     Argument,
     ClientSettings,
@@ -50,18 +51,9 @@ NOT_AUDITED: Final = {
     *("revoked", "send", "state counter", "state delete", "state get", "state list", "state put", "state siblings"),
     *("state watch", "machines", "tokens", "top", "why"),
 }
-LOGGED_ARGUMENTS: Final = (
-    "node",
-    "file",
-    "version",
-    "to",
-    "letters",
-    "name",
-    "machine",
-    "job_id",
-)  # without secrets; all switches are shown too
-LOGGED_FILTERS: Final = ("function", "state", "since", "until")  # they say what ``--all`` has changed
-SWITCH_NAMES: Final = {"every": "all", "is_strong": "strong"}  # where the flag is not the argument's name
+# These arguments are payloads, secrets, or parts of a join string. All others are recorded, including future ones.
+NOT_LOGGED: Final = ("assignments", "words", "code", "public_key", "address")
+LOGGED_WITHOUT_FLAG: Final = ("node", "to", "name", "machine", "job_id")
 
 
 @contextlib.contextmanager
@@ -117,21 +109,31 @@ def _append(name: str, settings: ClientSettings, arguments: Mapping[str, object]
     keystore = _keystore(settings)
     if not keystore.exists():
         return
-    given = [
-        str(value) for key, value in arguments.items() if key in LOGGED_ARGUMENTS and value not in (None, False, (), [])
-    ]
-    given += cast("list[str]", arguments.get("roles", []))
-    given += [f"--{SWITCH_NAMES.get(key, key).replace('_', '-')}" for key, value in arguments.items() if value is True]
-    given += [f"--{key} {arguments[key]}" for key in LOGGED_FILTERS if arguments.get("every") and arguments.get(key)]
     act = zmesh.security.AuditEntry(
         at_ms=now_ms(),
         event=zmesh.security.AuditEvent.COMMAND,
         who=zmesh.security.acting_user(),
-        target=" ".join([name, *given]),
+        target=" ".join([name, *_logged_words(name, arguments)]),
         outcome="done" if error is None or isinstance(error, Incomplete) else "failed",
         detail=str(error or "").removeprefix("done, "),
     )
     keystore.audit().append([act], may_use_reserve=True)
+
+
+def _logged_words(name: str, arguments: Mapping[str, object]) -> Iterator[str]:
+    """The arguments that say what a command has changed. Options with their default value are left out."""
+    for argument in COMMANDS[name].all_arguments():
+        given = arguments.get(argument.parameter)
+        is_option = argument.name.startswith("-")
+        is_default = is_option and (given is False or given == argument.options.get("default"))
+        if given is None or is_default or argument.parameter in NOT_LOGGED:
+            continue
+        for value in given if isinstance(given, list | tuple) else [given]:
+            if is_option and argument.parameter not in LOGGED_WITHOUT_FLAG:
+                yield argument.name
+            is_join_string = argument.parameter == "withdraw" and not re.fullmatch("[0-9a-f]{12}", str(value))
+            if not (value is None or is_join_string or (is_option and value is True)):
+                yield str(value)
 
 
 def _keystore(settings: ClientSettings) -> Keystore:

@@ -12,12 +12,17 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
+import zmesh
+from tests.support.real_meshes import PATIENCE_S, config, in_loop
 from tests.tools.programs import command, environment, run_here
 from zmesh import UsageError
 from zmesh.base.model import now_ms
 from zmesh.security import AuditEntry, AuditEvent, Keystore
-from zmesh.tools.admin.audit import NOT_AUDITED, parse_moment, syslog_line
-from zmesh.tools.framework.options import COMMANDS, seconds
+from zmesh.tools.admin.audit import NOT_AUDITED, parse_moment, record_command, syslog_line
+from zmesh.tools.cli import shell_parser
+from zmesh.tools.framework.context import CommandContext
+from zmesh.tools.framework.options import COMMANDS, ClientSettings, seconds
+from zmesh.tools.node_prompt import run_line
 
 
 @pytest.fixture
@@ -76,6 +81,37 @@ def test_switches_and_roles_are_written_down(home: Path) -> None:
     run_here("zmesh", "invite", "--role", "guest", "--address", "tcp://10.0.0.1:7650", home=home)
     assert "state restore gone.sqlite --strong  -- failed" in lines(home, "search", "restore")[0]
     assert "for one machine with the role guest" in lines(home, "search", "invitation.made")[0]
+
+
+@pytest.mark.parametrize(
+    ("typed", "logged"),
+    [
+        ("topics orders --delete billing", "topics orders --delete billing"),
+        ("token anna --role guest --role staff", "token anna --role guest --role staff"),
+        ("certificate a.example b.example", "certificate a.example b.example"),
+        ("jobs cancel 12ab --function report", "jobs cancel 12ab --function report"),
+        ("dead-letters purge 3 4", "dead-letters purge 3 4"),
+        ("invite --withdraw 0123456789ab", "invite --withdraw 0123456789ab"),
+        ("invite --withdraw zmesh1.secret", "invite --withdraw"),
+        ("authority restore secret", "authority restore"),
+        ("jobs answer 12ab secret", "jobs answer 12ab"),
+        ("call report word=secret", "call report"),
+    ],
+)
+def test_an_entry_names_what_the_command_changes_but_no_secret(home: Path, typed: str, logged: str) -> None:
+    parsed = shell_parser().parse_args(typed.split())
+    record_command(parsed.chosen.name, ClientSettings(home=home), parsed.chosen.values(parsed))
+    assert lines(home, "search", "command")[-1].endswith(f"  {logged}  -- done")
+
+
+@in_loop
+async def test_changes_that_are_typed_at_the_prompt_are_recorded(tmp_path: Path) -> None:
+    async with zmesh.AgentNetwork(config(tmp_path, "desk")) as network:
+        for line in ("members", "help", "revoke laptop", "maintenance on"):
+            await run_line(CommandContext(network, PATIENCE_S, lambda _: None), line)
+        entries = Keystore(tmp_path, network.info().mesh).audit().entries()
+        commands = [(each.target, each.outcome) for each in entries if each.event is AuditEvent.COMMAND]
+    assert commands == [("revoke laptop", "failed"), ("maintenance True", "done")]
 
 
 def test_a_join_string_is_not_written_down(home: Path) -> None:
