@@ -175,7 +175,7 @@ class IncidentKind(enum.StrEnum):
     HANDLERS_STUCK = "handlers_stuck"
     """Messages are waiting, because all of an agent's concurrent handlers hang."""
     TOO_MANY_GROUPS = "too_many_groups"
-    """A peer publishes to so many groups that this node cannot keep track of them all."""
+    """A limit on topics, patterns or subscriptions is reached, so further ones receive nothing."""
     RETAINED_LIMIT = "retained_limit"
     """Retained values have reached 80% of a limit, or one of them is too large to be stored."""
     DEAD_LETTER = "dead_letter"

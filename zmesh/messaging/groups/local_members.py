@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
+from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessagePriority, MessageType, MissedMessages
 from zmesh.base.wildcards import WildcardIndex, is_pattern, matches
 from zmesh.errors import Refused
@@ -91,6 +92,8 @@ def group_of(topic: bytes) -> str | None:
 
 # ``LocalMembers`` caches the receiving agents of at most this many topics, as many as a node tracks for one peer.
 MAX_FOUND: Final = 20_000
+# A peer can subscribe to this many wildcard patterns. The limit bounds the cost of matching each new group.
+MAX_PATTERNS_PER_NODE: Final = 1_000
 
 
 class PublishedMessages(Struct, gc=False):
@@ -254,6 +257,18 @@ class LocalMembers:
     @property
     def is_in_groups(self) -> bool:
         return bool(self._members)
+
+    def check_patterns(self) -> str:
+        """Begin or end the problem of having more patterns than publishers accept. Returns its reason, or ""."""
+        if len(self._patterns.patterns) <= MAX_PATTERNS_PER_NODE:
+            self._runtime.incidents.end(IncidentKind.TOO_MANY_GROUPS, source="patterns")
+            return ""
+        reason = (
+            f"this node subscribes to more than {MAX_PATTERNS_PER_NODE:,} patterns, which is the limit, so the further "
+            "ones receive nothing from other nodes: use fewer and wider patterns, or topic names without wildcards"
+        )
+        self._runtime.incidents.begin(IncidentKind.TOO_MANY_GROUPS, source="patterns", reason=reason)
+        return reason
 
     def is_joined(self, topic: bytes) -> bool:
         return topic in self._members

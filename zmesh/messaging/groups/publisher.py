@@ -28,7 +28,7 @@ from zmesh.base.records import MAX_QUEUES, NodeRecord
 from zmesh.base.wildcards import is_pattern, mqtt_hint, name_error
 from zmesh.errors import MessageTooLarge, NetworkError, UsageError
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
-from zmesh.messaging.groups.conflating_publisher import ConflatingPublisher
+from zmesh.messaging.groups.conflating_publisher import MAX_SUBSCRIPTIONS, ConflatingPublisher
 from zmesh.messaging.groups.conflating_subscriber import ConflatingSubscribers
 from zmesh.messaging.groups.interests.announcement import PublisherAnnouncement
 from zmesh.messaging.groups.interests.connections import PublisherConnections, max_unicast_bytes_of
@@ -622,7 +622,10 @@ class Groups:
             waited_for += [replay.node_id for replay in replays.of(agent_id)]
             # Warn only if a confirmation is really missing. After a stall of the event loop, the timeout can fire
             # although all confirmations have arrived.
-            _warn_unconfirmed(group, waited_for, wait_s, "still retrying")
+            if topic[0] == PATTERN and (reason := self._members.check_patterns()):
+                logger.warning("publish/subscribe group %r: %s", group, reason)
+            else:
+                _warn_unconfirmed(group, waited_for, wait_s, "still retrying")
 
     async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> None:
         """Subscribe to a group, without waiting for the publishers.
@@ -640,6 +643,7 @@ class Groups:
                 self.subscriptions.replay(topic_of(group), agent_id, last)
                 topic = self._members.join(agent_id, group, last)
                 other = conflated_topic_of(group)
+                self._members.check_patterns()
                 self.publisher.deliver_retained(group, agent_id, last)
             elif agent_id in self._mailboxes:
                 topic = self._conflating_subscribers.join(agent_id, group, last)
@@ -726,6 +730,7 @@ class Groups:
         return self._release_topic(topic)
 
     def _release_topic(self, topic: bytes) -> list[str]:
+        self._members.check_patterns()
         to_notify = self.subscriptions.unsubscribe_unused(topic)
         self._connections.left(topic)
         return to_notify
@@ -1090,7 +1095,7 @@ class Publisher:
             if self._subscribe_pattern(node_id, topic):
                 self._confirm_pattern(node_id, topic)
         elif topic not in self._topics and not self._has_room():
-            self.refuse_subscription()
+            self._refuse_at_limit(node_id, f"{MAX_TOPICS_FOR_PEERS:,} topics")
             return False
         else:
             subscribed = self.topic(group)
@@ -1211,6 +1216,12 @@ class Publisher:
         """Count a subscription that is malformed, or exceeds a limit."""
         self._runtime.statistics.dropped_malformed += 1
 
+    def _refuse_at_limit(self, node_id: str, limit: str) -> None:
+        self.refuse_subscription()
+        reason = f"this node serves its limit of {limit}, and refuses more from {node_id}: subscribe to fewer topics"
+        self._runtime.incidents.begin(IncidentKind.TOO_MANY_GROUPS, source="subscriptions", reason=reason)
+        self._runtime.timers.wake(TimerGroup.TOPICS)
+
     def forget_peer(self, node_id: str) -> None:
         """Forget the subscriptions of a node that is gone, or has a new incarnation."""
         self.announcement.forget_peer(node_id)
@@ -1258,12 +1269,13 @@ class Publisher:
         """Add a node's wildcard or ``newest=True`` subscription. Returns False if there are too many subscriptions."""
         pattern = group_of(name) or ""
         is_conflated = name[0] == CONFLATED
-        if not (
-            self.conflating_publisher.subscribe(node_id, name) if is_conflated else self._patterns.add(node_id, pattern)
-        ):
-            self.refuse_subscription()
+        if is_conflated and not self.conflating_publisher.subscribe(node_id, name):
+            self._refuse_at_limit(node_id, f"{MAX_SUBSCRIPTIONS:,} subscriptions with newest=True")
             return False
         if not is_conflated:
+            if not self._patterns.add(node_id, pattern):
+                self.refuse_subscription()  # The subscriber reports this limit itself.
+                return False
             for topic in self._topics.values():
                 if topic.machine.was_published_to and topic.matches(pattern):
                     topic.enlist(node_id)
@@ -1350,16 +1362,19 @@ class Publisher:
                 # Check again within the acknowledgement timeout, ``TAIL_WAIT.first_s``. A message that is published
                 # from now on could time out before ``due``, and publishing does not schedule a check.
                 self._behind[topic] = min(due, now + TAIL_WAIT.first_s)
+        is_refusing = "subscriptions" in self._runtime.incidents.sources(IncidentKind.TOO_MANY_GROUPS)
         if now >= self._lag_check_at:
             self._lag_check_at = now + LAG_CHECK_S
             self._check_lagging()
             self._check_retained()
-        is_lagging = self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER)
+            if is_refusing and self._has_room() and len(self.conflating_publisher.buffers) < MAX_SUBSCRIPTIONS:
+                self._runtime.incidents.end(IncidentKind.TOO_MANY_GROUPS, source="subscriptions")
+        has_fault = is_refusing or self._runtime.incidents.sources(IncidentKind.LAGGING_SUBSCRIBER)
         was_full = self.history.is_full
         history_due = self.history.tick(now)
         for topic in self._topics.values() if was_full and not self.history.is_full else ():
             topic.update_room()
-        return min(min(self._behind.values(), default=inf), history_due, self._lag_check_at if is_lagging else inf)
+        return min(min(self._behind.values(), default=inf), history_due, self._lag_check_at if has_fault else inf)
 
     def _check_retained(self) -> None:
         """Typed topics do not count, because they are dropped from memory once their values are stored."""

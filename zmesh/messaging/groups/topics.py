@@ -35,6 +35,7 @@ from zmesh.messaging.groups.interests.history import FrameHistory
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
     HIGH,
+    MAX_PATTERNS_PER_NODE,
     NORMAL,
     LocalMembers,
     PublishedMessages,
@@ -93,8 +94,6 @@ from zmesh.transport.interfaces import PublishSocket
 
 logger = logging.getLogger("zmesh.publish")
 
-# A peer can subscribe to this many wildcard patterns. The limit bounds the cost of matching each new group.
-MAX_PATTERNS_PER_NODE: Final = 1_000
 # If at least this many topics have new messages in one loop iteration, their frames are batched and sent over the
 # links. That is cheaper than sending a packet for each topic on the PUB socket.
 MANY_TOPICS: Final = 8

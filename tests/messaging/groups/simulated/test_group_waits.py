@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Callable
 
 import pytest
 
@@ -17,8 +18,10 @@ from tests.messaging.groups.real.test_wildcards import publish as publish_names
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.processes import number_payload
 from tests.support.real_meshes import PATIENCE_S, agents, link_of, near_size, until
+from zmesh.messaging.groups.conflating_publisher import MAX_SUBSCRIPTIONS
+from zmesh.messaging.groups.local_members import MAX_PATTERNS_PER_NODE, conflated_topic_of
+from zmesh.messaging.groups.publisher import MAX_TOPICS_FOR_PEERS
 from zmesh.messaging.groups.subscriber import LocalMembers, topic_of
-from zmesh.messaging.groups.topics import MAX_PATTERNS_PER_NODE
 from zmesh.testing import inspect_node
 
 KIB = 1024
@@ -112,6 +115,54 @@ async def test_there_are_limits_to_names_and_to_patterns(mesh: SimulatedMesh, mo
         publisher.subscribed("b", topic_of(f"{number}.*"))
     assert a.statistics().dropped_malformed == 5, "a peer chooses how many, so they are bounded and counted"
     assert b.statistics().dropped_malformed == 0
+
+
+def limits_reached(node: zmesh.AgentNetwork) -> list[str]:
+    return [problem.reason for problem in node.problems() if problem.kind == "too_many_groups"]
+
+
+@simulated
+async def test_a_node_with_too_many_patterns_names_the_limit_until_it_has_fewer(
+    mesh: SimulatedMesh, caplog: pytest.LogCaptureFixture
+) -> None:
+    a, b = await mesh.pair()
+    publisher = await a.register_agent(1)
+    await publisher.publish("other", b"")
+    heard: list[bytes] = []
+    agent = await b.register_agent(2, handler=lambda message: heard.append(message.payload))
+    await asyncio.gather(*(agent.join_group(f"room{number}.*") for number in range(MAX_PATTERNS_PER_NODE)))
+    assert limits_reached(b) == []
+    await agent.join_group("last.*")
+    (reason,) = limits_reached(b)
+    assert "more than 1,000 patterns" in reason
+    assert f"'last.*': {reason}" in caplog.text
+    assert "did not confirm" not in caplog.text
+    await agent.leave_group("room0.*")
+    assert limits_reached(b) == []
+    await agent.join_group("last.*")
+    await publisher.publish("last.one", b"heard")
+    await until(lambda: heard == [b"heard"], "the pattern receives")
+
+
+@pytest.mark.parametrize(
+    ("name_of", "limit", "text"),
+    [
+        (topic_of, MAX_TOPICS_FOR_PEERS, "10,000 topics"),
+        (conflated_topic_of, MAX_SUBSCRIPTIONS, "10,000 subscriptions with newest=True"),
+    ],
+    ids=["topics", "newest"],
+)
+@simulated
+async def test_a_publisher_names_the_limit_at_which_it_refuses_subscriptions(
+    mesh: SimulatedMesh, name_of: Callable[[str], bytes], limit: int, text: str
+) -> None:
+    a, b = await mesh.pair()
+    for number in range(limit + 1):
+        groups_at(a).publisher.subscribed("b", name_of(f"room{number}"))
+    (reason,) = limits_reached(a)
+    assert text in reason
+    await b.leave_network()
+    await until(lambda: not limits_reached(a), "the problem ends")
 
 
 @pytest.mark.sweep
