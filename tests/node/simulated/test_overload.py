@@ -105,6 +105,7 @@ class WeakState(Load):
     """The robots begin to write to a set that is large already."""
 
     per_s = 0.5
+    recovery_s = 6 * BURST_S  # Periodic digests use much of the capacity.
     server_count = 3
 
     async def prepare(self, run):
@@ -201,7 +202,7 @@ async def measure_work(mesh, load, hosts):
     return work
 
 
-@pytest.mark.parametrize("kind", [Membership, Topics, DurableMessages, StrongState, Locks, Jobs])
+@pytest.mark.parametrize("kind", [Membership, Topics, DurableMessages, WeakState, StrongState, Locks, Jobs])
 @partial(directed, longest_s=200.0)
 async def test_protocol_recovers_from_a_burst(mesh, kind):
     servers = [await mesh.node(f"server-{n}", timings=kind.timings, voter=True) for n in range(kind.server_count)]

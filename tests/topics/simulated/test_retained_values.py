@@ -47,7 +47,9 @@ def limits(network):
 @directed
 async def test_subscriber_gets_the_value_from_a_server_that_answers_after_the_first_timeout(mesh):
     server = await mesh.node("server")
-    await server.call(lambda: server.network.topic("setpoint").publish(18, retain=True))
+    script = await mesh.node("script", client=True)
+    await script.call(lambda: script.network.topic("setpoint").publish(18, retain=True))
+    await script.leave()
     robot = await mesh.node("robot", client=True)
     await asyncio.sleep(3.0)
     channel = await server.call(lambda: node_of(server.network).state_host.channel)
