@@ -73,7 +73,7 @@ class ShardMap:
         self._listed_at: Hashable = None
         self._eligible: list[NodeRecord] = []
         self._found: list[PlacementCandidate] = []
-        self._fields: dict[str, Hashable] = {}
+        self._fields: Mapping[str, Hashable] = {}
         self._version = 0
         self._updated_at = -1
         registry.table.on_change.append(self._member_changed)
