@@ -25,6 +25,7 @@ from zmesh.functions.thread_pool import ThreadPool, raise_as_failure
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import Handler, is_coroutine_function
 from zmesh.messaging.outbox import ReceivedMessage
+from zmesh.messaging.protocol.durable import UNDECODABLE
 from zmesh.registry.health import HealthCheck
 from zmesh.serialization.encoding import Mismatch, name_of, reader_of
 from zmesh.topics.backend import FORBIDDEN_GAP
@@ -39,6 +40,8 @@ if typing.TYPE_CHECKING:
 logger = logging.getLogger("zmesh.topics")
 # How often an event that has arrived early checks whether the startup code of its object has finished.
 STARTUP_POLL_S: Final = 0.05
+# A durable event that fails with an error of this name becomes a dead letter at once, without retries.
+_Undecodable: Final[type[Exception]] = type(UNDECODABLE, (HandledElsewhere,), {})
 
 
 class SubscriberServer:
@@ -159,7 +162,7 @@ class SubscriberServer:
         except Mismatch as error:
             # The mailbox logs this class without a traceback.
             kind = name_of(self._reader.type.annotation)
-            raise HandledElsewhere(f"cannot decode an event of {topic!r} as {kind}: {error}") from None
+            raise _Undecodable(f"cannot decode an event of {topic!r} as {kind}: {error}") from None
         if not self._takes_event:
             return value
         durable_id = message.message_id if message.is_durable else ""

@@ -212,6 +212,23 @@ async def test_durable_event_that_a_loop_cannot_decode_becomes_a_dead_letter(mes
     assert "cannot decode an event of 'payments' as int" in repr(letter)
 
 
+@simulated
+async def test_decorated_subscriber_continues_past_a_durable_event_that_it_cannot_decode(mesh):
+    a, b = await mesh.pair()
+    booked = asyncio.Queue()
+
+    @zmesh.subscriber("payments", queue="books", durable=True)
+    async def book(amount: int):
+        booked.put_nowait(amount)
+
+    await b.serve(book)
+    for payment in ("refund", 5):
+        await a.topic("payments").publish(payment, durable=True)
+    assert await asyncio.wait_for(booked.get(), 2) == 5
+    (letter,) = await a.dead_letters() + await b.dead_letters()
+    assert "cannot decode an event of 'payments' as int" in repr(letter)
+
+
 @dataclass
 class Pushed:
     after: Pushed | Pulled | None = None
