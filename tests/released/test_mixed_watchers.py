@@ -47,7 +47,7 @@ asyncio.run(main(*sys.argv[1:]))
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", list(VERSIONS)[1:])
+@pytest.mark.parametrize("commit", list(VERSIONS)[1:5])  # Version 0.7 knows the rule.
 @in_loop
 async def test_released_node_enforces_the_rest_of_a_policy_with_watchers(tmp_path, commit):
     source = source_of(commit, tmp_path)
