@@ -7,6 +7,7 @@ import pytest
 from tests.support.directed import directed
 from zmesh.base.incidents import IncidentLog
 from zmesh.errors import MinorityPartition, NotJoined
+from zmesh.node.network import node_of
 from zmesh.state.protocol.kv_codec import RenewLeases
 from zmesh.state.protocol.kv_store import HeldLease
 from zmesh.state.strong.client.requests import GroupRequests
@@ -78,3 +79,29 @@ async def test_a_renewal_is_repeated_when_its_member_is_lost_and_fails_when_the_
     requests.close(NotJoined("this node has left"))
     with pytest.raises(NotJoined):
         await asyncio.wait_for(renewal, 0.1)
+
+
+@directed
+async def test_a_waiter_with_overdue_renewals_keeps_its_place_and_holds_the_lock_only_after_an_answer(mesh):
+    node = await mesh.node("a")
+    first = await node.call(node.coordinator.lock, "door", ttl_s=60.0)
+    await node.call(first.__aenter__)
+    store = await node.call(lambda: node_of(node.network).state_host.strong.client)
+    is_answering = False
+
+    async def renew(leases, timeout_s):
+        renewed = await store.renew(leases, timeout_s)
+        while not is_answering:  # noqa: ASYNC110  # The test runs on another loop.
+            await asyncio.sleep(0.1)
+        return renewed
+
+    store.held_leases._renew_all = renew
+    second = await node.call(node.coordinator.lock, "door", ttl_s=3.0)
+    entering = node.call(second.__aenter__)
+    await asyncio.sleep(5.0)
+    await node.call(first.__aexit__, None, None, None)
+    await asyncio.sleep(1.0)
+    assert not entering.done()
+    is_answering = True
+    await entering
+    assert second.fencing_token == first.fencing_token + 1
