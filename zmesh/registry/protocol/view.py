@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import enum
 import hashlib
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
@@ -211,11 +211,11 @@ def _make(view: View | None, put: list[Alive], drop: list[str], digest: int, nea
 
 
 def _changed_ring(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -> _Ring:
-    """Return the changed ring. Sorting takes nearly linear time, because only the end of the list is unsorted."""
+    """Return the changed ring. A join takes a binary search, and no comparison with each member."""
     dropped = frozenset(drop)
     kept = [entry for entry in ring if entry[1] not in dropped] if dropped else list(ring)
-    kept.extend((ring_positions(node_id)[number], node_id) for node_id in fresh)
-    kept.sort()
+    for node_id in fresh:
+        insort(kept, (ring_positions(node_id)[number], node_id))
     return kept
 
 
