@@ -310,7 +310,7 @@ class CurveRouter:
                     self._release_ended()
                     return
                 self._read_message()
-                if count >= zeromq.FRAMES_PER_TICK and zeromq.is_reading_overdue():
+                if count >= zeromq.FRAMES_PER_TICK and zeromq.is_reading_overdue(count):
                     return
         finally:
             if not is_drained:

@@ -417,7 +417,7 @@ class _IncomingTls(IncomingConnection):
                 # an interrupt in a handler, or a bug: the remaining frames must still be read
                 self._continue_reading_soon()
                 raise
-            if not has_more or (count and is_reading_overdue()):
+            if not has_more or is_reading_overdue(count):
                 return bool(has_more)
         return True
 

@@ -156,7 +156,7 @@ class PacketReader:
     def read(self) -> None:
         """Read the next packet, and further ones if there are probably more."""
         for count in range(FRAMES_PER_TICK):
-            if not self._read_packet() or (count and is_reading_overdue()):
+            if not self._read_packet() or is_reading_overdue(count):
                 return
 
     def read_all(self) -> None:

@@ -490,17 +490,20 @@ READ_S: Final = 0.05  # of reading, after which the loop runs its timers, howeve
 _read_deadlines: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, float]] = WeakKeyDictionary()
 
 
-def is_reading_overdue() -> bool:
+def is_reading_overdue(count: int) -> bool:
     """Whether this iteration of the event loop has run for ``READ_S`` since a reader first asked.
 
-    All connections share that time, because a limit for each would add up with the number of peers. A reader asks only
-    from its second frame on, so every connection makes progress, and a single frame costs nothing extra.
+    All connections share that time, because a limit for each would add up with the number of peers. ``count`` numbers a
+    reader's frames from 0. The check takes a microsecond, so it runs only at the second frame, and at every fourth.
     """
+    if count % 4 != 1:
+        return False
     loop = asyncio.get_running_loop()
-    if loop not in _read_deadlines:
-        _read_deadlines[loop] = time.monotonic() + READ_S
+    deadline = _read_deadlines.get(loop)
+    if deadline is None:
+        deadline = _read_deadlines[loop] = time.monotonic() + READ_S
         loop.call_soon(_read_deadlines.pop, loop)
-    return time.monotonic() > _read_deadlines[loop]
+    return time.monotonic() > deadline
 
 
 def read_turns() -> Iterator[int]:
@@ -698,7 +701,7 @@ class XpubSocket:
         for count in itertools.count():
             if xpub.closed or not has_input(xpub):
                 return
-            if count >= FRAMES_PER_TICK and is_reading_overdue():
+            if count >= FRAMES_PER_TICK and is_reading_overdue(count):
                 break
             part = xpub.recv(NOBLOCK, copy=False)
             message = part.bytes
@@ -791,7 +794,7 @@ class SubSocket:
         for count in range(FRAMES_PER_TICK):
             if socket.closed or not has_input(socket):
                 return
-            if count and is_reading_overdue():
+            if is_reading_overdue(count):
                 break
             data = socket.recv(NOBLOCK)
             self._heard[self._key] = None
