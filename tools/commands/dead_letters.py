@@ -317,11 +317,10 @@ def _with_letters(
 def _node_with_letters(settings: ClientSettings) -> str | None:
     """The only node that may have dead letters. A running node may have its journal just for the list of groups."""
     keystore = keystore_of(settings.network_config())
-    names = list(_message_journals(keystore))
-    empty = _letter_reports([])
+    names = [name for name in keystore.journals() if not is_store_node(name)]
     for name in sorted({each.node_id for each in keystore.running()}.intersection(names)):
         with suppress(NodeIsRunning):
-            if len(names) > 1 and list_on_disk(settings, name) == empty:
+            if len(names) > 1 and list_on_disk(settings, name) == _letter_reports([]):
                 names.remove(name)
     return names[0] if len(names) == 1 else None
 
@@ -373,16 +372,11 @@ def _with_stored(
     return [*damage_reports(stored.losses, path), *reports]  # complete only after closing
 
 
-def _message_journals(keystore: Keystore) -> dict[str, Path]:
-    """The store node has no agents, so its journal has only the list of durable queue groups."""
-    return {name: path for name, path in keystore.journals().items() if not is_store_node(name)}
-
-
 def _journal_of(keystore: Keystore, name: str | None) -> Path | None:
     running = {node.node_id: node.pid for node in keystore.running()}
     journals = keystore.journals()
     if name is None:
-        journals = _message_journals(keystore)
+        journals = {each: path for each, path in journals.items() if not is_store_node(each)}  # It has no agents.
         if len(journals) > 1:
             raise UsageError(
                 f"several nodes on this machine have stored messages: choose one with --node, {' or '.join(journals)}"

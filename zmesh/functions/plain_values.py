@@ -129,8 +129,7 @@ def plain_checksum(
         form = canonical((key, _plain(value, _Place.PROMPT if as_prose else _place_under(name, _Place.DATA))))
     except (Mismatch, RecursionError):
         return WILDCARD
-    if ignores_temporary:
-        form = TEMPORARY_NAME.sub(b"/tmp", form)
+    form = TEMPORARY_NAME.sub(b"/tmp", form) if ignores_temporary else form
     return int.from_bytes(hashlib.blake2b(form, digest_size=8).digest())
 
 

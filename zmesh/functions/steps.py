@@ -217,12 +217,10 @@ class Step:
     def spelling(self, is_in_use: Callable[[object], bool]) -> bytes | None:
         """The call as it is written. Unlike ``identity``, it does not depend on defaults or on names of parameters.
 
-        A wrapped call has a spelling only if it has a temporary path: its checksums without the path's random name.
-        Its stored checksums keep that name, because workers of version 0.7 compare them.
+        For a wrapped call with a temporary path, it is the checksums without that name. Those of version 0.7 keep it.
         """
         if self.binding and self._has_temporary_path:
-            checksums = self.checksums(is_in_use, ignores_temporary=True)
-            return canonical((self.id, *checksums.values()))
+            return canonical((self.id, *self.checksums(is_in_use, ignores_temporary=True).values()))
         try:
             return canonical((self.label, *self._as_passed), keeps_defaults=True) if self.id is None else None
         except Mismatch:

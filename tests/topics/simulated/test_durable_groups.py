@@ -492,13 +492,12 @@ async def run_program(node, kind, name, pattern):
 
 @pytest.mark.parametrize("kinds", ["loop loop", "function function", "function loop", "loop function"])
 @directed
-async def test_programs_that_take_turns_on_one_machine_keep_their_own_events(mesh, kinds, caplog):
+async def test_programs_that_take_turns_on_one_machine_keep_their_own_events(mesh, kinds):
     (a,) = await nodes(mesh, "a")
     programs = list(zip(kinds.split(), ("invoices", "archive"), ("orders.new", "orders.>"), strict=True))
     for values in [], [1, 2], [3]:
         await publish(a, *values)
         assert [await run_program(a, *program) for program in programs] == [values, values]
-    assert caplog.text.count("'orders.>' is new, and the one of 'orders.new' keeps its own events") == 1
 
 
 @directed
@@ -517,18 +516,6 @@ async def test_loop_that_joins_the_group_of_a_function_does_not_take_its_place(m
         await run_program(a, kind, "invoices", "orders.new")
     await publish(a, 1)
     assert await run_program(a, "function", "invoices", "orders.>") == [1]
-
-
-@directed
-async def test_replacement_of_another_program_that_0_7_has_begun_is_not_completed(mesh):
-    (a,) = await nodes(mesh, "a")
-    for pattern in "orders.new", "orders.>":
-        await run_program(a, "loop", pattern, pattern)
-    known = node_of(a.network).agent_manager.recipients._directory.table
-    old = known.records["orders.new", "billing"]
-    known.merge(table.changed(old, 0, state=GroupState.PRESUMED_REPLACED, successor="orders.>"))
-    await publish(a, 1)
-    assert [await run_program(a, "loop", pattern, pattern) for pattern in ("orders.>", "orders.new")] == [[1], [1]]
 
 
 @pytest.mark.parametrize(("pattern", "agent_id"), [("orders.*", 8), ("orders.>", 7)])

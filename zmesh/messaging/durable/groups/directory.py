@@ -384,13 +384,6 @@ class GroupDirectory:
         changes = self.table.begin(own, set(self._members.values()), former_pattern)
         self._members[agent_id] = key
         await self._commit(changes or self.table.confirm(key, now_ms))
-        for other in self.table.overlapping(own) if is_new else ():
-            if other.state is GroupState.ACTIVE and not self.is_served(other.key):
-                text = (
-                    "the durable queue group %r of %r is new, and the one of %r keeps its own events. If the pattern "
-                    "has changed, read those with the old pattern, and delete that group with 'zmesh topics --delete'"
-                )
-                logger.warning(text, key[1], key[0], other.pattern)
         if is_new and self.is_cut_off:
             self._runtime.tasks.spawn(self._report_until_registered(key))
         if key not in self.table.records:
@@ -433,8 +426,7 @@ class GroupDirectory:
         unserved = [
             group
             for group in self.table.predecessors(own)
-            if self.table.is_replaceable(group)
-            and not (group.has_ended or group.key in own or self.is_served(group.key))
+            if not (group.has_ended or group.key in own or self.is_served(group.key))
         ]
         self._unserved_since = {group.key: self._unserved_since.get(group.key, now) for group in unserved}
         for group in unserved:

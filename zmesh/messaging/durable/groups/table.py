@@ -149,25 +149,26 @@ class GroupTable:
                 is_guest = own.function.startswith(LOOP_PREFIX) and known.function[:1] not in ("", LOOP_PREFIX)
                 renamed = own.function not in ("", known.function) and known.state is GroupState.ACTIVE
                 return [changed(known, now_ms, function=own.function)] if renamed and not is_guest else []
-        overlapping = [old for old in self.overlapping(own) if old.key not in served_here]
+        overlapping = [old for old in self._overlapping(own) if old.key not in served_here]
         versions = [
             replace(old, function=own.function)  # ``confirm`` recognizes versions by their function.
             for old in overlapping
             if (own.function and old.function == own.function) or former_pattern in (old.pattern, old.successor)
         ]
+        program = own.function.partition(":")[0] + ":"  # a module, or the command of a loop
         changes = [
             changed(old, now_ms, state=GroupState.ROLLING if self._is_served(old.key) else GroupState.REPLACED)
             for old in versions
         ] or [
             changed(old, now_ms, state=GroupState.PRESUMED_REPLACED)
             for old in overlapping
-            if old.machine == own.machine and _is_same_program(old, own) and not self._is_served(old.key)
+            if old.machine == own.machine and old.function.startswith(program) and not self._is_served(old.key)
         ]
         since_ms = min(group.since_ms for group in (own, *versions))
         own = replace(own, changed_ms=max(now_ms, _after(known)), since_ms=since_ms)
         return [own, *(replace(old, successor=own.pattern) for old in changes)]
 
-    def overlapping(self, group: DurableGroup) -> Iterator[DurableGroup]:
+    def _overlapping(self, group: DurableGroup) -> Iterator[DurableGroup]:
         for other in self.records.values():
             is_other = other.queue == group.queue and other.pattern != group.pattern
             if is_other and not other.has_ended and overlaps(other.pattern, group.pattern):
@@ -185,20 +186,10 @@ class GroupTable:
             return [changed(group, now_ms, state=GroupState.ACTIVE, successor="")]
         return [replace(group, seen_ms=now_ms)] if now_ms - group.seen_ms >= SEEN_MS else []
 
-    def is_replaceable(self, group: DurableGroup) -> bool:
-        """Whether a group's successor may end it. Version 0.7 has also presumed that of two programs' groups."""
-        successor = self.records.get((group.successor, group.queue))
-        return group.state is GroupState.ROLLING or (successor is not None and _is_same_program(group, successor))
-
     def predecessors(self, keys: Collection[Key]) -> list[DurableGroup]:
         """The groups that these groups have replaced, or are about to replace."""
         groups = (self.records[key] for key in self._succeeded)
         return [group for group in groups if (group.successor, group.queue) in keys]
-
-
-def _is_same_program(one: DurableGroup, other: DurableGroup) -> bool:
-    """Whether both groups are known to belong to one module, or to the loops of one command."""
-    return bool(one.function) and one.function.partition(":")[0] == other.function.partition(":")[0]
 
 
 def changed(group: DurableGroup, now_ms: int, **changes: object) -> DurableGroup:

@@ -97,7 +97,6 @@ class NewQueues:
 
     def _receive_confirmation(self, node_id: str, confirmation: QueueConfirmation, _body: bytes | None) -> None:
         queue = self._served.get((confirmation.group, confirmation.queue))
-        if queue is None:
-            return
-        if confirmation.version >= queue.min_version or self._runtime.clock() >= queue.since + self.spread_s:
+        now = self._runtime.clock()
+        if queue is not None and (confirmation.version >= queue.min_version or now >= queue.since + self.spread_s):
             queue.confirmed_by.add(node_id)
