@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b
 from heapq import nlargest
 from itertools import chain, zip_longest
 from math import inf
+from operator import itemgetter
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
@@ -221,6 +222,7 @@ def _first_of_each_machine(nodes: Sequence[PlacementCandidate], machine_ids: Mac
     return firsts
 
 
+_ScoresByZone = dict[str, dict[str, Sequence[int]]]
 SCORE_BYTES: Final = 8
 SCORES_IN_DIGEST: Final = blake2b.MAX_DIGEST_SIZE // SCORE_BYTES
 
@@ -261,27 +263,36 @@ class Placement:
         for node in come:
             self._scores[node] = _scores_of(node)
         self._zones = zones
-        return [shard for shard in range(SHARDS) if self._place(shard, gone, come)]
+        added = self._by_zone(come)
+        everyone = self._by_zone(zones) if gone else {}
+        changed = []
+        for shard, before in enumerate(self._replicas):
+            if any(node in gone for node in before):
+                self._replicas[shard] = self._choose(shard, everyone)
+            elif added:
+                # Every other node has already lost against the present replicas.
+                self._replicas[shard] = self._choose(shard, added, before)
+            if self._replicas[shard] != before:
+                changed.append(shard)
+        return changed
 
-    def _place(self, shard: int, gone: Mapping[str, None], come: Mapping[str, None]) -> bool:
-        """Choose a shard's replicas again, and return whether they have changed.
+    def _by_zone(self, nodes: Iterable[str]) -> _ScoresByZone:
+        by_zone: _ScoresByZone = {}
+        for node in nodes:
+            by_zone.setdefault(self._zones[node], {})[node] = self._scores[node]
+        return by_zone
 
-        ``gone`` has the removed nodes, and ``come`` has the added nodes. If the shard still has all its replicas, they
-        are compared only with the added nodes. Every other node has already lost that comparison.
-        """
-        before = self._replicas[shard]
-        is_whole = len(before) == self._replica_count and not any(node in gone for node in before)
-        candidates: Mapping[str, object] = dict.fromkeys((*before, *come)) if is_whole else self._scores
-        self._replicas[shard] = self.choose(shard, candidates)
-        return self._replicas[shard] != before
-
-    def choose(self, shard: int, candidates: Mapping[str, object]) -> tuple[str, ...]:
-        """Return the highest-scoring candidates for a shard. Every zone gets one replica before any zone gets two."""
-        by_zone: defaultdict[str, list[tuple[int, str]]] = defaultdict(list)
-        for node in candidates:
-            by_zone[self._zones[node]].append((self._scores[node][shard], node))
+    def _choose(self, shard: int, candidates: _ScoresByZone, present: Iterable[str] = ()) -> tuple[str, ...]:
+        """Return the highest-scoring nodes for a shard. Every zone gets one replica before any zone gets two."""
+        # Each node does this for all members, so the loop over them runs in built-in functions.
+        best = {
+            zone: nlargest(self._replica_count, zip(map(itemgetter(shard), scores.values()), scores, strict=True))
+            for zone, scores in candidates.items()
+        }
+        for node in present:
+            best.setdefault(self._zones[node], []).append((self._scores[node][shard], node))
         # The first round has the best node of each zone, the next round the second best, and so on.
-        rounds = zip_longest(*(nlargest(self._replica_count, scores) for scores in by_zone.values()))
+        rounds = zip_longest(*(sorted(scores, reverse=True) for scores in best.values()))
         ranking = [node for each in rounds for _, node in sorted(filter(None, each), reverse=True)]
         return tuple(ranking[: self._replica_count])
 

@@ -143,13 +143,14 @@ class EpochFollower:
     async def wait_for_first(self, timeout_s: float) -> int:
         """The present epoch's number. If there is none yet, begin the first one. Raises ``MinorityPartition``."""
         if self._epoch is None:
-            candidates = self._shard_map.first_nodes()
-            if not candidates:
+            if not self._shard_map.find_candidates():
                 raise MinorityPartition("no node that stores shared state is currently in the mesh")
             # The watch may be late, and a write needs a session. This read also creates the Raft store, so that a node
             # that may hold shards writes the epoch in ``_plan`` if this one may not.
             (found,) = (await self._strong.read((Get(EPOCH_KEY),), timeout_s)).answers
-            if (isinstance(found, int) or not found.items) and self._access_check.may_replicate(self._own):
+            is_missing = isinstance(found, int) or not found.items
+            candidates = self._shard_map.first_nodes() if is_missing else ()
+            if candidates and self._access_check.may_replicate(self._own):
                 await self.write(None, Epoch(1, candidates), timeout_s)
             try:
                 async with asyncio.timeout(timeout_s):
