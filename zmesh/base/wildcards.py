@@ -95,7 +95,8 @@ class WildcardIndex(Generic[Named]):
     """Finds the values whose patterns match a name, in time that depends only on the tokens of the name.
 
     It is a trie of tokens. A name of n tokens visits at most 2^n nodes (each token and ``*``), and never more than
-    there are patterns.
+    there are patterns. A pattern without wildcards stays out of the trie: it is the most common kind, and each node
+    indexes the subscriptions of all members.
     """
 
     __slots__ = ("_root", "patterns")
@@ -110,6 +111,8 @@ class WildcardIndex(Generic[Named]):
     def add(self, pattern: str, value: Named) -> None:
         """Register ``value`` for every name that ``pattern`` matches."""
         self.patterns.setdefault(pattern, {})[value] = None
+        if not is_pattern(pattern):
+            return
         branch = self._root
         tokens = pattern.split(".")
         rest = tokens.pop() if tokens[-1] == REST else None
@@ -125,7 +128,8 @@ class WildcardIndex(Generic[Named]):
         del values[value]
         if not values:
             del self.patterns[pattern]
-        self._remove(self._root, pattern.split("."), value)
+        if is_pattern(pattern):
+            self._remove(self._root, pattern.split("."), value)
         return not values
 
     def match(self, name: str) -> list[Named]:
@@ -138,6 +142,7 @@ class WildcardIndex(Generic[Named]):
                 found |= branch.rests
                 following += [branch.branches[key] for key in _keys(token) if key in branch.branches]
             branches = following
+        found |= self.patterns.get(name, {})
         for branch in branches:
             found |= branch.ends
         return list(found)
