@@ -289,9 +289,11 @@ class ShardCopy(Struct):
         """Whether to compare this copy with a replica as soon as that connects, or a move of shards begins.
 
         An observer that has merged a copy hears of everything else from its home. If it greeted each new replica, every
-        move would cost three connections and three downloads per observer.
+        move would cost three connections and three downloads per observer. A node that only adds to counters reads
+        nothing, so it needs no second source either.
         """
-        return node in self.replicas and (self.is_replica or not self.synchronised)
+        awaits_copy = not self.synchronised and self.interests != frozenset()
+        return node in self.replicas and (self.is_replica or awaits_copy)
 
     def is_known_by(self, node: str) -> bool:
         """Whether that node has reported that it has all data committed here."""

@@ -73,7 +73,7 @@ class ShardMap:
         self._listed_at: Hashable = None
         self._eligible: list[NodeRecord] = []
         self._found: list[PlacementCandidate] = []
-        self._fields: Mapping[str, Hashable] = {}
+        self._fields: Mapping[str, tuple[Hashable, ...]] = {}
         self._version = 0
         self._updated_at = -1
         registry.table.on_change.append(self._member_changed)
@@ -99,7 +99,10 @@ class ShardMap:
         """Ignore the many changes of a record that concern neither placement nor, through its agents, its rights."""
         record = self._registry.table.nodes[node_id].record if self.is_up(node_id) else None
         fields = None if record is None or record.client else _placement_fields(record)
-        if fields != self._fields.get(node_id) or not self._access_check.is_open:
+        known = self._fields.get(node_id)
+        # The last field, ``is_in_full_epoch``, matters only to a node that cannot read the epoch.
+        is_same = fields == known or (self.epoch is not None and fields and known and fields[:-1] == known[:-1])
+        if not is_same or not self._access_check.is_open:
             self._changes += 1
 
     def find_candidates(self) -> list[PlacementCandidate]:

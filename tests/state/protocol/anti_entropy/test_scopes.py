@@ -62,6 +62,17 @@ def test_a_writer_costs_the_same_bytes_however_many_others_there_are(needs: list
     assert bytes_with(300) <= 1.05 * bytes_with(10)
 
 
+def test_a_node_that_only_adds_to_a_counter_talks_only_to_its_home() -> None:
+    mesh = written_by(10, "abc")
+    mesh.cut("robot")
+    follow(mesh, []).count(KEY, 1)
+    mesh.connect("robot")
+    mesh.run_for(40.0)
+    home = mesh.machines["robot"].copies[NUMBER].home
+    assert {receiver for sender, receiver, _ in mesh.sent if sender == "robot"} == {home}
+    assert {crdt.total(mesh.shard(name, NUMBER).items(KEY)) for name in "abc"} == {11}
+
+
 def test_a_writer_gets_the_items_that_it_replaces() -> None:
     mesh = written_by(10)
     shard = follow(mesh, [(KEY, b"7")])
