@@ -35,6 +35,8 @@ from zmesh.node.real_environment import OpenZmqEnvironment
 
 POLL_S: Final = 0.02
 PROGRESS_S: Final = 10.0
+# Reading the PSS of 1,000 nodes takes up to a second of CPU time, so it is done this rarely, and after each phase.
+SAMPLE_S: Final = 60.0
 ADDRESS: Final = "10.77.0.1"
 # This variable is set inside the benchmark's network namespace.
 ISOLATED: Final = "ZMESH_PERF_ISOLATED"
@@ -144,6 +146,7 @@ class WholeMesh(Group):
         action(self)
         took_s, fair_s = (ended - began for began, ended in zip(self._began, self._ended, strict=True))
         hub, robot, _ = self.descriptors()
+        self._sample_memory()
         outcome = f"{self.lost - lost_before} lost; {self._state()}; descriptors: hub {hub}, last robot {robot}"
         print(f"  {phase}: {self._duration(took_s, fair_s)}, {outcome}", flush=True)
         return {f"{metric}_s": took_s} | ({f"{metric}_fair_s": fair_s} if self._is_fair else {})
@@ -151,8 +154,7 @@ class WholeMesh(Group):
     def _begin(self, phase: str) -> None:
         self._phase = phase
         self._began = self._ended = (real_s(), time.monotonic())
-        self._shown_at = real_s()
-        self._phase_peak_mb = 0.0
+        self._shown_at = self._sampled_at = real_s()
 
     def _duration(self, took_s: float, fair_s: float) -> str:
         return f"{took_s:.1f} real s" + (f", {fair_s:.1f} fair s" if self._is_fair else "")
@@ -167,7 +169,10 @@ class WholeMesh(Group):
             failure = "the time is up: raise --limit-s"
         if failure:
             raise SideFailed(f"{self._phase} is unfinished ({command}, in {len(waiting)} processes), because {failure}")
+        if real_s() > self._sampled_at + SAMPLE_S:
+            self._sample_memory()
         if real_s() > self._shown_at + PROGRESS_S:
+            self._check_processes()
             used_s = {process.pid: cpu_s(process.pid) for process in self.processes}
             busiest = max(used_s, key=lambda pid: used_s[pid] - self._used_s[pid])
             duration = self._duration(real_s() - self._began[0], time.monotonic() - self._began[1])
@@ -180,15 +185,16 @@ class WholeMesh(Group):
             self._used_s.update(used_s)
             self._shown_at = real_s()
 
+    def _sample_memory(self) -> None:
+        self.peak_mb = max(self.peak_mb, self.pss_mb())
+        self._sampled_at = real_s()
+
     def _state(self) -> str:
-        """Describe the mesh, and take a sample of its memory, which is too slow to do more often."""
-        self._phase_peak_mb = max(self._phase_peak_mb, self.pss_mb())
-        self.peak_mb = max(self.peak_mb, self._phase_peak_mb)
         nodes = self.setup.nodes
         return (
             f"per node: {sum(self.gauges.listed[:nodes]) / nodes:.0f} members, {self.connections_per_node():.1f} "
             f"connections opened, {_tcp_counter('CurrEstab') / 2 / nodes:.1f} open, {self.relays_per_node():g} relays; "
-            f"{sum(self.gauges.removed)} declared dead; peak PSS {self._phase_peak_mb:.0f} MB"
+            f"{sum(self.gauges.removed)} declared dead; peak PSS {self.peak_mb:.0f} MB"
         )
 
     def connections_per_node(self) -> float:
@@ -217,9 +223,12 @@ class WholeMesh(Group):
 
     def pss_mb(self) -> float:
         """Return the total memory of all processes. A shared page is divided among the processes that use it (PSS)."""
+        self._check_processes()
+        return sum(memory_kib(process.pid, "Pss") for process in self.processes) / 1024
+
+    def _check_processes(self) -> None:
         if ended := [process.pid for process in self.processes if not process.is_running]:
             raise SideFailed(f"{self._phase} is unfinished, because the processes {ended} have ended")
-        return sum(memory_kib(process.pid, "Pss") for process in self.processes) / 1024
 
 
 @contextlib.contextmanager
