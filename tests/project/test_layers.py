@@ -32,7 +32,7 @@ ARCHITECTURE = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
 
 PURE = frozenset(
     {"__future__", "abc", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "hashlib", "heapq"}
-    | {"itertools", "math", "numbers", "operator", "re", "struct", "types", "typing"}
+    | {"array", "itertools", "math", "numbers", "operator", "re", "struct", "types", "typing"}
 )
 PROTOCOL = PURE | {"io", "msgpack", "msgspec"}  # io for BytesIO
 # What each part may import from outside zmesh, where * is the standard library. The longest matching path applies.
