@@ -373,7 +373,8 @@ def _checked_seen(key: str, seen: object) -> Sequence[DistributedState] | None:
             msgspec.convert(state.vector_clock, VectorClock)
         except msgspec.ValidationError as error:
             raise UsageError(
-                f"vector_clock must come from a value that was read, not {state.vector_clock!r:.80} ({error})"
+                "vector_clock must come from a value that was read, or map strings to positive integers, not "
+                f"{state.vector_clock!r:.80} ({error})"
             ) from None
     return states
 
