@@ -97,6 +97,7 @@ async def retained_doors(node: zmesh.AgentNetwork, count: int) -> list[str]:
 async def retain_and_leave(mesh: Machines, name: str, value: str) -> None:
     await mesh[name].topic("door", str).publish(value, key=value, retain=True)
     await mesh.stop(name)
+    await until(lambda: not sees(mesh["desk"], name), f"{name} has left")
 
 
 @in_loop

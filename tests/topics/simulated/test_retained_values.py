@@ -13,6 +13,7 @@ from tests.support.directed import directed
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of, until
 from zmesh.gateway.services.topics import join_topic, observing
+from zmesh.state.channel import Service
 from zmesh.testing import inspect_node
 from zmesh.topics.retained.messages import ReadValues, RetainedValue, ServerReply, WriteValues, shard_of_topic
 
@@ -56,6 +57,20 @@ async def test_subscriber_gets_the_value_from_a_server_that_answers_after_the_fi
     send = channel.send
     channel.send = lambda *message, **options: server.host.after(4.0, partial(send, *message, **options))
     assert await robot.call(retained, robot.network, "setpoint", 20.0) == [18]
+
+
+@partial(directed, longest_s=300.0)
+async def test_node_that_leaves_stores_its_values_itself_if_their_server_does_not_answer(mesh):
+    desk = await mesh.node("desk", preset="patient")
+    lamp = await mesh.node("lamp", preset="patient")
+    channel = await lamp.call(lambda: node_of(lamp.network).state_host.channel)
+    channel.listen(Service.RETAINED, lambda *_: None)
+    for number in range(8):
+        await desk.call(lambda number=number: desk.network.topic(f"door.{number}").publish(number, retain=True))
+    await desk.leave()
+    await lamp.leave()
+    await desk.start()
+    assert sorted(await desk.call(retained, desk.network, "door.*")) == list(range(8))
 
 
 @pytest.mark.parametrize("newest", [False, True])

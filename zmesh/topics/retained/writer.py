@@ -270,10 +270,12 @@ class RetainedWriter:
         may_serve = not self._node.config.client and self._runtime.access.may_replicate_state(own)
         if self._task is not None:
             self._task.cancel()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                # The other servers may be shutting down too, so the second attempt goes to this node's own disk.
-                if self._pending and not await self.flush():
-                    await self.flush(own if may_serve else None)
+        # The other servers may be shutting down too, so the second attempt goes to this node's own disk. Each attempt
+        # has its own time limit, because a server that is gone can use up all of it.
+        for server in (None, own if may_serve else None):
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    if self._pending:
+                        await self.flush(server)
         for register in list(self._ttls):
             self._cancel_ttl(register)
