@@ -9,7 +9,7 @@ from tests.state.real.test_etcd import put, store
 from tests.support.etcds import SecureEtcd, need_etcd
 from tests.support.real_meshes import PATIENCE_S, in_loop
 from zmesh.base.limits import DefaultTimeout
-from zmesh.errors import MinorityPartition
+from zmesh.errors import MinorityPartition, PeerLost
 from zmesh.state.protocol.kv_store import Get
 
 pytestmark = pytest.mark.system
@@ -75,3 +75,30 @@ async def test_a_burst_fails_together_if_etcd_is_stalled(tmp_path):
             outcomes = await asyncio.wait_for(asyncio.gather(*writes, return_exceptions=True), PATIENCE_S)
             assert all(isinstance(outcome, MinorityPartition) for outcome in outcomes)
             etcd.kill(0)
+
+
+@in_loop
+async def test_a_request_whose_answer_is_incomplete_gets_the_error_of_closing(monkeypatch):
+    async def send_only_headers(reader, writer):
+        with closing(writer), suppress(OSError):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n")
+            await reader.read()
+
+    async with asyncio.TaskGroup() as tasks:
+        server = await asyncio.start_server(
+            lambda *streams: tasks.create_task(send_only_headers(*streams)), "127.0.0.1", 0
+        )
+        with closing(server):
+            async with store(f"etcd://127.0.0.1:{server.sockets[0].getsockname()[1]}", "closing") as made:
+                client = made.gateway
+                post = client._post
+
+                async def close_after_the_headers(*arguments):
+                    response = await post(*arguments)
+                    await client.close(PeerLost("this node has left the mesh"))
+                    return response
+
+                monkeypatch.setattr(client, "_post", close_after_the_headers)
+                with pytest.raises(PeerLost):
+                    await client.renew_leases([1], PATIENCE_S)

@@ -252,6 +252,9 @@ class EtcdClient:
                             postpone()
         except (TimeoutError, aiohttp.ClientError, OSError) as error:
             raise self._unavailable(endpoint, error) from None
+        except RuntimeError:
+            self._check_open()  # aiohttp raises this for the rest of an answer if ``close`` has closed the connection.
+            raise
         finally:
             if checking is not None:
                 await cancel_and_wait([checking])
