@@ -137,8 +137,9 @@ def test_subclass_keeps_its_class_across_topics(api):
         assert values(events, 1) == [Dog("rex", tricks=2)]
 
 
-def test_undecodable_durable_event_becomes_a_dead_letter_and_holds_up_no_other(api, node):
-    with api.topic("payments", int).subscribe(queue="books", durable=True) as events:
+@pytest.mark.parametrize("options", [{"queue": "books", "durable": True}, {"queue": "books"}, {}], ids=len)
+def test_undecodable_durable_event_becomes_a_dead_letter_and_holds_up_no_other(api, node, options):
+    with api.topic("payments", int).subscribe(**options) as events:
         for payment in ("refund", 1):
             api.topic("payments").publish(payment, durable=True)
         assert values(events, 1) == [1]

@@ -27,7 +27,7 @@ from zmesh.messaging.mailboxes.handlers import Handler, is_coroutine_function
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.protocol.durable import UNDECODABLE
 from zmesh.registry.health import HealthCheck
-from zmesh.serialization.encoding import Mismatch, name_of, reader_of
+from zmesh.serialization.encoding import name_of, reader_of
 from zmesh.topics.backend import FORBIDDEN_GAP
 from zmesh.topics.class_names import decode_event
 from zmesh.topics.decorator import SUBSCRIBER_ATTRIBUTE, SubscriberOptions, subscriber_options_of
@@ -159,7 +159,7 @@ class SubscriberServer:
     def _argument(self, message: ReceivedMessage, topic: str) -> object:
         try:
             value = decode_event(message.payload, message.encoding, message.classes, self._reader)
-        except Mismatch as error:
+        except Exception as error:  # noqa: BLE001 - the validators of the user's type may raise anything
             # The mailbox logs this class without a traceback.
             kind = name_of(self._reader.type.annotation)
             raise _Undecodable(f"cannot decode an event of {topic!r} as {kind}: {error}") from None

@@ -215,6 +215,7 @@ async def test_method_with_both_decorators_gets_each_event_once_on_the_actor_of_
     hosts = [await node.serve(Meter) for node in (a, b)]
     assert "Meter.reset has @zmesh.subscriber, but is never called: in an actor, it needs" in caplog.text
     await a.topic("usage", float).publish(100.0)
+    await a.topic("usage").publish("no number", key="hall")
     for key in ("hall", "hall", "attic"):
         await a.topic("usage", float).publish(1.5, key=key)
     await b.topic("refunds", float).publish(0.5, key="hall")

@@ -230,6 +230,37 @@ async def test_decorated_subscriber_continues_past_a_durable_event_that_it_canno
 
 
 @dataclass
+class Transfer:
+    currency: str
+
+    def __post_init__(self):
+        self.rate = {"EUR": 1}[self.currency]
+
+
+@pytest.mark.parametrize("bad", [7, {"currency": "XXX"}], ids=["wrong type", "validator raises"])
+@pytest.mark.parametrize("options", [{}, {"queue": "q"}, {"queue": "q", "durable": True}, {"newest": True}], ids=str)
+@pytest.mark.parametrize("form", ["loop", "function"])
+@simulated
+async def test_every_subscriber_makes_a_dead_letter_of_an_undecodable_event_at_once(mesh, form, options, bad):
+    a, b = await mesh.pair()
+    booked = asyncio.Queue()
+
+    @zmesh.subscriber("payments", **options)
+    async def book(transfer: Transfer):
+        booked.put_nowait(transfer)
+
+    events = await (b.serve(book) if form == "function" else b.topic("payments", Transfer).subscribe(**options))
+    for payment, is_durable in ((bad, False), (bad, True), ({"currency": "EUR"}, True)):
+        await a.topic("payments").publish(payment, durable=is_durable)
+    got = await asyncio.wait_for(booked.get(), 2) if form == "function" else (await events.receive(2)).value
+    assert got == Transfer("EUR")
+    await asyncio.sleep(1)
+    (letter,) = await a.dead_letters() + await b.dead_letters()
+    assert "cannot decode an event of 'payments' as Transfer" in repr(letter)
+    await events.close()
+
+
+@dataclass
 class Pushed:
     after: Pushed | Pulled | None = None
 
