@@ -175,7 +175,7 @@ async def test_publisher_that_starts_alone_keeps_events_for_a_group_that_began_w
 
 @pytest.mark.parametrize("limit", ["bytes", pytest.param("events", marks=pytest.mark.slow)])
 @directed
-async def test_event_beyond_the_limits_for_held_events_counts_as_a_loss(mesh, limit):
+async def test_event_beyond_the_limits_for_held_events_is_no_loss_if_no_group_has_missed_it(mesh, limit):
     a, b = await nodes(mesh, "ab", **({"durable_limit_bytes": 3 * held.HELD_SHARE} if limit == "bytes" else {}))
     await open_page(a)
     mesh.power_off("b")
@@ -188,11 +188,28 @@ async def test_event_beyond_the_limits_for_held_events_counts_as_a_loss(mesh, li
         await publish(a, value)
         await asyncio.sleep(0.2)
     kept = node_of(a.network).durable.work_of(HELD)
-    assert (kept, a.statistics.lost_overflow) == ((2, 8) if limit == "bytes" else (10_000, 10))
+    assert (kept, a.statistics.lost_overflow) == (2 if limit == "bytes" else 10_000, 0)
     assert "can keep no more" in problems(a)[0]
     if limit == "bytes":
         await b.start()
         await mesh.until(lambda: not problems(a), 15)
+        assert a.statistics.lost_overflow == 0
+
+
+@directed
+async def test_event_beyond_the_limits_for_held_events_is_a_loss_for_the_group_that_has_missed_it(mesh):
+    _, b, c = await nodes(mesh, "abc", durable_limit_bytes=3 * held.HELD_SHARE)
+    await serve(c, known := [], queue="known")
+    with mesh.partition("c"):
+        await asyncio.sleep(5)
+        await serve(b, unknown := [])
+        for value in range(10):
+            await publish(c, value)
+            await asyncio.sleep(0.2)
+    await mesh.until(lambda: unknown and not holds_events(c), 20)
+    (loss,) = c.network.losses()
+    assert (known, unknown, loss.cause, loss.count) == (list(range(10)), [0, 1], "overflow", 8)
+    assert "group 'billing' of 'orders.*'" in loss.detail
 
 
 @pytest.mark.parametrize(

@@ -178,6 +178,8 @@ class GroupDirectory:
     def _update(self, *, is_confirmed: bool = False) -> None:
         """Choose the keepers, and check the quorum, if the mesh has changed."""
         table = self._registry.table
+        if self._quorum.refresh_members():
+            self._chosen_at = -1
         if self._quorum.is_overdue and self._peers.is_complete() and self._chosen_at == table.version:
             self._quorum.give_up()
         elif self._chosen_at == table.version and not is_confirmed:

@@ -8,6 +8,7 @@ from typing import Final
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.messaging.durable.groups.directory import GroupDirectory
+from zmesh.messaging.durable.groups.table import Key
 from zmesh.messaging.durable.locator import HELD, GroupQueue, decode_target, encode_target
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
 from zmesh.messaging.durable.tables import StoredSpan
@@ -36,6 +37,8 @@ class HeldEvents:
         self._durable = durable
         self._is_holding = False
         self._is_releasing = False
+        # By sender, topic and the queues that have got them: how many events were not held, and the last one's time.
+        self._unheld: dict[tuple[int, str, tuple[Key, ...]], tuple[int, int]] = {}
 
     def copy_for_later(self, from_agent: int, topic: str, copies: Iterable[MemberCopy], size: int) -> MemberCopy | None:
         """The extra copy of an event that has these copies, and needs ``size`` bytes with it. None if it needs none."""
@@ -43,18 +46,20 @@ class HeldEvents:
             return None
         self._is_holding = True
         self.release_later()
+        targets = (decode_target(copy.target) for copy in copies if copy.target)
+        served = tuple((each.pattern, each.name) for each in targets if isinstance(each, GroupQueue))
         if self._durable.work_of(HELD) >= MAX_HELD or not self._durable.has_spare_room(size, HELD_SHARE):
             # Raising would also take the event from the known groups, and would stop a program in a minority.
             reason = (
                 "this node is cut off from its mesh, and can keep no more durable events for queue groups that it does "
-                "not know yet. The groups that it knows still get them: restore the connection"
+                "not know yet. The groups that it knows still get them: restore the connection, or run 'zmesh forget' "
+                "for the machines that are gone"
             )
             self._runtime.incidents.begin(IncidentKind.GROUPS_CUT_OFF, source=SOURCE, reason=reason)
-            lose = self._runtime.losses.record_durable
-            lose(LossCause.OVERFLOW, topic, from_agent=from_agent, to_agent=HELD, detail=reason)
+            count, _ = self._unheld.get((from_agent, topic, served), (0, 0))
+            if count or len(self._unheld) < MAX_HELD:
+                self._unheld[from_agent, topic, served] = count + 1, self._runtime.wall_ms()
             return None
-        targets = (decode_target(copy.target) for copy in copies if copy.target)
-        served = tuple((each.pattern, each.name) for each in targets if isinstance(each, GroupQueue))
         return MemberCopy(HELD, target=encode_target(GroupQueue("", "", except_for=served)))
 
     def release_later(self) -> None:
@@ -70,9 +75,18 @@ class HeldEvents:
             await self._directory.learn()
             if self._durable.outbox is not None and not self._directory.is_cut_off:
                 self._is_holding = False
+                self._record_losses()
                 await self._durable.outbox.distribute_held(self._missed_targets)
         self._is_releasing = False
         self._runtime.incidents.end(IncidentKind.GROUPS_CUT_OFF, source=SOURCE)
+
+    def _record_losses(self) -> None:
+        """An event that was not held is lost only if a group turns out to have missed it."""
+        for (sender, topic, served), (count, last_ms) in self._unheld.items():
+            for queue in self._directory.table.missed(topic, served, last_ms + CLOCK_SKEW_MS):
+                detail = f"the durable queue group {queue.name!r} of {queue.pattern!r} was unknown during a partition"
+                self._runtime.losses.record(LossCause.OVERFLOW, f"{topic}:", 0, count, detail=detail, from_agent=sender)
+        self._unheld = {}
 
     def _missed_targets(self, held: StoredSpan) -> list[str]:
         target = decode_target(held.target)

@@ -11,12 +11,14 @@ from msgspec import DecodeError, Struct, json
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.lazy import cached_property
 from zmesh.base.model import NodeStatus
 from zmesh.errors import KeystoreError
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
-from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.security.crypto.certificates import Verifier, is_ephemeral
 from zmesh.security.policy.enforcer import machine_of
+from zmesh.security.rulings_file import Rulings
 
 
 class QuorumHome(Protocol):
@@ -24,6 +26,10 @@ class QuorumHome(Protocol):
 
     def is_alone(self) -> bool:
         """Whether the mesh was created on this machine, and no other machine has joined it. This does blocking I/O."""
+
+    def has_authority(self) -> bool: ...
+
+    def open_rulings(self) -> Rulings: ...
 
     def load_quorum(self) -> bytes:
         """What ``save_quorum`` has stored, or nothing."""
@@ -35,10 +41,17 @@ class QuorumHome(Protocol):
 class KnownMesh(Struct, frozen=True):
     """The mesh as a node has last seen it with a quorum."""
 
-    machines: int = 0  # Ephemeral machines are not counted, because they do not return.
+    machines: int = 0  # This may exceed the ``names``, which version 0.7 does not store.
+    names: tuple[str, ...] = ()
     keepers: tuple[str, ...] = ()  # the keepers' machines that had a copy of the directory
     lost_ms: int = 0  # since when the node has lacked a quorum, or 0
     is_abandoned: bool = False  # All other machines have stayed away for so long that none is expected.
+
+    def among(self, members: set[str]) -> KnownMesh:
+        """The same mesh without the machines that are no members."""
+        names = tuple(filter(members.__contains__, self.names))
+        machines = min(self.machines - len(self.names) + len(names), len(members))
+        return replace(self, machines=machines, names=names, keepers=tuple(filter(members.__contains__, self.keepers)))
 
 
 class GroupQuorum:
@@ -48,6 +61,8 @@ class GroupQuorum:
     registry forgets silent nodes, and is empty after a restart, so the node stores what it has last seen. It starts
     without a quorum, and regains one when most of those machines and most of those keepers are up. That memory may be
     outdated, so the word of a keeper that has a quorum also counts. After ``absence_s``, the node stops waiting.
+
+    Only permanent machines count, and only until they are forgotten or revoked, because the others do not return.
     """
 
     def __init__(self, runtime: NodeRuntime, registry: Registry, home: QuorumHome, absence_s: float) -> None:
@@ -60,6 +75,8 @@ class GroupQuorum:
             self._known = json.decode(home.load_quorum(), type=KnownMesh)
         self._saved = self._known
         self._saving = asyncio.Lock()
+        self._members: set[str] | None = None  # the permanent machines with valid certificates, if they were read
+        self._members_digest = 0  # of the rulings by which they were judged
         # Without keepers, the stored size is only a lower bound, because no other node has confirmed it.
         self.was_informed = bool(self._known.keepers) or self._known.is_abandoned
         if self._known != KnownMesh():
@@ -81,8 +98,26 @@ class GroupQuorum:
         with suppress(KeystoreError):
             if self._known.is_abandoned or self._home.is_alone():
                 return
-        self._known = replace(self._known, machines=max(self._known.machines, 2))
+        least = 1 if is_ephemeral(self._registry.certificate_of(self._runtime.node_id)) else 2
+        self._known = replace(self._known, machines=max(self._known.machines, least))
         self._lose()
+
+    @cached_property
+    def _rulings(self) -> Rulings:
+        return self._home.open_rulings()
+
+    def refresh_members(self) -> bool:
+        """Without a quorum, read which machines are still members. Returns whether that may have changed."""
+        with suppress(KeystoreError):  # The control plane reports damaged files.
+            if self.is_lost and (self._rulings.refresh() or self._members_digest != self._rulings.digest):
+                self._members_digest = self._rulings.digest
+                met = self._rulings.members()
+                verifier = Verifier(*self._rulings.mesh, self._rulings)
+                # A machine that has joined a mesh, but has met no other one yet, knows nothing about the members.
+                if met.keys() - {machine_of(self._runtime.node_id)} or (met and self._home.has_authority()):
+                    self._members = {name for name, chain in met.items() if not verifier.revocation_of(chain)}
+                return True
+        return False
 
     def give_up(self) -> None:
         """Regard the absent machines as gone for good."""
@@ -96,24 +131,28 @@ class GroupQuorum:
     def update(self, keepers: Iterable[str], *, is_confirmed: bool) -> None:
         """Look at the registry again. ``is_confirmed`` says that a keeper has just reported a quorum."""
         nodes = [node for node in self._registry.table.nodes.values() if not node.record.client]
+        has_copy = any(node.record.has_durable_groups and node.liveness is NodeStatus.ACTIVE for node in nodes)
+        nodes = [node for node in nodes if not is_ephemeral(node.record.certificate)]
         active = [node.record for node in nodes if node.liveness is NodeStatus.ACTIVE and not node.has_left]
         up = {machine_of(record.node_id) for record in active}
         silent = {machine_of(node.record.node_id) for node in nodes if not node.has_left} - up
         copies = {machine_of(record.node_id) for record in active if record.has_durable_groups}
-        known = self._known
+        known = self._known if self._members is None else self._known.among(self._members)
         has_majority = 2 * len(up) > known.machines
         has_keepers = not known.keepers or 2 * len(copies.intersection(known.keepers)) > len(known.keepers)
         if self.is_lost and not (is_confirmed or (has_majority and has_keepers)):
             return
         # Machines that have just left still count after a restart: the whole mesh may be shutting down.
-        certificates = {machine_of(node.record.node_id): node.record.certificate for node in nodes}
-        machines = sum(1 for certificate in certificates.values() if not is_ephemeral(certificate))
-        if len(silent) >= len(up) or (known.keepers and not copies):
-            self._known = replace(known, machines=max(known.machines, machines))
+        names = tuple(sorted({machine_of(node.record.node_id) for node in nodes}))
+        if len(silent) >= max(len(up), 1) or (known.keepers and not has_copy):
+            if len(names) >= known.machines:
+                self._known = replace(known, machines=len(names), names=names)
             self._lose()
         else:
             kept = tuple(sorted(copies.intersection(map(machine_of, keepers))))
-            self._known = KnownMesh(machines, kept, is_abandoned=known.is_abandoned and len(up) == 1)
+            self._known = KnownMesh(len(names), names, kept, is_abandoned=known.is_abandoned and len(up) <= 1)
+            self._members = None
+            self._members_digest = 0
 
     def save_soon(self, *, is_doubted: bool) -> None:
         """Store what this node knows. A new node that has joined a minority must not rely on its keepers."""
