@@ -20,13 +20,14 @@ The modules, in the order of a message's path:
 - ``recipients``: who gets the copies of a message to a group, and where agents are
 - ``groups/``: the mesh's directory of durable queue groups
 - ``sender``: ``DurableOutbox`` numbers and commits messages, and processes acks
+- ``backlogs``: events that wait on the disk until a member of their queue group has room
 - ``shipping``: ``Shipper`` sends committed spans over the links
 - ``batches``: converts batches into the spans of the inbox, and into the form that earlier versions accept
 - ``receiver``: ``DurableInbox`` deduplicates and commits batches, and decides what becomes of each message
 - ``dispatch``: hands messages to mailboxes, and collects their outcomes
 - ``acks``: what the inbox reports to senders
 - ``receipts``: the progress that a sender's ``Receipt`` shows
-- ``work_queue``: prefetch and reassignment of work items, at the sender and at the receiver
+- ``work_queue``: reassignment of work items, at the sender and at the receiver
 - ``takeover``: work items whose sender is gone too, and incidents about messages that wait
 - ``locator``: targets, and lookups of the mesh's nodes and agents
 - ``spans``: the spans that the outbox and the inbox hold in memory, and their write-back to the journal

@@ -6,13 +6,16 @@ The journal and the wire carry it as a JSON string.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import lru_cache
 from hashlib import blake2b
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 from msgspec import Struct
 
 from zmesh.base.model import Capability
+from zmesh.base.wildcards import matches
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.protocol.frames import GroupState
 from zmesh.messaging.protocol.work_queue import Reachability
@@ -31,13 +34,34 @@ class GroupQueue(Struct, frozen=True, omit_defaults=True, tag="queue"):
 Target = Capability | GroupQueue
 
 
+class QueueHeir(NamedTuple):
+    """A queue group whose members may handle the events that were stored for a queue: that queue, or a later one."""
+
+    pattern: str
+    # These two fields are for a group that has only split off. It gets the events from before it had its own copies,
+    # unless they match the pattern of the successor.
+    until_ms: int = 0
+    successor: str = ""
+    members: tuple[int, ...] = ()  # the agents that take work now
+
+
+def heir_of(heirs: Iterable[QueueHeir], topic: str, published_ms: int) -> QueueHeir | None:
+    """The first of these groups that takes an event."""
+    for heir in heirs:
+        is_excluded = heir.successor and (published_ms > heir.until_ms or matches(heir.successor, topic))
+        if matches(heir.pattern, topic) and not is_excluded:
+            return heir
+    return None
+
+
 def encode_target(target: Target) -> str:
     """Encode a target as the JSON string that the journal stores."""
     return msgspec.json.encode(target).decode()
 
 
+@lru_cache(maxsize=1024)
 def address_of(encoded: str) -> int:
-    """The id under which a queue's messages wait in the outbox while it has no member. No agent has this id."""
+    """The id under which a queue's messages wait in the outbox until a member has room. No agent has this id."""
     return int.from_bytes(blake2b(encoded.encode(), digest_size=7).digest())
 
 
@@ -47,6 +71,10 @@ HELD: Final = address_of("")  # the address of the copies that ``HeldEvents`` ke
 def is_queue(encoded: str) -> bool:
     """Whether an encoded target is a queue."""
     return encoded.startswith('{"type"')
+
+
+def is_in_backlog(stored: StoredSpan) -> bool:
+    return is_queue(stored.target) and stored.to_agent == address_of(stored.target)
 
 
 def decode_target(encoded: str) -> Target:
@@ -71,14 +99,23 @@ class AgentLocator(Protocol):
     def reachability(self, agent_id: int) -> Reachability:
         """Whether an agent is present, or why not."""
 
-    def choose_agent(self, target: Target, from_agent: int) -> int | None:
+    def choose_agent(self, target: Capability, from_agent: int) -> int | None:
         """An agent that may take a message to ``target``; None if none is present."""
 
-    def workers(self, target: Target, from_agent: int) -> list[int]:
-        """All agents that are present, and may take a message to ``target``."""
+    def heirs(self, queue: GroupQueue) -> list[QueueHeir]:
+        """The groups that have members for a queue's events, best first."""
 
-    def ending_of(self, target: Target) -> GroupState | None:
-        """DELETED or REPLACED if the target is a durable group that no longer needs its copies, and otherwise None."""
+    def workers(self, work: StoredSpan) -> list[int]:
+        """All agents that are present, and match these work items. Raises ``msgspec.DecodeError``."""
+
+    def allowed(self, work: StoredSpan, members: Iterable[int]) -> list[int]:
+        """The members of a queue that may get these events of the outbox."""
+
+    def has_other_pattern(self, received: StoredSpan) -> bool:
+        """Whether these are events of a queue for a typed subscriber of this node that does not match their topic."""
+
+    def ending_of(self, target: Target, topic: str = "") -> GroupState | None:
+        """DELETED or REPLACED if the target is a durable group that needs no copies (of this topic) any more."""
 
     def is_up(self, node_id: str) -> bool:
         """Whether a node is up, as far as this node knows."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
@@ -19,7 +19,7 @@ from zmesh.errors import JournalError, Refused
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
-from zmesh.messaging.durable.locator import AgentLocator
+from zmesh.messaging.durable.locator import AgentLocator, address_of
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates, expiry_of
 from zmesh.messaging.durable.tables import DeadLetter, FailedAttempts, InboxTable, MessageJournal, StoredSpan
@@ -47,6 +47,7 @@ from zmesh.security.policy.enforcer import NOBODY
 
 SLOTS: Final = 256  # One agent may handle this many sequences at once.
 MAX_OUTCOMES: Final = 10_000  # The outcomes of this many reassigned or replayed messages are remembered.
+DAMAGED: Final = "the message is corrupt in the receiver's journal (checksum mismatch)"
 SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's node is currently unknown"
 
 Checked = list[tuple[SequenceKey, int | None]]  # results of ``DurableReceiver.first_new``
@@ -155,6 +156,7 @@ class DurableInbox:
         *,
         locator: AgentLocator,
         on_room: Callable[[], object],
+        take_over: Callable[[StoredSpan, int], Awaitable[object]],
     ) -> None:
         """Reads the journal, which blocks. ``on_room`` is called when ``held_bytes`` has decreased."""
         self._runtime = runtime
@@ -162,6 +164,7 @@ class DurableInbox:
         self._acks = acks
         self._incidents = runtime.incidents
         self._on_room = on_room
+        self._take_over = take_over
         self._attempts = attempts
         self.table = InboxTable(journal)
         # The seed differs for each start of a node, but is the same when a simulation is repeated.
@@ -340,12 +343,27 @@ class DurableInbox:
     def _deliver(self, effect: DeliverSpan) -> None:
         stored = self.spans.by_row[effect.span.row]
         part, may_send = self._permitted(effect.span)
-        if not may_send:  # the policy may have changed while the messages waited
+        if self._locator.has_other_pattern(stored):
+            self._runtime.tasks.spawn(self._return_to_queue(effect.span))
+        elif not may_send:  # the policy may have changed while the messages waited
             self._runtime.loop.call_soon(self._not_admitted, effect.span, part, may_send)
         elif effect.must_count_first or stored.payloads is None or self._updates.uncommitted >= MAX_UNCOMMITTED:
             self._runtime.tasks.spawn(self._count_and_deliver(effect, part, stored))
         else:
             self._dispatch(DispatchedSpan(effect.span, part.last, stored, effect.attempt, 0))
+
+    async def _return_to_queue(self, span: ReceivedSpan) -> None:
+        """Move events to this node's backlog of their queue, because a deploy has changed their agent's pattern."""
+        copy = await self.spans.copy_of(span)
+        if copy is None:
+            self._drop(span, LossCause.DAMAGED, DAMAGED)
+            return
+        try:
+            await self._take_over(copy, address_of(copy.target))
+        except JournalError as error:
+            self._apply(self.machine.failed(self._runtime.clock(), span, str(error)))
+        else:
+            self._apply(self.machine.handled(self._runtime.clock(), span, span.last, cause=RemovalCause.MOVED))
 
     async def _count_and_deliver(self, effect: DeliverSpan, counted: ReceivedSpan, stored: StoredSpan) -> None:
         """The slow path: commit the attempt and read the payloads before the handler starts."""
@@ -365,7 +383,7 @@ class DurableInbox:
         elif is_intact:
             self._dispatch(DispatchedSpan(span, part.last, stored, effect.attempt, part.last))
         else:
-            self._drop(span, LossCause.DAMAGED, "the message is corrupt in the receiver's journal (checksum mismatch)")
+            self._drop(span, LossCause.DAMAGED, DAMAGED)
 
     def _dispatch(self, dispatched: DispatchedSpan) -> None:
         """Give messages to their agent. A sealed span has a single sender, and stays encrypted in the journal."""

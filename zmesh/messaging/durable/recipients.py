@@ -17,13 +17,23 @@ from itertools import starmap
 from typing import Any, Final, NamedTuple, Protocol
 
 from zmesh.base.limits import ATTACHMENT_BYTES
-from zmesh.base.model import Encoding, MessageState
+from zmesh.base.model import Capability, Encoding, MessageState
 from zmesh.base.wildcards import matches
 from zmesh.errors import JournalError, NetworkError, Refused, UnknownAgent, UsageError
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.held import HeldEvents
 from zmesh.messaging.durable.groups.table import SEEN_MS
-from zmesh.messaging.durable.locator import HELD, GroupQueue, Target, address_of, decode_target, encode_target
+from zmesh.messaging.durable.locator import (
+    HELD,
+    GroupQueue,
+    QueueHeir,
+    Target,
+    address_of,
+    decode_target,
+    encode_target,
+    heir_of,
+    is_queue,
+)
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
 from zmesh.messaging.durable.tables import StoredGroupMember, StoredSpan
 from zmesh.messaging.groups.publisher import GROUP_TIMEOUT_S, Groups, check_sealable
@@ -43,9 +53,6 @@ from zmesh.security.policy.rules import Act, subscription_act
 MS: Final = 1000
 TRANSIENT_S: Final = 3600.0  # how long a copy waits for an agent with a random id, which never returns
 ANNOUNCING_S: Final = 30.0  # how long to wait for a reported member to appear in its node's record
-# A publisher waits this long for a group's backlog to move to a new member, so that later events do not overtake it.
-MOVING_S: Final = 5.0
-MOVING_POLL_S: Final = 0.01
 PLAN_MS: Final = 250  # A plan is renewed this often, because members expire and sessions end without any notice.
 MAX_MEMBERS: Final = 10_000  # the limit per group or queue, since each member gets a copy
 MAX_LEFT_GROUPS: Final = 100  # remembered per agent; this bounds the memory of one that keeps changing groups
@@ -165,50 +172,61 @@ class Recipients:
         senders = [(own, NOBODY), *((work.sender_node, sender) for sender in dict.fromkeys(work.senders))]
         return all(self._runtime.access.would_admit(*sender, node_id, to_agent, work.group) for sender in senders)
 
-    def choose_agent(self, target: Target, from_agent: int) -> int | None:
-        if isinstance(target, GroupQueue):
-            return min(self._available(target, from_agent), key=self._durable.work_of, default=None)
+    def choose_agent(self, target: Capability, from_agent: int) -> int | None:
         with suppress(UnknownAgent, Refused):
             return self._router.choose(target, from_agent).agent_id
         return None
 
-    def _available(self, queue: GroupQueue, from_agent: int) -> list[int]:
-        """The members of a queue that can take work now, or else those of the group that replaces it."""
-        for key in self._heirs(queue):
-            for members in (self._listed(key), self._members_to_serve(key)):
-                present = (one for one in members if self.reachability(one) is Reachability.PRESENT)
-                others = (one for one in present if one != from_agent)
-                if allowed := [one for one in others if self.may_hear(one, queue.pattern, queue.name)]:
-                    return allowed
-        return []
-
-    def _heirs(self, queue: GroupQueue) -> list[tuple[str, str]]:
-        """The queues that may handle a copy, best first. A version whose workers are handing over comes last."""
+    def heirs(self, queue: GroupQueue) -> list[QueueHeir]:
+        """A version whose workers are handing over comes after the others."""
 
         def is_unready(key: tuple[str, str]) -> bool:
             agents_of = self._registry.agents_of
             return not any(agents_of(node_id)[agent_id].healthy for agent_id, node_id, _ in self._registry.members(key))
 
         keys = list(self._directory.table.heirs(queue))
-        return sorted(keys, key=is_unready) if len(keys) > 1 else keys
+        versions = [QueueHeir(pattern) for pattern, _ in (sorted(keys, key=is_unready) if len(keys) > 1 else keys)]
+        heirs = []
+        for heir in (*versions, *self._directory.table.split_off(queue)):
+            key = heir.pattern, queue.name
+            for members in (self._listed(key), self._members_to_serve(key)):
+                present = (one for one in members if self.reachability(one) is Reachability.PRESENT)
+                if allowed := tuple(one for one in present if self.may_hear(one, *key)):
+                    heirs.append(heir._replace(members=allowed))
+                    break
+        return heirs
 
-    def ending_of(self, target: Target) -> GroupState | None:
+    def _available(self, queue: GroupQueue, topic: str, published_ms: int, from_agent: int) -> list[int]:
+        """The members that can take an event of a queue now."""
+        heir = heir_of(self.heirs(queue), topic, published_ms)
+        return [one for one in heir.members if one != from_agent] if heir else []
+
+    def allowed(self, work: StoredSpan, members: Iterable[int]) -> list[int]:
+        return [one for one in members if one != work.senders[0] and (not work.origin or self.may_forward(work, one))]
+
+    def has_other_pattern(self, received: StoredSpan) -> bool:
+        typed = self._typed.get(received.to_agent)
+        if typed is None or not is_queue(received.target):
+            return False
+        return not matches(typed.group, received.group)
+
+    def ending_of(self, target: Target, topic: str = "") -> GroupState | None:
         if not isinstance(target, GroupQueue) or self._members_to_serve((target.pattern, target.name)):
             return None
-        return self._directory.table.ending_of(target)
+        return self._directory.table.ending_of(target, topic)
 
-    def workers(self, target: Target, from_agent: int) -> list[int]:
-        found: list[int] = []
+    def workers(self, work: StoredSpan) -> list[int]:
+        target = decode_target(work.target)
         if isinstance(target, GroupQueue):
-            for key in self._heirs(target):
-                found = [one for one in self._listed(key) if one != from_agent]
-                if any(self.reachability(one) is Reachability.PRESENT for one in found):
-                    break
-        else:
-            with suppress(UnknownAgent):
-                capable = self._registry.capable(target.name)
-                may_offer = self._runtime.access.may_offer
-                found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, target.name)]
+            members = self._available(target, work.group, work.timestamp_ms, work.senders[0])
+            # A member in maintenance gets a queue's events only from their sender, and only if no other is left.
+            stored = self._members.get((target.pattern, target.name), ())
+            return [one for one in members if one not in stored or one in self._listed((target.pattern, target.name))]
+        found: list[int] = []
+        with suppress(UnknownAgent):
+            capable = self._registry.capable(target.name)
+            may_offer = self._runtime.access.may_offer
+            found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, target.name)]
         return [one for one in found if self.reachability(one) is Reachability.PRESENT]
 
     def may_send(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
@@ -314,16 +332,11 @@ class Recipients:
         return is_unchanged and 0 <= self._runtime.wall_ms() - plan.made_ms < PLAN_MS
 
     async def _make_plan(self, from_agent: int, group: str, nodes: list[str]) -> PublishPlan:
-        """Find the receivers of a topic. Waits for other nodes' answers, and for backlogs that move to new members."""
+        """Find the receivers of a topic. Waits for other nodes' answers."""
         await self._load()
         await self._wait_for_members(dict.fromkeys((*nodes, *self._nodes_of_queues(group), *self._homes(group))))
         await self._directory.learn()
-        deadline = self._runtime.clock() + MOVING_S
-        while True:
-            choices = list(self._choices(from_agent, group))
-            if self._runtime.clock() >= deadline or not any(self._would_overtake(each[0]) for each in choices):
-                break
-            await asyncio.sleep(MOVING_POLL_S)
+        choices = list(self._choices(from_agent, group))
         if len(self._plans) >= MAX_MEMBERS:
             self._plans.clear()
         plan = self._plans[from_agent, group] = PublishPlan(
@@ -336,11 +349,6 @@ class Recipients:
         )
         return plan
 
-    def _would_overtake(self, copy: MemberCopy) -> bool:
-        address = address_of(copy.target)
-        has_backlog = bool(copy.target) and copy.to_agent != address and self._durable.work_of(address) > 0
-        return has_backlog or self._has_leaving_member(copy)
-
     def _choices(self, from_agent: int, group: str) -> Iterator[list[MemberCopy]]:
         """Yield the possible receivers of each copy."""
         keys = self._keys_of(group)
@@ -350,33 +358,20 @@ class Recipients:
             wait_s = self._absence_s if member.has_fixed_id else min(TRANSIENT_S, self._absence_s)
             yield [MemberCopy(agent_id, int(wait_s * MS))]
         served = [key for key in keys if key[1] and self._members_to_serve(key)]
-        for queue in self._directory.table.targets(group, served, self._runtime.wall_ms()):
+        now_ms = self._runtime.wall_ms()
+        for queue in self._directory.table.targets(group, served, now_ms):
             target = encode_target(queue)
-            if receivers := self._available(queue, from_agent) or self._fallbacks(queue, from_agent, target):
+            key = queue.pattern, queue.name
+            if receivers := self._available(queue, group, now_ms, from_agent):
                 yield [MemberCopy(agent_id, target=target) for agent_id in receivers]
-
-    def _has_leaving_member(self, copy: MemberCopy) -> bool:
-        """Whether earlier messages of the copy's queue still wait here for a member that takes no new work."""
-        outbox = self._durable.outbox
-        if not copy.target or outbox is None or not isinstance(queue := decode_target(copy.target), GroupQueue):
-            return False
-        members = self._registry.table.index.all_members((queue.pattern, queue.name))
-        leaving = set(members).difference(self.workers(queue, NOBODY), [copy.to_agent])
-        present = (one for one in members if one in leaving and self.reachability(one) is Reachability.PRESENT)
-        return any(outbox.has_unsent(one, copy.target) for one in present)
+            elif key in self._directory.table.records or self._members_to_serve(key).keys() - {from_agent}:
+                yield [MemberCopy(address_of(target), target=target)]
 
     def may_hear(self, agent_id: int, group: str, queue: str) -> bool:
         """Whether the policy lets an agent receive this group. An absent agent may, as it was checked on joining."""
         node_id = self.home_of(agent_id)
         act = subscription_act(queue)
         return node_id is None or self._runtime.access.may(node_id, act, group, agent_id) is not False
-
-    def _fallbacks(self, queue: GroupQueue, from_agent: int, target: str) -> list[int]:
-        """The ids for a queue that has no available member: a durable group's address, or members that may return."""
-        key = queue.pattern, queue.name
-        if key not in self._directory.table.records:
-            return [one for one in self._members_to_serve(key) if one != from_agent]
-        return [address_of(target)]
 
     def _listed(self, key: tuple[str, str]) -> list[int]:
         """The members of a queue that take work now: they are healthy, and their nodes are not in maintenance."""
@@ -596,6 +591,8 @@ class Recipients:
         agent_id = agent.agent_id
         key = group, queue or ""
         self._kept.pop(agent_id, None)
+        # The agent's stored events may be delivered during the following waits, so its pattern must be known now.
+        self._typed[agent_id] = ReportedMember(group, agent_id, key[1], agent.is_lasting)
         is_in_directory = False
         if agent.is_lasting:
             self._runtime.access.check(Act.SUBSCRIBE, group, agent_id)

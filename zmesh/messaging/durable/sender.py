@@ -7,7 +7,7 @@ and then ``shipping.py``. The receiver's answers come back through ``DurableOutb
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -22,7 +22,8 @@ from zmesh.base.process.timers import earliest
 from zmesh.base.sqlite.journal import Done
 from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageError
 from zmesh.messaging.durable.acks import DurableBatchAcks
-from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of
+from zmesh.messaging.durable.backlogs import QueueBacklog, QueueBacklogs
+from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of, is_in_backlog, is_queue
 from zmesh.messaging.durable.receipts import SpanProgress
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.shipping import Shipper
@@ -38,6 +39,9 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import SendOptions
 
 MAX_CONFLICT: Final = MAX_NUMBER - (1 << 40)  # A conflict at a higher number would leave a sequence too few numbers.
+# New events wait at most this long for a short backlog to be assigned. A busy publisher's backlog would otherwise never
+# end, and each event would be written twice.
+CATCH_UP_S: Final = 0.05
 
 
 def new_producer_id() -> int:
@@ -110,7 +114,18 @@ class DurableOutbox:
         self._extendable: dict[int, SubmittedSpan] = {}  # by agent: the span that ``append`` may extend
         self._published_ms = 0  # the timestamp of the publications in ``_submitted``
         self._ack_arrived = asyncio.Event()
-        self._restored = self.table.load_now()
+        self.backlogs = QueueBacklogs(self._spans, self._shipper, locator)
+        self._is_closed = False
+        self._is_assigning = False  # whether ``_assign`` runs
+        self._is_assignment_due = False
+        self._has_mesh_changed = False  # since ``_assign`` has last looked at all backlogs
+        self._restored = []
+        for stored in self.table.scan_now():
+            self._spans.held_bytes += stored.payload_bytes
+            if is_in_backlog(stored):
+                self.backlogs.add(stored)
+            else:
+                self._restored.append(stored)
 
     def start(self) -> None:
         """Begin to send the messages that an earlier process has left in the journal."""
@@ -119,7 +134,6 @@ class DurableOutbox:
         spans = []
         for stored in self._restored:
             span = self._shipper.add(stored)
-            self._spans.held_bytes += stored.payload_bytes
             spans.append((span, stored.payload_bytes, expiry_of(stored, now, wall_ms)))
         self._restored = []
         self._shipper.apply(self.machine.restore(now, spans, self.table.last_numbers))
@@ -127,16 +141,19 @@ class DurableOutbox:
 
     async def drain_and_transfer(self) -> None:
         """Before this node leaves, wait until every reachable queue member has acknowledged its waiting work."""
-        members = self._work.lift_prefetch_limits()
-        while any(
-            self._locator.reachability(agent_id) is Reachability.PRESENT and not self.machine.is_all_acked(agent_id)
-            for agent_id in members
+        self._backlog.is_draining = True
+        self._assign_soon()
+        while self._is_assigning or any(
+            not (self._is_away(agent_id) or self.machine.is_all_acked(agent_id))
+            for agent_id, _, target in self._backlog.spans
+            if is_queue(target)
         ):
             self._ack_arrived.clear()
             await self._ack_arrived.wait()
 
     def close(self, error: NetworkError) -> None:
         """End the receipts, because the node leaves. Its next process sends what is in the journal."""
+        self._is_closed = True
         self._receipts.close(error)
 
     def flush(self) -> None:
@@ -273,28 +290,37 @@ class DurableOutbox:
             self._runtime.loop.call_soon(self._store)
         self._submitted.append(span)
 
-    def _store(self) -> None:
+    def _store(self, *, may_wait: bool = True) -> None:
         """Number what was submitted in this tick, and commit it in one transaction."""
         if not self._submitted:
             return
         if self._renumberer.is_running:  # nothing else may get numbers meanwhile
-            self._renumberer.call_when_done(self._store)
+            self._renumberer.call_when_done(partial(self._store, may_wait=False))
             return
         submitted = self._submitted
+        events = [each.stored for each in submitted if each.options and is_queue(each.stored.target)]
+        if may_wait and any(map(self.backlogs.is_catching_up, events)):
+            self._runtime.loop.call_later(CATCH_UP_S, partial(self._store, may_wait=False))
+            return
         self._submitted = []
         self._open.clear()
         self._extendable.clear()
         self._published_ms = 0
+        for stored in events:
+            self._backlog.unreserve(stored.to_agent, len(stored.senders))
+        for stored in events:
+            if stored.to_agent != HELD and self.backlogs.must_wait(stored):
+                stored.to_agent = address_of(stored.target)
+            self._backlog.reserve(stored.to_agent, len(stored.senders))
         for span in submitted:
-            self._number(span)
+            span.prefix = self._number(span.stored)
         try:
             self.table.append([span.stored for span in submitted], lambda _, error: self._committed(submitted, error))
         except JournalError as error:  # the node has left meanwhile, or there were too many sequences
             self._committed(submitted, error)
 
-    def _number(self, span: SubmittedSpan) -> None:
-        """Give a span's messages the next numbers of their sequence, and ids if they have none yet."""
-        stored = span.stored
+    def _number(self, stored: StoredSpan) -> str:
+        """Give messages the next numbers of their sequence, and ids if they have none. Returns new ids' prefix."""
         payloads = stored.payloads or []
         sequence = stored.to_agent, stored.priority
         stored.first = self.table.last_numbers[sequence] + 1
@@ -309,8 +335,9 @@ class DurableOutbox:
             source = self._journal_id[:6].hex()  # Earlier versions look up a message by this prefix.
         else:
             source = f"{self._producer_id:012x}"
-        span.prefix = f"{source}:{stored.to_agent:x}:{stored.priority}:"
-        stored.message_id = stored.message_id or f"{span.prefix}{stored.first:x}"
+        prefix = f"{source}:{stored.to_agent:x}:{stored.priority}:"
+        stored.message_id = stored.message_id or f"{prefix}{stored.first:x}"
+        return prefix
 
     def _committed(self, submitted: list[SubmittedSpan], error: Exception | None) -> None:
         """Ship the spans of a transaction, and wake their senders."""
@@ -323,16 +350,14 @@ class DurableOutbox:
             return
         now = self._runtime.clock()
         new, accepted = self._track(submitted, now)
-        for agent_id in dict.fromkeys(each.stored.to_agent for each in work):
-            self._shipper.limit_prefetch(agent_id)  # The limit must be set before the spans are sent.
         self._shipper.locate_new(span.to_agent for span, _, _ in new)
         self._shipper.apply(self.machine.append(now, new), sends_now=True)
         # Give out the receipts last, so that the batches leave before the senders continue.
         for each, progress in accepted:
             progress.give_receipts(each.futures)
-        if work:  # an agent may have been lost since it was chosen
-            chosen = dict.fromkeys((each.stored.to_agent, each.stored.target) for each in work)
-            self._reassign(self._work.plan_for_lost_agents(chosen))
+        # The receiver is a queue's address, or an agent that may have been lost since it was chosen.
+        if any(map(self._is_away, dict.fromkeys(each.stored.to_agent for each in work))):
+            self._assign_soon()
 
     def _track(
         self, committed: list[SubmittedSpan], now: float
@@ -355,8 +380,11 @@ class DurableOutbox:
                     continue
                 self._receipts.move(each.part, span)
                 replaced.setdefault(each.replaces, []).append(each.part)
-            self._shipper.add(stored)
-            new.append((span, stored.payload_bytes, expiry_of(stored, now, wall_ms)))
+            if is_in_backlog(stored):
+                self.backlogs.add(stored)
+            else:
+                self._shipper.add(stored)
+                new.append((span, stored.payload_bytes, expiry_of(stored, now, wall_ms)))
             self._runtime.statistics.durable_stored += span.length
         for before, parts in replaced.items():
             self._work.reassigned(before, parts)
@@ -371,9 +399,74 @@ class DurableOutbox:
 
     # -- storing work items again, for other agents --------------------------------------------------------------------
 
-    def _reassign(self, plan: Reassignment | None) -> None:
-        if plan is not None:
-            self._runtime.tasks.spawn(self._store_again(plan))
+    def _assign_soon(self) -> None:
+        self._is_assignment_due = True
+        if not self._is_assigning and (self._backlog.spans or self.backlogs.all):
+            self._is_assigning = True
+            self._runtime.tasks.spawn(self._assign())
+
+    async def _assign(self) -> None:
+        """Give agents the work of lost agents, and then that of backlogs, in steps of limited size."""
+        try:
+            while self._is_assignment_due and not self._is_closed:
+                self._backlog.awaited.clear()
+                count = len(self._spans.stored)
+                plan = self._work.plan_for_lost_agents()
+                self._is_assignment_due = len(self._spans.stored) < count  # Those of an ended group were dropped.
+                if plan is not None:
+                    await self._store_again(plan)
+                    self._is_assignment_due |= any(span not in self._spans.stored for span, _ in plan.moves)
+                everywhere = self._has_mesh_changed
+                self._has_mesh_changed = False
+                for backlog in self.backlogs.find_heirs(everywhere=everywhere):
+                    try:
+                        await self._assign_from(backlog)
+                    except JournalError:  # The next check tries again.
+                        self.backlogs.retry(backlog)
+                self._store()
+                await asyncio.sleep(0)
+        finally:
+            self._is_assigning = False
+            self._ack_arrived.set()
+
+    async def _assign_from(self, backlog: QueueBacklog) -> None:
+        progress = backlog.progress
+        if backlog.ending is not None:
+            await self.backlogs.drop_unwanted(backlog, backlog.ending)
+        for heir in () if backlog.ending else backlog.heirs:
+            if moves := await self.backlogs.choose(backlog, heir):
+                await self._move(backlog, moves)
+        if backlog.count and (backlog.ending or backlog.progress != progress):
+            self._store()
+            await self.backlogs.find_oldest(backlog)
+        self._is_assignment_due = self._is_assignment_due or backlog.progress != progress
+
+    async def _move(self, backlog: QueueBacklog, moves: list[tuple[StoredSpan, StoredSpan]]) -> None:
+        """Replace rows of a backlog by their copies for members in one transaction, and ship those."""
+
+        def committed(done: Done[None], _: None, error: Exception | None) -> None:
+            if error is None:  # This must not wait for the task, because later commits have higher numbers.
+                for stored, copy in moves:
+                    self._spans.held_bytes += copy.payload_bytes
+                    self._receipts.move(sent_span(stored), self._shipper.add(copy))
+                    self._receipts.forget(sent_span(stored))
+                    self.backlogs.remove(backlog, stored)
+                self._shipper.locate_new(copy.to_agent for copy in copies)
+                new = [(sent_span(copy), copy.payload_bytes, None) for copy in copies]
+                self._shipper.apply(self.machine.append(self._runtime.clock(), new), sends_now=True)
+            done(None, error)
+
+        copies = [copy for _, copy in moves]
+        try:
+            if self._renumberer.is_running:
+                raise JournalError("no message can be assigned while others are renumbered")
+            for copy in copies:
+                self._number(copy)
+            rows = [stored.row for stored, _ in moves]
+            await wait_for_callback(lambda done: self.table.move(rows, copies, partial(committed, done)))
+        finally:
+            for copy in copies:
+                self._backlog.unreserve(copy.to_agent, len(copy.senders))
 
     async def _store_again(self, plan: Reassignment) -> None:
         """Store work items in the sequences of their new agents. ``_committed`` then deletes the old spans."""
@@ -390,6 +483,7 @@ class DurableOutbox:
                         moved = stored.part(part.first, part.last, payloads[span])
                         moved.to_agent = new_agent
                         commits.append(self._submit_complete(SubmittedSpan(moved, replaces=span)))
+                self._store(may_wait=False)
                 await asyncio.gather(*commits, return_exceptions=True)
         finally:
             self._work.end_reassignment(plan)
@@ -419,7 +513,8 @@ class DurableOutbox:
     def mesh_changed(self) -> None:
         """React to agents that have moved or gone, and to connections that are lost."""
         self._shipper.mesh_changed()
-        self._reassign(self._work.plan_for_lost_agents(self._backlog.spans))
+        self._has_mesh_changed = True
+        self._assign_soon()
         self._work.report_moved_away()
 
     def handle_timeout(self, now: float) -> float:
@@ -428,13 +523,14 @@ class DurableOutbox:
         if due is not None and due <= now:
             self._shipper.apply(self.machine.handle_timeout(now))
         self._shipper.check_links()
-        if self._work.begin_check(now):
-            self._reassign(self._work.plan_for_lost_agents(self._backlog.spans))
+        has_work = bool(self.backlogs.all) or self._work.has_work
+        if has_work and self._work.begin_check(now):
             self._work.reclaim()
-            self._work.update_prefetch()
-            self._reassign(self._work.plan_rebalance())
+            self._backlog.update_prefetch()
             self._work.poll_assigned_work(now)
-        return earliest(self.machine.next_deadline(), self._work.next_deadline())
+            self._has_mesh_changed = True  # The directory and the members' reports change without notice.
+            self._assign_soon()
+        return earliest(self.machine.next_deadline(), self._work.check_at if has_work else None)
 
     def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process the answers and questions of a receiving node. Raises ``ProtocolViolation``."""
@@ -444,10 +540,12 @@ class DurableOutbox:
             self._receipts.ended(span, outcome, error)
         self._work.receive_progress(node_id, ack)
         for released in ack.released:
-            if self._locator.home_of(released.to_agent) == node_id:
-                self._reassign(self._work.plan_for_released(released))
+            if self._locator.home_of(released.to_agent) == node_id and (plan := self._work.plan_for_released(released)):
+                self._runtime.tasks.spawn(self._store_again(plan))
         if ack.asked:
             self._work.receive_questions(node_id, ack.asked)
+        if self._backlog.awaited:
+            self._assign_soon()
         self._ack_arrived.set()
 
     def _receive_positions(self, node_id: str, ack: DurableBatchAck) -> None:
@@ -491,29 +589,29 @@ class DurableOutbox:
         """How many unfinished work items an agent has from this node."""
         return self._backlog.work_of(agent_id)
 
-    def has_unsent(self, agent_id: int, target: str) -> bool:
-        return self._work.has_unsent(agent_id, target)
-
-    def all_stored(self) -> Iterable[StoredSpan]:
+    def all_stored(self) -> Collection[StoredSpan]:
         return self._spans.stored.values()
 
-    def backlogs(self) -> Iterator[tuple[str, int, int]]:
-        """Yield (target, unfinished messages, time of the oldest in ms) for each agent and target with work items."""
-        for (_, target), spans in self._backlog.spans.items():
-            count = sum(part.length for span in spans for part in self._work.unfinished_parts(span))
-            yield target, count, min(self._spans.stored[span].timestamp_ms for span in spans)
+    def unfinished(self) -> Iterator[tuple[str, int, int]]:
+        """Yield (target, unfinished messages, time of the oldest in ms) for each backlog, and each agent's work."""
+        for backlog in self.backlogs.all.values():
+            yield backlog.oldest[0].target, backlog.count, backlog.oldest[0].timestamp_ms
+        for (agent_id, _, target), spans in self._backlog.spans.items():
+            if is_queue(target) and agent_id != HELD:
+                count = sum(part.length for span in spans for part in self._work.unfinished_parts(span))
+                yield target, count, min(self._spans.stored[span].timestamp_ms for span in spans)
 
     def absent_receivers(self) -> list[int]:
-        """The agents that are not present, and for which messages wait."""
+        """The agents that are not present, and for which messages wait, and the addresses of stalled backlogs."""
         waited_for = [agent_id for agent_id in self.machine.agents if not self.machine.is_all_acked(agent_id)]
-        return [
-            agent_id
-            for agent_id in dict.fromkeys((*waited_for, *self._backlog.unfinished))
-            if self._locator.reachability(agent_id) is not Reachability.PRESENT
-        ]
+        stalled = [address for (address, _), backlog in self.backlogs.all.items() if backlog.is_stalled]
+        return list(filter(self._is_away, dict.fromkeys((*waited_for, *self._backlog.unfinished, *stalled))))
+
+    def _is_away(self, agent_id: int) -> bool:
+        return self._locator.reachability(agent_id) is not Reachability.PRESENT
 
     def state_of(self, message_id: str) -> MessageState | None:
-        """How far a message has come; None if it is not here, or not any more. Searches all messages."""
+        """How far a message has come; None if it is in a backlog, or not here. Searches all messages."""
         for span, stored in self._spans.stored.items():
             if message_id in stored.ids():
                 if span in self._backlog.assigned:

@@ -210,6 +210,7 @@ class DurableMessages:
                 self._silence_s,
                 locator=self.locator,
                 on_room=self._room_made,
+                take_over=outbox.take_over,
             )
         except BaseException:
             journal.close()
@@ -227,7 +228,7 @@ class DurableMessages:
         """Whether the journal is open, and has no message to send or to deliver. It may have dead letters."""
         if self.outbox is None or self.inbox is None:
             return False
-        return not (self.inbox.spans.by_row or any(True for _ in self.outbox.all_stored()))
+        return not (self.inbox.spans.by_row or self.outbox.backlogs.all or any(True for _ in self.outbox.all_stored()))
 
     async def drain_and_transfer(self, timeout_s: float) -> None:
         """Before this node leaves, give the messages that it has published to queues to members that are present."""
@@ -522,7 +523,14 @@ class DurableMessages:
         if self.outbox is None or self.inbox is None:
             return self._report_store_error(message_id, self._open_error)
         inbox = self.inbox
-        state = self.outbox.state_of(message_id)
+        outbox = self.outbox
+        if (
+            is_durable_id(message_id)
+            and outbox.state_of(message_id) is None
+            and await outbox.backlogs.holds(message_id)
+        ):
+            return _waits_at_sender(is_out=False)
+        state = outbox.state_of(message_id)
         if state is not None and state is not MessageState.DELIVERED:
             return _waits_at_sender(is_out=state is MessageState.SENT)
         found = inbox.spans.find(message_id)

@@ -11,8 +11,8 @@ from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost
 from zmesh.messaging.durable.batches import as_records
-from zmesh.messaging.durable.locator import AgentLocator, is_queue
-from zmesh.messaging.durable.receipts import SPARE, DurableReceipts
+from zmesh.messaging.durable.locator import AgentLocator
+from zmesh.messaging.durable.receipts import HANDLED, SPARE, DurableReceipts
 from zmesh.messaging.durable.spans import OutboxSpans, Payloads
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
@@ -30,6 +30,7 @@ from zmesh.messaging.protocol.frames import (
     DurableBatch,
     DurableBatchOptions,
     DurableSpan,
+    GroupState,
     Kind,
     encode_durable,
 )
@@ -97,17 +98,14 @@ class Shipper:
         """Track a committed span. It is sent once the caller has given it to the machine."""
         span = self._spans.add(stored)
         if stored.target:
-            self.backlog.add(span, stored.target, is_queue=is_queue(stored.target))
+            self.backlog.add(span, stored.target)
         return span
 
     def remove(self, span: SentSpan) -> StoredSpan:
         """The inverse of ``add``. The caller deletes the row."""
         stored = self._spans.remove(span)
         if stored.target:
-            is_for_queue = is_queue(stored.target)
-            self.backlog.remove(span, stored.target, is_queue=is_for_queue)
-            if is_for_queue and span.to_agent not in self.backlog.queue_members:
-                self._runtime.loop.call_soon(self.limit_prefetch, span.to_agent)  # This lifts the agent's limit.
+            self.backlog.remove(span, stored.target)
         return stored
 
     def oldest(self, to_agent: int, priority: int) -> int:
@@ -115,10 +113,6 @@ class Shipper:
         if first := self.backlog.assigned.first_stored(to_agent, priority):
             return first
         return next((span.first for span in self.machine.spans_of(to_agent, priority)), 0)
-
-    def limit_prefetch(self, agent_id: int) -> None:
-        """Pass an agent's current prefetch limit to the state machine."""
-        self.apply(self.machine.limit(self._runtime.clock(), agent_id, self.backlog.prefetch_room(agent_id)))
 
     # -- where agents are ----------------------------------------------------------------------------------------------
 
@@ -206,7 +200,6 @@ class Shipper:
         stored.node = node_id
         self._spans.evict(stored)  # the payloads are needed again only if that node is lost
         self.receipts.acked(span)
-        self.limit_prefetch(span.to_agent)
 
     def lose(self, span: SentSpan, stored: StoredSpan, cause: LossCause, outcome: str, detail: str) -> None:
         """Record that the messages of a span will not be handled."""
@@ -215,6 +208,17 @@ class Shipper:
                 cause, message_id, from_agent=from_agent, to_agent=stored.to_agent, detail=detail
             )
         self.receipts.ended(span, outcome, detail)
+
+    def lose_damaged(self, span: SentSpan, stored: StoredSpan) -> None:
+        detail = "the message is corrupt in the sender's journal (checksum mismatch)"
+        self.lose(span, stored, LossCause.DAMAGED, "damaged", detail)
+
+    def end_unwanted(self, span: SentSpan, stored: StoredSpan, ending: GroupState) -> None:
+        """End the copies for a durable group that was deleted, or the provisional ones for one that was replaced."""
+        if ending is GroupState.DELETED:
+            self.lose(span, stored, LossCause.EXPIRED, "expired", "the message's durable queue group was deleted")
+        else:
+            self.receipts.ended(span, HANDLED, "")
 
     # -- sending batches -----------------------------------------------------------------------------------------------
 
@@ -352,12 +356,6 @@ class Shipper:
     def _drop_damaged(self, span: SentSpan, after: int, stored: StoredSpan) -> None:
         """Drop a span whose row is damaged. The journal has set the row aside, and the spans behind it continue."""
         self._damaged[span.to_agent, span.priority, span.last] = after
-        self.lose(
-            span,
-            stored,
-            LossCause.DAMAGED,
-            "damaged",
-            "the message is corrupt in the sender's journal (checksum mismatch)",
-        )
+        self.lose_damaged(span, stored)
         self.remove(span)
         self.apply(self.machine.withdraw(self._runtime.clock(), span))

@@ -33,6 +33,8 @@ MAX_SEQUENCES: Final = (1 << (63 - NUMBER_BITS)) - 1  # 1,048,575: rows are posi
 MAX_DEAD_LETTERS: Final = 10_000  # Beyond this limit, the oldest dead letter is deleted, and counted.
 MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # Refused messages are dropped once dead letters take this much space.
 MAX_VIEW_BYTES: Final = 32 * 1024  # Larger payloads bypass the insert view, whose trigger would copy them.
+SCANNED_ROWS: Final = 1024
+MAX_ROW: Final = (1 << 63) - 1
 UNCHECKED: Final = (1 << 64) - 1
 SEQUENCE_TABLES: Final = ("outbox_streams", "inbox_streams")
 _CHECKSUM_BYTES: Final = 4
@@ -226,6 +228,21 @@ class OutboxTable(SpanTable):
         rows = [pack_row(self._number(span), span) for span in spans]
         self._producers.store(self._table.insert, rows, done)
 
+    def move(self, old_rows: Sequence[int], spans: Sequence[StoredSpan], done: Done[None]) -> None:
+        """Like ``append``, and delete rows in the same transaction. This also works on a full disk."""
+        rows = [pack_row(self._number(span), span) for span in spans]
+
+        def move(connection: sqlite3.Connection, _: Sequence[Row]) -> None:
+            self._table.delete(connection, old_rows)
+            self._table.insert(connection, rows)
+
+        self._producers.store(move, (), done)
+
+    def heads(self, sequence: tuple[int, int], after: int, limit: int, done: Done[list[StoredSpan]]) -> None:
+        """Read up to ``limit`` spans of a sequence that end after this number, in order and without payloads."""
+        base = self._table.sequences.id_of(_OUTBOX_KEY.pack(*sequence)) << NUMBER_BITS
+        self.journal.submit(partial(self._table.load, after=base | after, last=base | MAX_NUMBER, limit=limit), done)
+
     def renumber(self, spans: Mapping[int, StoredSpan], done: Done[None]) -> None:
         """Move the messages of rows to the numbers that these spans have, all or none. They need no payloads."""
         for span in spans.values():
@@ -260,7 +277,14 @@ class OutboxTable(SpanTable):
 
     def load_now(self) -> list[StoredSpan]:
         """Load all messages without payloads, each sequence in the order of its numbers. Blocks."""
-        return self.journal.run(self._table.load)
+        return list(self.scan_now())
+
+    def scan_now(self) -> Iterator[StoredSpan]:
+        """Like ``load_now``, but only ``SCANNED_ROWS`` are in memory at a time."""
+        after = -MAX_ROW
+        while page := self.journal.run(partial(self._table.load, after=after, limit=SCANNED_ROWS)):
+            after = page[-1].row
+            yield from page
 
 
 # -- received messages, until a handler has finished them --------------------------------------------------------------
@@ -617,7 +641,10 @@ class ProducerTable:
             if done is not None:
                 done(None, error)
 
-        self._journal.store(write, rows, finish)  # Unlike ``submit``, this never uses the disk's reserved space.
+        if rows:
+            self._journal.store(write, rows, finish)  # Unlike ``submit``, this never uses the disk's reserved space.
+        else:
+            self._journal.submit(lambda connection: write(connection, ()), finish)
 
 
 _starts_decoder: Final = msgpack.Decoder(list[tuple[int, int]])
@@ -854,7 +881,7 @@ class MessageTable:
         self._insert_into_view = f"INSERT INTO new_{table} VALUES (?, ?, ?, ?, ?, ?, ?)"  # noqa: S608  # as above
         self._inserts = BulkStatement(f"INSERT INTO {table} VALUES ", "(?, ?, ?)")  # noqa: S608  # as above
         self._update = f"UPDATE {table} SET head = ?, payload = ? WHERE row = ?"  # noqa: S608  # as above
-        self._heads = f"SELECT row, head FROM {table} ORDER BY row"  # noqa: S608  # as above
+        self._heads = f"SELECT row, head FROM {table} WHERE row > ? AND row <= ? ORDER BY row LIMIT ?"  # noqa: S608  # as above
         self._one = f"SELECT head, payload FROM {table} WHERE row = ?"  # noqa: S608  # as above
         self._deletes = BulkStatement(f"DELETE FROM {table} WHERE row IN (", "?", ")")  # noqa: S608  # as above
 
@@ -895,13 +922,19 @@ class MessageTable:
             lasts[sequence] = row & MAX_NUMBER
         self.insert(connection, rows)
 
-    def load(self, connection: sqlite3.Connection) -> list[StoredSpan]:
-        """Load all rows without payloads, by sequence and number. Damaged rows are set aside."""
-        found = [(row, unpack_head(row, head)) for row, head in connection.execute(self._heads)]
-        for row, span in found:
-            if span is None:
-                self.set_aside(connection, row)
-        return [self._interpret(span) for _, span in found if span is not None]
+    def load(
+        self, connection: sqlite3.Connection, after: int = -MAX_ROW, last: int = MAX_ROW, limit: int = -1
+    ) -> list[StoredSpan]:
+        """Load a range of rows without payloads, by sequence and number. Damaged rows are set aside."""
+        while True:
+            rows = connection.execute(self._heads, (after, last, limit)).fetchall()
+            found = [(row, unpack_head(row, head)) for row, head in rows]
+            for row, span in found:
+                if span is None:
+                    self.set_aside(connection, row)
+            spans = [self._interpret(span) for _, span in found if span is not None]
+            if spans or not rows:
+                return spans
 
     def payloads(self, connection: sqlite3.Connection, rows: Iterable[int]) -> dict[int, list[bytes]]:
         """Read the payloads of these rows. Missing rows are left out, damaged ones are set aside."""
@@ -1122,6 +1155,11 @@ _NO_EXTENSION: Final = _Extension()
 
 def number_of(row: int) -> int:
     return row & MAX_NUMBER
+
+
+def size_in_row(span: StoredSpan) -> int:
+    """The ``payload_bytes`` that a span has when it is read from its row."""
+    return len(msgpack.encode(span.payloads)) if span.payloads and len(span.payloads) > 1 else span.payload_bytes
 
 
 def part_of(span: StoredSpan, number: int, message_id: str = "") -> StoredSpan:

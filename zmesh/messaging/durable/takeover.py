@@ -16,6 +16,8 @@ from typing import Final
 import msgspec
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import Capability
+from zmesh.messaging.durable.backlogs import MAX_NAMED
 from zmesh.messaging.durable.locator import (
     HELD,
     AgentLocator,
@@ -40,7 +42,6 @@ WAITING_S: Final = 15.0  # Waiting this long for an absent agent is reported. A 
 # A handler is reported if it is silent for this long while messages wait. The limit is high, because work can be slow.
 STUCK_S: Final = 120.0
 WAITING_CHECK_S: Final = 2.0
-MAX_NAMED: Final = 3  # A problem's description names at most this many messages.
 
 
 class OrphanedWork:
@@ -133,15 +134,16 @@ class OrphanedWork:
         try:
             if is_served and not may_overtake(stored.target):
                 return []
-            workers = self._locator.workers(decode_target(stored.target), stored.senders[0])
+            workers = self._locator.workers(stored)
         except msgspec.DecodeError:  # earlier versions do not send the target
             return []
         if stored.is_reassignable or self._locator.home_of(stored.to_agent) == self._runtime.node_id:
             # Only a replayed dead letter follows its own agent to another node. Other items have a sender for that.
             workers = [one for one in workers if one != stored.to_agent]
         others = [one for one in workers if self._locator.may_forward(stored, one)]
-        if not may_overtake(stored.target):  # the work of one routing key stays together
-            chosen = self._locator.choose_agent(decode_target(stored.target), stored.senders[0])
+        target = decode_target(stored.target)
+        if isinstance(target, Capability) and not may_overtake(stored.target):  # A routing key's work stays together.
+            chosen = self._locator.choose_agent(target, stored.senders[0])
             return [one for one in others if one == chosen] or others[:1]
         if is_served:
             return others
@@ -191,6 +193,8 @@ class WaitingMessages:
         self._since: dict[int, float] = {}  # since when messages have waited for each absent agent
         self._absent: list[str] = []  # the sources of open problems about absent agents
         self._stuck: list[str] = []  # and of those about stuck agents
+        self._found: dict[int, tuple[list[StoredSpan], int]] = {}
+        self._searched_at: object = None
         self._check_at = 0.0
 
     def handle_timeout(self, now: float) -> float:
@@ -202,14 +206,22 @@ class WaitingMessages:
         of_outbox = [agent for agent in self._outbox.absent_receivers() if agent != HELD]
         self._since = {agent: self._since.get(agent, now) for agent in (*of_inbox, *of_outbox)}
         overdue = {agent for agent, since in self._since.items() if now - since >= WAITING_S}
-        waiting = self._find(overdue.intersection(of_inbox), overdue.intersection(of_outbox))
-        sources = {agent: _source(agent, spans[0].target) for agent, spans in waiting.items()}
+        state = overdue, len(self._inbox.spans.by_row), len(self._outbox.all_stored())
+        if state != self._searched_at:  # The search looks at every message, so an idle node does not repeat it.
+            self._searched_at = state
+            self._found = self._find(overdue.intersection(of_inbox), overdue.intersection(of_outbox))
+        waiting = dict(self._found)
+        for (address, _), backlog in self._outbox.backlogs.all.items():
+            if address in overdue:
+                spans, count = waiting.get(address, (backlog.oldest, 0))
+                waiting[address] = spans, count + backlog.count
+        sources = {agent: _source(agent, spans[0].target) for agent, (spans, _) in waiting.items()}
         for source in self._absent:
             if source not in sources.values():
                 self._incidents.end(IncidentKind.MESSAGES_WAITING, source=source)
         self._absent = list(sources.values())
-        for agent, spans in waiting.items():
-            reason = _explain(agent, spans)
+        for agent, (spans, count) in waiting.items():
+            reason = _explain(agent, spans, count)
             has_foreign_work = any((span.from_node and span.target) or span.origin for span in spans)
             if self._access.policy is not None and has_foreign_work:
                 reason += ", on this node (unless the policy allows this node to forward such messages)"
@@ -233,8 +245,8 @@ class WaitingMessages:
         for source, reason in stuck.items():
             self._incidents.begin(IncidentKind.HANDLERS_STUCK, source=source, reason=reason)
 
-    def _find(self, received: set[int], unsent: set[int]) -> dict[int, list[StoredSpan]]:
-        """Return these agents' spans. Copies for group members are left out: members may be away, and copies expire."""
+    def _find(self, received: set[int], unsent: set[int]) -> dict[int, tuple[list[StoredSpan], int]]:
+        """Return these agents' first spans and counts. Copies for group members are left out, because they expire."""
         waiting: dict[int, list[StoredSpan]] = {}
         if received:
             for span in self._inbox.spans.by_row.values():
@@ -244,7 +256,10 @@ class WaitingMessages:
             for span in self._outbox.all_stored():
                 if span.to_agent in unsent and (span.target or not span.group):
                     waiting.setdefault(span.to_agent, []).append(span)
-        return waiting
+        return {
+            agent: (spans[:MAX_NAMED], sum(len(span.senders) - span.ended_behind for span in spans))
+            for agent, spans in waiting.items()
+        }
 
 
 def _source(agent: int, encoded_target: str) -> str:
@@ -252,8 +267,7 @@ def _source(agent: int, encoded_target: str) -> str:
     return _remedy(agent, encoded_target) if agent == address_of(encoded_target) else str(agent)
 
 
-def _explain(agent: int, spans: list[StoredSpan]) -> str:
-    count = sum(len(span.senders) - span.ended_behind for span in spans)
+def _explain(agent: int, spans: list[StoredSpan], count: int) -> str:
     ids = list(islice((each for span in spans for each in span.ids()), MAX_NAMED))
     targets = dict.fromkeys(span.target for span in spans)
     remedy = " or ".join(_remedy(agent, target) for target in islice(targets, MAX_NAMED))

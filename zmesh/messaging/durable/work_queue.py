@@ -11,17 +11,26 @@ The rules are in docs/spec/07-durable.md, section 3.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from functools import partial
+from functools import cache, partial
+from itertools import islice
 from typing import Final, NamedTuple
 
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.dispatch import STALLED_S, InboxDispatcher
-from zmesh.messaging.durable.locator import AgentLocator, decode_target, is_queue, may_overtake
+from zmesh.messaging.durable.locator import (
+    HELD,
+    AgentLocator,
+    GroupQueue,
+    address_of,
+    decode_target,
+    heir_of,
+    is_queue,
+    may_overtake,
+)
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.shipping import Shipper
 from zmesh.messaging.durable.spans import InboxSpans, InboxUpdates, OutboxSpans, expiry_of
 from zmesh.messaging.durable.tables import StoredSpan
-from zmesh.messaging.losses import HANDLED
 from zmesh.messaging.protocol.durable import (
     ENDED,
     AckStored,
@@ -37,12 +46,10 @@ from zmesh.messaging.protocol.frames import (
     MAX_DURABLE_BATCH,
     AssignmentUpdate,
     DurableBatchAck,
-    GroupState,
     SequencePosition,
     SequenceSpan,
 )
-from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.work_queue import AbsenceTracker, Reachability, ranges_of
+from zmesh.messaging.protocol.work_queue import MAX_PREFETCH, AbsenceTracker, Reachability, ranges_of
 from zmesh.messaging.runtime import NodeRuntime
 
 # -- at the sender -----------------------------------------------------------------------------------------------------
@@ -52,9 +59,8 @@ POLL_S: Final = 5.0  # the interval between polls of a node's progress
 MAX_QUEUE_SPAN: Final = 8  # Spans to a queue are short, because a whole span goes to one member.
 MOVED_AT_ONCE: Final = 16  # One transaction moves this many spans, of up to 1 MiB each.
 MAX_MOVED_AWAY: Final = 10_000  # the limit for the sequences in ``WorkQueue._moved_away``
-MAX_REBALANCED: Final = 10_000  # Each check moves at most this many messages away from one agent.
-# Half of the messages behind a slow item are reclaimed, but at least this many. The rest stay, as the item may end
-# soon.
+# Half of the messages behind a slow item are reclaimed, but at least this many, and at most ``MAX_PREFETCH``. The rest
+# stay, as the item may end soon.
 MIN_RECLAIMED: Final = 64
 
 Move = tuple[SentSpan, int]  # a span, and its new agent
@@ -70,10 +76,9 @@ class Reassignment(NamedTuple):
 class WorkQueue:
     """The sender's side of the work queue: decides which work items go to another agent.
 
-    There are three reasons to reassign work:
+    There are two reasons to reassign work:
 
     - Its agent is lost (``plan_for_lost_agents``).
-    - It has not been sent yet, and another member of its queue is less busy (``plan_rebalance``).
     - It waits behind a slow item while another agent is idle. The sender asks for it (``reclaim``), and moves it only
       after the receiver has released it (``plan_for_released``), so that nothing is handled twice.
 
@@ -105,37 +110,23 @@ class WorkQueue:
         # reassigned number and that node.
         self._moved_away: dict[OutboxKey, tuple[int, str]] = {}
         self._slow: dict[OutboxKey, int] = {}  # the number of the slow item that blocks each sequence
-        self._check_at = 0.0
+        self.check_at = 0.0
         self._poll_at = 0.0
 
     # -- the periodic check --------------------------------------------------------------------------------------------
 
-    def next_deadline(self) -> float | None:
-        return self._check_at if self._backlog.spans or self._moved_away else None
+    @property
+    def has_work(self) -> bool:
+        return bool(self._backlog.spans or self._moved_away)
 
     def begin_check(self, now: float) -> bool:
         """Start the periodic check, and return True, if it is due."""
-        due = self.next_deadline()
-        if due is None or now < due:
+        if now < self.check_at:
             return False
-        self._check_at = now + CHECK_S
+        self.check_at = now + CHECK_S
         self.report_moved_away()
-        self._backlog.paused.intersection_update(span.to_agent for span in self._moving)
-        self._absences.keep([agent_id for agent_id, _ in self._backlog.spans])
+        self._absences.keep(self._backlog.unfinished)
         return True
-
-    def update_prefetch(self) -> None:
-        """Set how many messages the members of queues get in advance, by how fast they were since the last check."""
-        for agent_id in self._backlog.update_prefetch():
-            self._shipper.limit_prefetch(agent_id)
-
-    def lift_prefetch_limits(self) -> list[int]:
-        """Send the members of queues all their work, because this node leaves. Returns these members."""
-        self._backlog.is_draining = True
-        members = list(self._backlog.queue_members)
-        for agent_id in members:
-            self._shipper.limit_prefetch(agent_id)
-        return members
 
     def poll_assigned_work(self, now: float) -> None:
         """Every ``POLL_S``, ask other nodes for their progress, because acks may be lost with a connection."""
@@ -148,8 +139,7 @@ class WorkQueue:
             if node_id == self._runtime.node_id:
                 # An agent that has moved here lacks the work that its previous node has stored. Any other new node
                 # says so in its answer. The inbox drops what it already has as duplicates.
-                spans = self._assigned.beyond(to_agent, priority, 0)
-                if any(self._spans.stored[span].node != node_id for span in spans):
+                if self._assigned.first_node(to_agent, priority) != node_id:
                     self.resend_lost(node_id, SequencePosition(to_agent, priority, 0))
             elif node_id is not None and self._locator.is_up(node_id):
                 questions.setdefault(node_id, []).append(SequencePosition(to_agent, priority, last))
@@ -161,89 +151,42 @@ class WorkQueue:
 
     # -- choosing work to reassign -------------------------------------------------------------------------------------
 
-    def plan_for_lost_agents(self, among: Iterable[tuple[int, str]]) -> Reassignment | None:
-        """Move work away from agents that are lost. ``among`` names agents, each with the target of its work.
+    def plan_for_lost_agents(self) -> Reassignment | None:
+        """Move the oldest work of each lost agent to others, as far as the members of its queue have room.
 
         Work that was never sent moves at once. Work that the agent's node may have stored moves only when the node has
         been away for long: it may be cut off, and still working. When it is back, it asks what it must still do.
         """
         now = self._runtime.clock()
         moves: list[Move] = []
-        for agent_id, target in list(among):
+        for (agent_id, _, encoded), spans in list(self._backlog.spans.items()):
             reachability = self._locator.reachability(agent_id)
             is_lost = self._absences.must_reassign(now, agent_id, reachability)
-            if reachability is Reachability.PRESENT or self._discard_if_unwanted(agent_id, target):
+            if reachability is Reachability.PRESENT or agent_id == HELD:
                 continue
-            for span in self._backlog.spans.get((agent_id, target), ()):
-                if span in self._moving:
-                    continue
-                if not is_lost and not self._is_unsent(span):
-                    if is_queue(target):
-                        continue
-                    break  # later messages must not overtake this span
+            ending = self._locator.ending_of(decode_target(encoded))
+            for span in list(islice((span for span in spans if span not in self._moving), MOVED_AT_ONCE)):
                 stored = self._spans.stored[span]
-                substitute = self._substitute_for(stored)
+                if ending is not None:
+                    self._shipper.end_unwanted(span, stored, ending)
+                    self.reassigned(span, [span])
+                    continue
+                substitute = self._substitute_for(stored) if is_lost or self._is_unsent(span) else None
                 if substitute is None or substitute == agent_id:
-                    break  # no other agent is present
+                    break  # Later messages must not overtake this span.
                 moves.append((span, substitute))
                 self._backlog.reserve(substitute, span.length)
-                if not self._is_unsent(span):
-                    # The item may have killed the node before its attempt was reported.
+                # The item may have killed the node before its attempt was reported. After a restart every item counts
+                # as sent, but a whole backlog must not be handled with the precautions for poison candidates.
+                if not self._is_unsent(span) and (span in self._assigned or len(spans) <= MAX_PREFETCH):
                     stored.is_poison_candidate = True
-        return self._plan(moves)
-
-    def _discard_if_unwanted(self, agent_id: int, target: str) -> bool:
-        """Drop the copies for a durable group that was deleted, or the provisional ones for one that was replaced."""
-        ending = self._locator.ending_of(decode_target(target))
-        if ending is None:
-            return False
-        for span in [span for span in self._backlog.spans.get((agent_id, target), ()) if span not in self._moving]:
-            if ending is GroupState.DELETED:
-                detail = "the message's durable queue group was deleted"
-                self._shipper.lose(span, self._spans.stored[span], LossCause.EXPIRED, "expired", detail)
-            else:
-                self._shipper.receipts.ended(span, HANDLED, "")
-            self.reassigned(span, [span])
-        return True
-
-    def plan_rebalance(self) -> Reassignment | None:
-        """Move work that was never sent from busy members of queues to less busy ones."""
-        work_of = self._backlog.work_of
-        moves: list[Move] = []
-        for (agent_id, target), spans in self._backlog.spans.items():
-            if not is_queue(target) or not self._is_unsent(next(reversed(spans))):
-                continue
-            other = self._substitute_for(self._spans.stored[next(iter(spans))])
-            if other is None:
-                continue
-            surplus = (work_of(agent_id) - work_of(other)) // 2
-            if not work_of(other) and self._assigned.unfinished[agent_id]:
-                # Move even the last few spans, because a blocked node does not answer ``reclaim``.
-                surplus = max(surplus, MAX_QUEUE_SPAN)
-            left = min(surplus, MAX_REBALANCED)
-            if agent_id not in self._workers_for(self._spans.stored[next(iter(spans))]):
-                # The member takes no new work. Moving all of its work at once keeps the order for its successor.
-                left = work_of(agent_id) if work_of(agent_id) == self._backlog.unfinished[agent_id] else 0
-                if other != agent_id:
-                    self._backlog.paused.add(agent_id)
-                    self._shipper.limit_prefetch(agent_id)
-            for span in reversed(spans):
-                if left < span.length or span in self._moving or not self._is_unsent(span):
-                    break
-                stored = self._spans.stored[span]
-                if stored.origin and other not in self._workers_for(stored):
-                    break
-                left -= span.length
-                moves.append((span, other))
-                self._backlog.reserve(other, span.length)
-        moves.reverse()
         return self._plan(moves)
 
     def reclaim(self) -> None:
         """Ask nodes to give back the work of agents that are gone, or that make no progress while another is idle."""
         questions: dict[str, dict[OutboxKey, int]] = {}
-        for (agent_id, _), spans in self._backlog.spans.items():
-            for span in self._to_reclaim(agent_id, spans):
+        for (agent_id, _, _), spans in self._backlog.spans.items():
+            for span in self._to_reclaim(agent_id, next(iter(spans)), next(reversed(spans))):
                 node_id = self._locator.home_of(agent_id) or self._spans.stored[span].node
                 questions.setdefault(node_id, {})[span.sequence] = span.last
         self._slow = {key: number for key, number in self._slow.items() if key[0] in self._backlog.unfinished}
@@ -252,36 +195,35 @@ class WorkQueue:
                 positions = [SequencePosition(*sequence, last) for sequence, last in lasts.items()]
                 self._acks.send(node_id, DurableBatchAck(self._journal_id, reclaimed=positions))
 
-    def _to_reclaim(self, agent_id: int, spans: dict[SentSpan, None]) -> Iterable[SentSpan]:
+    def _to_reclaim(self, agent_id: int, oldest: SentSpan, newest: SentSpan) -> list[SentSpan]:
+        """A node answers for a whole sequence, so the spans between these two need not be looked at."""
         reachability = self._locator.reachability(agent_id)
         if reachability is Reachability.ABSENT:
-            return (span for span in spans if not self._is_unsent(span))
+            return [span for span in (oldest, newest) if not self._is_unsent(span)]
         if reachability is Reachability.SILENT or self._backlog.finished[agent_id]:
-            return ()
-        if not self._idle_workers_for(self._spans.stored[next(reversed(spans))]):
-            return ()
-        return (span for span in spans if any(self.unfinished_parts(span, self._slow.get(span.sequence, 0))))
+            return []
+        is_held_up = any(self.unfinished_parts(newest, self._slow.get(newest.sequence, 0)))
+        return [newest] if is_held_up and self._idle_workers_for(self._spans.stored[newest]) else []
 
     def plan_for_released(self, released: SequencePosition) -> Reassignment | None:
         """Move work that waits behind a slow item, and that its receiver has released, to idle agents."""
         slow = released.last
         self._slow[released.to_agent, released.priority] = slow
-        left = max(MIN_RECLAIMED, self._backlog.unfinished[released.to_agent] // 2)
-        # Idle agents are cached by target and origin, because they stop being idle as soon as they get a span.
-        idle: dict[tuple[str, str], list[int]] = {}
+        left = min(max(MIN_RECLAIMED, self._backlog.unfinished[released.to_agent] // 2), MAX_PREFETCH)
+        # Idle agents are cached, because they stop being idle as soon as they get a span.
+        is_idle = cache(lambda agent_id: not self._backlog.work_of(agent_id))
         moves: list[Move] = []
         for span in sorted(self._backlog.spans_of(released.to_agent, released.priority)):
+            if left <= 0:
+                break
             stored = self._spans.stored[span]
-            if left <= 0 or span in self._moving or not any(self.unfinished_parts(span, slow)):
+            if span in self._moving or not any(self.unfinished_parts(span, slow)) or not may_overtake(stored.target):
                 continue
-            key = stored.target, stored.origin
-            if key not in idle:
-                idle[key] = self._idle_workers_for(stored)
-            if idle[key]:
-                other = min(idle[key], key=self._backlog.work_of)
+            left -= span.length
+            if idle := list(filter(is_idle, self._workers_for(stored))):
+                other = min(idle, key=self._backlog.work_of)
                 moves.append((span, other))
                 self._backlog.reserve(other, span.length)
-                left -= span.length
         return self._plan(moves, after=slow)
 
     def _plan(self, moves: list[Move], after: int = 0) -> Reassignment | None:
@@ -292,7 +234,7 @@ class WorkQueue:
 
     def _workers_for(self, stored: StoredSpan) -> list[int]:
         """The agents that may have these work items now."""
-        workers = self._locator.workers(decode_target(stored.target), stored.senders[0])
+        workers = self._locator.workers(stored)
         if stored.origin:
             return [worker for worker in workers if self._locator.may_forward(stored, worker)]
         return workers
@@ -304,15 +246,18 @@ class WorkQueue:
         return [worker for worker in self._workers_for(stored) if not self._backlog.work_of(worker)]
 
     def _substitute_for(self, stored: StoredSpan) -> int | None:
+        target = decode_target(stored.target)
+        if isinstance(target, GroupQueue):
+            heirs = self._locator.heirs(target)
+            heir = heir_of(heirs, stored.group, stored.timestamp_ms)
+            if heir and (allowed := self._locator.allowed(stored, heir.members)):
+                self._backlog.awaited.update(allowed)
+                return self._backlog.least_busy(allowed)
+            # An event that the present members do not take returns to the backlog, where it holds up no other.
+            return address_of(stored.target) if heirs else None
         if stored.origin and self._runtime.access.enforced is not None:
             return min(self._workers_for(stored), key=self._backlog.work_of, default=None)
-        return self._locator.choose_agent(decode_target(stored.target), stored.senders[0])
-
-    def has_unsent(self, agent_id: int, target: str) -> bool:
-        """Whether ``plan_rebalance`` has work of this agent to move, or will have after a commit."""
-        spans = self._backlog.spans.get((agent_id, target))
-        is_committing = self._backlog.work_of(agent_id) > self._backlog.unfinished[agent_id]
-        return is_committing or (spans is not None and self._is_unsent(next(reversed(spans))))
+        return self._locator.choose_agent(target, stored.senders[0])
 
     def _is_unsent(self, span: SentSpan) -> bool:
         """Whether no other node can have stored the span."""
@@ -366,7 +311,6 @@ class WorkQueue:
         self._spans.delete_soon(self._shipper.remove(span))
         if span in self._assigned:
             self._assigned.remove(span)
-            self._shipper.limit_prefetch(span.to_agent)
         else:
             self._shipper.apply(self._machine.withdraw(self._runtime.clock(), span))
 
@@ -409,8 +353,8 @@ class WorkQueue:
 
     def _receive_attempts(self, report: SequenceSpan) -> None:
         sequence = report.to_agent, report.priority
-        spans = list(self._assigned.within(*sequence, report.first, report.last)) or self._backlog.spans_of(*sequence)
-        for span in spans:
+        spans = list(self._assigned.within(*sequence, report.first, report.last))
+        for span in spans or self._backlog.spans_of(*sequence, report.last):
             stored = self._spans.stored[span]
             if stored.producer_id == report.producer_id:
                 for number in range(max(report.first, span.first), min(report.last, span.last) + 1):
@@ -418,12 +362,9 @@ class WorkQueue:
                         stored.attempts[number] = report.attempts
 
     def _receive_ended(self, position: SequencePosition) -> None:
-        finished = self._assigned.ended(position.to_agent, position.priority, position.last)
-        for span in finished:
+        for span in self._assigned.ended(position.to_agent, position.priority, position.last):
             self._backlog.finished[span.to_agent] += span.length
             self._spans.delete_soon(self._shipper.remove(span))
-        if finished:
-            self._shipper.limit_prefetch(position.to_agent)
 
     def _receive_gone(self, reports: Iterable[SequenceSpan]) -> None:
         gone: dict[OutboxKey, dict[int, list[tuple[int, int]]]] = {}  # ranges of numbers, by sequence and producer id
@@ -431,7 +372,8 @@ class WorkQueue:
             by_producer = gone.setdefault((report.to_agent, report.priority), {})
             by_producer.setdefault(report.producer_id, []).append((report.first, report.last))
         for sequence, by_producer in gone.items():
-            for span in self._backlog.spans_of(*sequence):
+            end = max(last for ranges in by_producer.values() for _, last in ranges)
+            for span in self._backlog.spans_of(*sequence, end):
                 if span in self._spans.stored and not self._is_unsent(span):
                     self._end_parts(span, by_producer.get(self._spans.stored[span].producer_id, ()))
 
@@ -455,7 +397,6 @@ class WorkQueue:
             self._assigned.remove(span)
         self._shipper.apply(self._machine.put_back(now, lost))
         self._shipper.locate(position.to_agent)
-        self._shipper.limit_prefetch(position.to_agent)
         return True
 
     def receive_questions(self, node_id: str, positions: list[SequencePosition]) -> None:
@@ -476,7 +417,8 @@ class WorkQueue:
             sequence = position.to_agent, position.priority
             if sequence in moving:
                 continue
-            left = ranges_of(part for span in self._backlog.spans_of(*sequence) for part in self.unfinished_parts(span))
+            spans = self._backlog.spans_of(*sequence, position.last)
+            left = ranges_of(part for span in spans for part in self.unfinished_parts(span))
             known = self._spans.table.known_producers(*sequence)[-MAX_DURABLE_BATCH:]
             last = min(position.last, known[-1][1] if known else 0)  # for earlier versions, which ignore ``known``
             if len(left) > MAX_DURABLE_BATCH:

@@ -280,7 +280,6 @@ class OutboundSequence:
         "next_node",
         "node",
         "out",
-        "out_count",
         "priority",
         "to_agent",
         "waiting",
@@ -291,8 +290,6 @@ class OutboundSequence:
         self.priority = priority
         self.waiting: deque[OutboxEntry] = deque()
         self.out: deque[OutboxEntry] = deque()
-        # This is the number of messages in ``out``.
-        self.out_count = 0
         # This counts the spans in ``waiting`` that have expired and are not removed yet.
         self.gone = 0
         # This is the highest message number so far.
@@ -326,13 +323,11 @@ class OutboundSequence:
 class ReceivingNode:
     """Builds the batches for one node. Higher priorities go first, and sequences of equal priority take turns."""
 
-    __slots__ = ("_batches", "_last_assigned", "_queues", "_room", "node_id", "out", "out_bytes")
+    __slots__ = ("_batches", "_last_assigned", "_queues", "node_id", "out", "out_bytes")
 
-    def __init__(self, node_id: str, room: Mapping[int, int], last_assigned: Callable[[int, int], int]) -> None:
-        """Create the send queues for a node. ``room`` maps agents to their limits of unacknowledged messages."""
+    def __init__(self, node_id: str, last_assigned: Callable[[int, int], int]) -> None:
         self._last_assigned = last_assigned
         self.node_id = node_id
-        self._room = room
         self.out: dict[OutboundSequence, None] = {}
         self.out_bytes = 0
         # Each priority has a round-robin queue of the sequences that have messages to send.
@@ -374,7 +369,7 @@ class ReceivingNode:
             queue = self._queues[priority]
             while queue:
                 sequence = next(iter(queue))
-                if sequence.next_node is not self or not sequence.has_waiting() or not self._has_room(sequence):
+                if sequence.next_node is not self or not sequence.has_waiting():
                     del queue[sequence]
                     continue
                 cost = sequence.waiting[0].cost
@@ -386,15 +381,12 @@ class ReceivingNode:
                     left = cost
                 quantum = left if len(queue) == 1 else max(cost, min(left, QUANTUM_BYTES))
                 left -= self._take(sequence, quantum, spans, afters)
-                if sequence.waiting and self._has_room(sequence):
+                if sequence.waiting:
                     queue.move_to_end(sequence)
                 else:
                     del queue[sequence]
                 if left < RECORD_BYTES:
                     return
-
-    def _has_room(self, sequence: OutboundSequence) -> bool:
-        return sequence.out_count < self._room.get(sequence.to_agent, ANY_NUMBER)
 
     def _take(self, sequence: OutboundSequence, budget: int, spans: list[SentSpan], afters: list[int]) -> int:
         """Add up to ``budget`` bytes of waiting messages to the batch ``spans``. Returns the bytes added."""
@@ -408,10 +400,9 @@ class ReceivingNode:
                 waiting.popleft()
                 sequence.gone -= 1
                 continue
-            if used + entry.cost > budget or not self._has_room(sequence):
+            if used + entry.cost > budget:
                 break
             used += entry.cost
-            sequence.out_count += entry.span.length
             entry.state = OUT
             out.append(waiting.popleft())
             spans.append(entry.span)
@@ -450,9 +441,6 @@ class DurableSender:
         self._of_agent: dict[int, list[OutboundSequence]] = {}
         # This maps each agent to its node.
         self._locations: dict[int, str] = {}
-        # This maps an agent to the number of messages that may be in flight to it, per priority. Agents that are not
-        # listed have no limit.
-        self._room: dict[int, int] = {}
         self._nodes: dict[str, ReceivingNode] = {}
         self.expiries: list[tuple[float, int, OutboxEntry]] = []
         # This counter breaks ties in the heap ``expiries``, whose entries cannot be compared.
@@ -503,14 +491,6 @@ class DurableSender:
             self._locations.pop(agent, None)
         else:
             self._locations[agent] = node_id
-        return self.advance(now, self._of_agent.get(agent, ()))
-
-    def limit(self, now: float, agent: int, room: int | None) -> tuple[SenderEffect, ...]:
-        """Set a soft limit of ``room`` messages in flight to an agent, per priority. None removes the limit."""
-        if room is None:
-            self._room.pop(agent, None)
-        else:
-            self._room[agent] = room
         return self.advance(now, self._of_agent.get(agent, ()))
 
     @property
@@ -616,7 +596,6 @@ class DurableSender:
             queue.remove(entry)
             self._end(entry)
             if queue is sequence.out and sequence.node is not None:
-                sequence.out_count -= span.length
                 sequence.node.out_bytes -= entry.cost
                 if not queue:
                     sequence.node.out.pop(sequence, None)
@@ -683,7 +662,6 @@ class DurableSender:
         node = sequence.node
         while out and out[0].span.last <= last:
             entry = out.popleft()
-            sequence.out_count -= entry.span.length
             if node is not None:
                 node.out_bytes -= entry.cost
             self._end(entry)
@@ -714,7 +692,6 @@ class DurableSender:
             else:
                 entry.state = WAITING
                 sequence.waiting.appendleft(entry)
-        sequence.out_count = 0
         if node is not None:
             node.out.pop(sequence, None)
         expired.reverse()
@@ -737,7 +714,7 @@ class DurableSender:
                 continue
             node = self._nodes.get(location)
             if node is None:
-                node = self._nodes[location] = ReceivingNode(location, self._room, self._last_assigned)
+                node = self._nodes[location] = ReceivingNode(location, self._last_assigned)
             nodes[node] = None
             sequence.next_node = node
             if sequence.waiting:

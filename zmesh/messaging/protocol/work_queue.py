@@ -14,10 +14,10 @@ from collections.abc import Iterable, Iterator
 from itertools import takewhile
 from typing import Final
 
-from zmesh.messaging.protocol.durable import OutboxKey, SentSpan
+from zmesh.messaging.protocol.durable import ANY_NUMBER, OutboxKey, SentSpan
 
-# A member of a queue gets twice as many messages in advance as it has finished between two checks. The others wait at
-# the sender, where they can still go to other members.
+# A member of a queue gets twice as many messages in advance as it has finished between two checks. The others wait in
+# the queue's backlog, from where they can go to any member.
 MIN_PREFETCH: Final = 2
 MAX_PREFETCH: Final = 4096
 
@@ -30,16 +30,14 @@ class WorkBacklog:
     """
 
     def __init__(self) -> None:
-        self.spans: dict[tuple[int, str], dict[SentSpan, None]] = {}  # committed ones, by agent and encoded target
+        self.spans: dict[tuple[int, int, str], dict[SentSpan, None]] = {}  # committed ones, by sequence and target
         self.assigned = AssignedWork()  # those of them that the agent's node has stored too
         self.unfinished: Counter[int] = Counter()  # the messages in ``spans``, by agent
-        self.queue_members: Counter[int] = Counter()  # the same for the messages that were sent to queues
         self.finished: Counter[int] = Counter()  # messages that have ended since ``update_prefetch``, by agent
         self.is_draining = False  # the node leaves, so prefetch is unlimited
-        # These agents are sent nothing while their next messages move, because both agents would handle them.
-        self.paused: set[int] = set()
+        self.awaited: set[int] = set()  # Older events wait for these members, so newer ones may not use their room.
         self._reserved: Counter[int] = Counter()  # messages that are not committed yet, by agent
-        self._prefetch: dict[int, int] = {}  # by agent
+        self._finished_before: Counter[int] = Counter()  # ``finished`` at the last ``update_prefetch``
 
     def work_of(self, agent_id: int) -> int:
         """How many unfinished work items an agent has, with those that are not committed yet."""
@@ -52,42 +50,37 @@ class WorkBacklog:
     def unreserve(self, agent_id: int, count: int) -> None:
         _subtract(self._reserved, agent_id, count)
 
-    def add(self, span: SentSpan, target: str, *, is_queue: bool) -> None:
-        self.spans.setdefault((span.to_agent, target), {})[span] = None
+    def add(self, span: SentSpan, target: str) -> None:
+        self.spans.setdefault((span.to_agent, span.priority, target), {})[span] = None
         self.unfinished[span.to_agent] += span.length
-        if is_queue:
-            self.queue_members[span.to_agent] += span.length
 
-    def remove(self, span: SentSpan, target: str, *, is_queue: bool) -> None:
+    def remove(self, span: SentSpan, target: str) -> None:
         _subtract(self.unfinished, span.to_agent, span.length)
-        if is_queue:
-            _subtract(self.queue_members, span.to_agent, span.length)
-        spans = self.spans[span.to_agent, target]
+        spans = self.spans[span.to_agent, span.priority, target]
         del spans[span]
         if not spans:
-            del self.spans[span.to_agent, target]
+            del self.spans[span.to_agent, span.priority, target]
 
-    def spans_of(self, to_agent: int, priority: int) -> list[SentSpan]:
-        """The spans of one sequence, whatever their targets."""
-        of_agent = (spans for (agent_id, _), spans in self.spans.items() if agent_id == to_agent)
-        return [span for spans in of_agent for span in spans if span.priority == priority]
+    def spans_of(self, to_agent: int, priority: int, last: int = ANY_NUMBER) -> list[SentSpan]:
+        """The spans of one sequence that begin up to the number ``last``, whatever their targets."""
+        of_sequence = (spans for key, spans in self.spans.items() if key[:2] == (to_agent, priority))
+        return [span for spans in of_sequence for span in takewhile(lambda span: span.first <= last, spans)]
 
-    def prefetch_room(self, agent_id: int) -> int | None:
-        """How many more messages may be sent to an agent now; None for no limit."""
-        if agent_id not in self.queue_members or self.is_draining:
-            return None
-        if agent_id in self.paused:
-            return 0
-        return max(0, self._prefetch.get(agent_id, MIN_PREFETCH) - self.assigned.unfinished[agent_id])
+    def room(self, agent_id: int) -> int:
+        """How many more messages a member of a queue may get now. It can be negative."""
+        if self.is_draining:
+            return ANY_NUMBER
+        finished = max(self.finished[agent_id], self._finished_before[agent_id])
+        return min(max(2 * finished, MIN_PREFETCH), MAX_PREFETCH) - self.work_of(agent_id)
 
-    def update_prefetch(self) -> Iterable[int]:
-        """Set each member's prefetch by what it has finished since the last call. Returns the members."""
-        self._prefetch = {
-            agent_id: min(max(2 * self.finished[agent_id], MIN_PREFETCH), MAX_PREFETCH)
-            for agent_id in self.queue_members
-        }
-        self.finished.clear()
-        return self._prefetch.keys()
+    def least_busy(self, members: Iterable[int]) -> int | None:
+        """The member with the least work, among those that have room."""
+        return min((one for one in members if self.room(one) > 0), key=self.work_of, default=None)
+
+    def update_prefetch(self) -> None:
+        """Begin the next period in which the members' speed is measured."""
+        self._finished_before = self.finished
+        self.finished = Counter()
 
 
 def _subtract(counts: Counter[int], agent_id: int, count: int) -> None:
@@ -103,7 +96,6 @@ class AssignedWork:
     def __init__(self) -> None:
         self._stored: dict[OutboxKey, OrderedDict[SentSpan, str]] = {}  # each span with the node that stores it
         self._ended: dict[OutboxKey, int] = {}  # all messages up to this number have ended
-        self.unfinished: Counter[int] = Counter()  # unfinished messages by agent
 
     def __contains__(self, span: SentSpan) -> bool:
         return span in self._stored.get(span.sequence, ())
@@ -115,7 +107,6 @@ class AssignedWork:
     def stored(self, span: SentSpan, node_id: str) -> None:
         """Record that the agent's node has stored the span."""
         self._stored.setdefault(span.sequence, OrderedDict())[span] = node_id
-        self.unfinished[span.to_agent] += span.length
 
     def ended(self, to_agent: int, priority: int, last: int) -> list[SentSpan]:
         """Record that all messages of a sequence up to ``last`` have ended. Returns the finished spans."""
@@ -127,7 +118,6 @@ class AssignedWork:
         over = []
         while spans and next(iter(spans)).last <= last:
             over.append(spans.popitem(last=False)[0])
-            self._count_out(over[-1])
         self._tidy(key)
         return over
 
@@ -145,6 +135,10 @@ class AssignedWork:
         spans = self._stored.get((to_agent, priority))
         return next(iter(spans)).first if spans else 0
 
+    def first_node(self, to_agent: int, priority: int) -> str:
+        """The node that stores the sequence's oldest span."""
+        return next(iter(self._stored[to_agent, priority].values()))
+
     def last_stored(self, to_agent: int, priority: int) -> int:
         """The last number of the sequence's spans; 0 if it has none."""
         spans = self._stored.get((to_agent, priority))
@@ -157,12 +151,8 @@ class AssignedWork:
     def remove(self, span: SentSpan) -> str:
         """Remove a span that another agent has taken over. Returns the node that still stores it."""
         node_id = self._stored[span.sequence].pop(span)
-        self._count_out(span)
         self._tidy(span.sequence)
         return node_id
-
-    def _count_out(self, span: SentSpan) -> None:
-        _subtract(self.unfinished, span.to_agent, span.length)
 
     def _tidy(self, key: OutboxKey) -> None:
         if not self._stored[key]:

@@ -499,8 +499,8 @@ def test_a_late_answer_ends_what_waits_again_and_has_not_expired(machine: Durabl
 
 
 def test_a_waiting_message_that_is_withdrawn_neither_expires_nor_makes_room(machine: DurableSender) -> None:
-    machine.limit(0.0, AGENT, 1)
-    append(machine, 1, 2, 3, expires_at=5.0)
+    machine.append(0.0, [(span(1), WINDOW_BYTES, 5.0)])
+    append(machine, 2, 3, expires_at=5.0)
     before = machine.out_bytes("b")
     assert (machine.withdraw(0.0, span(2)), machine.out_bytes("b")) == ((), before)
     assert forgotten(machine.handle_timeout(5.0), RemovalCause.EXPIRED) == [3]

@@ -16,12 +16,18 @@ from zmesh.messaging.protocol.durable import (
     ReceivedSpan,
     ReceiverEffect,
     RemovalCause,
-    SendDurableBatch,
     SentSpan,
     SequenceKey,
     parts_in,
 )
-from zmesh.messaging.protocol.work_queue import ABSENT_S, AbsenceTracker, AssignedWork, Reachability, ranges_of
+from zmesh.messaging.protocol.work_queue import (
+    ABSENT_S,
+    AbsenceTracker,
+    AssignedWork,
+    Reachability,
+    WorkBacklog,
+    ranges_of,
+)
 
 AGENT = 7
 SEQUENCE = SequenceKey(b"j" * 16, AGENT, 1)
@@ -40,11 +46,11 @@ def test_spans_are_kept_until_all_of_them_has_ended() -> None:
         work.stored(each, "b")
     assert work.ended(AGENT, 1, 6) == [span(1, 4)]
     assert (work.first_left(span(5, 8)), work.first_left(span(9, 12))) == (7, 9)
-    assert (work.unfinished[AGENT], work.sequences()) == (8, [(AGENT, 1, 12)])
+    assert work.sequences() == [(AGENT, 1, 12)]
     assert work.beyond(AGENT, 1, 8) == [span(9, 12)], "the node had said that it has this"
     assert work.remove(span(5, 8)) == "b"
     assert work.ended(AGENT, 1, 12) == [span(9, 12)]
-    assert (work.unfinished[AGENT], work.sequences(), work.ended(AGENT, 1, 12)) == (0, [], [])
+    assert (work.sequences(), work.ended(AGENT, 1, 12)) == ([], [])
 
 
 def test_an_agent_is_waited_for_longer_if_its_node_may_only_be_cut_off() -> None:
@@ -60,21 +66,15 @@ def test_an_agent_is_waited_for_longer_if_its_node_may_only_be_cut_off() -> None
         assert absences.must_reassign(now, AGENT, reachability) is is_over
 
 
-def test_an_agent_gets_no_more_than_its_limit_in_advance() -> None:
-    machine = DurableSender()
-    machine.set_location(0.0, AGENT, "b")
-    machine.limit(0.0, AGENT, 3)
-    batches = machine.append(0.0, [(span(number, number), 10, None) for number in range(1, 10)])
-    assert [each for batch in batches if isinstance(batch, SendDurableBatch) for each in batch.spans] == [
-        span(n, n) for n in (1, 2, 3)
-    ]
-    assert (machine.is_unsent(span(3, 3)), machine.is_unsent(span(4, 4))) == (False, True)
-    (_, batch) = machine.acked(0.0, "b", [(AGENT, 1, 2)])
-    assert isinstance(batch, SendDurableBatch)
-    assert batch.spans == (span(4, 4), span(5, 5))
-    (batch,) = machine.limit(0.0, AGENT, None)
-    assert isinstance(batch, SendDurableBatch)
-    assert batch.spans == tuple(span(number, number) for number in range(6, 10))
+def test_a_members_room_follows_its_speed_in_this_period_and_the_last() -> None:
+    work = WorkBacklog()
+    work.reserve(AGENT, 1)
+    rooms = [work.room(AGENT)]
+    for finished in (10, 3, 0, 5000):
+        work.update_prefetch()
+        work.finished[AGENT] += finished
+        rooms.append(work.room(AGENT))
+    assert rooms == [1, 19, 19, 5, 4095]
 
 
 # -- the receiver ------------------------------------------------------------------------------------------------------
@@ -155,7 +155,7 @@ def test_a_late_ack_takes_back_nothing_that_has_ended() -> None:
     assert work.ended(AGENT, 1, 6) == work.ended(AGENT, 1, 3) == []
     assert (work.first_left(span(1, 8)), work.beyond(AGENT, 1, 7)) == (7, [span(1, 8)])
     work.remove(span(1, 8))
-    assert (work.first_left(span(1, 8)), span(1, 8) in work, dict(work.unfinished)) == (1, False, {})
+    assert (work.first_left(span(1, 8)), span(1, 8) in work) == (1, False)
 
 
 def test_an_absence_starts_again_for_an_agent_that_had_no_work_meanwhile() -> None:
@@ -168,16 +168,6 @@ def test_an_absence_starts_again_for_an_agent_that_had_no_work_meanwhile() -> No
 
 def test_ranges_that_touch_are_joined() -> None:
     assert ranges_of([span(3, 4), span(1, 2), span(6, 9), span(7, 7)]) == [(1, 4), (6, 9)]
-
-
-@pytest.mark.parametrize("end", ["lost", "withdrawn"])
-def test_what_is_no_longer_out_does_not_count_against_the_limit_of_its_agent(end: str) -> None:
-    machine = DurableSender()
-    machine.set_location(0.0, AGENT, "b")
-    machine.limit(0.0, AGENT, 2)
-    machine.append(0.0, [(span(1, 2), 10, None), (span(3, 4), 10, None)])
-    effects = machine.lost(0.0, "b") if end == "lost" else machine.withdraw(0.0, span(1, 2))
-    assert effects == (SendDurableBatch("b", (span(1, 2) if end == "lost" else span(3, 4),), (0,)),)
 
 
 def test_a_sender_knows_what_is_out_and_whether_all_has_left() -> None:

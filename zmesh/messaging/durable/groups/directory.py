@@ -367,7 +367,7 @@ class GroupDirectory:
         await self.learn()
         group = self.table.records.get(key)
         name = f"durable queue group {key[1]!r} of {key[0]!r}"
-        if group is None or group.has_ended:
+        if group is None or group.state is GroupState.DELETED:  # A replaced group may have events left.
             raise UsageError(f"there is no {name}: 'zmesh topics' lists the groups")
         if self.is_served(key):
             raise UsageError(f"the {name} has a running member: stop its subscribers first")

@@ -90,7 +90,7 @@ class GroupListing:
         """The events in this node's outbox. Those of a group that was replaced count for its successor."""
         table = self._directory.table
         found = []
-        for encoded, events, oldest_ms in self._durable.outbox.backlogs() if self._durable.outbox else ():
+        for encoded, events, oldest_ms in self._durable.outbox.unfinished() if self._durable.outbox else ():
             target = decode_target(encoded)
             if isinstance(target, GroupQueue):
                 keys = (key for key in table.heirs(target) if key in table.records and not table.records[key].has_ended)

@@ -8,14 +8,15 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.base.limits import MAX_NUMBER
-from zmesh.base.wildcards import WildcardIndex, overlaps
-from zmesh.messaging.durable.locator import GroupQueue
+from zmesh.base.wildcards import WildcardIndex, matches, overlaps
+from zmesh.messaging.durable.locator import GroupQueue, QueueHeir
 from zmesh.messaging.protocol.frames import DurableGroup, GroupState
 
 Key = tuple[str, str]  # a pattern and a queue name
 
 SEEN_MS: Final = 3_600_000  # how often it is recorded that a member is still present
 MAX_GROUPS: Final = 10_000  # Each user of the directory holds all of it.
+CLOCK_SKEW_MS: Final = 1000  # A group also gets others' waiting events from this long after it began.
 LOOP_PREFIX: Final = "@"  # The ``function`` of a loop begins with this, and has its command in place of a module.
 
 
@@ -31,8 +32,8 @@ class GroupTable:
     - Both belong to one program on one machine, and the old group has no member. It is PRESUMED_REPLACED for a few
       seconds, in case it is only starting late. Its copies from that time are provisional.
 
-    The old group is then REPLACED, and the successor's members handle its backlog. Only ``merge`` changes the table:
-    the other methods return the records to merge.
+    The old group is then REPLACED, and the successor's members handle the matching events of its backlog. Only
+    ``merge`` changes the table: the other methods return the records to merge.
     """
 
     def __init__(self, absence_ms: int, is_served: Callable[[Key], bool]) -> None:
@@ -120,13 +121,22 @@ class GroupTable:
             yield key
             key = self.successor_of(key)
 
-    def ending_of(self, target: GroupQueue) -> GroupState | None:
+    def split_off(self, target: GroupQueue) -> list[QueueHeir]:
+        """The groups that get those events of a replaced group that do not match its last successor, oldest first."""
+        group = self.records.get((target.pattern, target.name))
+        if group is None or group.state is not GroupState.REPLACED or not (chain := list(self.heirs(target))):
+            return []
+        others = sorted((other.since_ms, other.pattern) for other in self._overlapping(group) if other.key not in chain)
+        return [QueueHeir(pattern, since_ms + CLOCK_SKEW_MS, chain[-1][0]) for since_ms, pattern in others]
+
+    def ending_of(self, target: GroupQueue, topic: str = "") -> GroupState | None:
         """DELETED or REPLACED if nobody needs a stored copy any more, and otherwise None."""
         for key in self.heirs(target):
             group = self.records.get(key)
             if group is None or not group.has_ended:
                 break
-            if group.state is GroupState.DELETED or group.successor == target.unless_replaced_by:
+            has_own_copy = bool(topic) and matches(target.unless_replaced_by, topic)
+            if group.state is GroupState.DELETED or group.successor == target.unless_replaced_by or has_own_copy:
                 return group.state
         return None
 

@@ -1,0 +1,240 @@
+"""The backlogs of queue groups: events that no member has room for yet. They stay on the publisher's disk."""
+
+from __future__ import annotations
+
+from collections import deque
+from functools import partial
+from typing import Final, cast
+
+from zmesh.base.process.loop import wait_for_callback
+from zmesh.messaging.durable.locator import AgentLocator, GroupQueue, QueueHeir, address_of, decode_target, heir_of
+from zmesh.messaging.durable.shipping import Shipper
+from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
+from zmesh.messaging.durable.tables import StoredSpan, size_in_row
+from zmesh.messaging.protocol.durable import OutboxKey
+from zmesh.messaging.protocol.frames import GroupState
+
+PAGE_ROWS: Final = 128  # One step reads or assigns at most this many rows, so it never holds up the event loop.
+PAGE_BYTES: Final = 4 * 1024 * 1024  # A step assigns no further rows once their payloads have this size.
+MAX_NAMED: Final = 3  # A problem's description names at most this many messages.
+
+
+class BacklogCursor:
+    """How far a backlog has been searched for one heir's events. ``ahead`` has the next rows, without payloads."""
+
+    def __init__(self) -> None:
+        self.after = 0
+        self.ahead: deque[StoredSpan] = deque()
+
+
+class QueueBacklog:
+    """The rows under one queue's address with one priority. Its memory does not depend on their number."""
+
+    def __init__(self, stored: StoredSpan) -> None:
+        self.sequence = stored.to_agent, stored.priority
+        self.queue = cast("GroupQueue", decode_target(stored.target))
+        self.count = 0  # of messages
+        self.removed = 0
+        self.has_own_ids = True  # Each id ends with its message's number here, so finding it needs no search.
+        self.payload_bytes = 0
+        self.last = 0  # the number of the newest message
+        self.oldest: list[StoredSpan] = []  # up to ``MAX_NAMED`` rows, and at least one
+        self.heirs: list[QueueHeir] = []
+        self.ending: GroupState | None = None
+        self.cursors: dict[str, BacklogCursor] = {}  # by the heir's pattern
+        self.has_refused = False  # A cursor has passed an event that its heir's present members may not get.
+
+    def is_searched(self, pattern: str) -> bool:
+        cursor = self.cursors.get(pattern)
+        return cursor is not None and not cursor.ahead and cursor.after >= self.last
+
+    @property
+    def progress(self) -> tuple[object, ...]:
+        """A value that changes whenever rows are read, passed or removed."""
+        return self.removed, *((cursor.after, len(cursor.ahead)) for cursor in self.cursors.values())
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether no member that is present will get any of these events."""
+        return all(self.is_searched(heir.pattern) for heir in self.heirs)
+
+
+class QueueBacklogs:
+    """Keeps the events that exceed the members' prefetch, and chooses a member for each when one has room.
+
+    A backlog is a sequence of the outbox whose receiver is the queue's address. It is never sent. An event leaves it
+    once, for a member's sequence, so members can come and go without any cost for the events that still wait. After a
+    deploy, the groups of several patterns may share a backlog. Each has its own cursor, so none holds up another, and
+    events that match no pattern are passed only once.
+
+    ``DurableOutbox`` commits the rows, and calls ``add`` and ``remove`` afterwards.
+    """
+
+    def __init__(self, spans: OutboxSpans, shipper: Shipper, locator: AgentLocator) -> None:
+        self._spans = spans
+        self._table = spans.table
+        self._shipper = shipper
+        self._work = shipper.backlog
+        self._locator = locator
+        self.all: dict[OutboxKey, QueueBacklog] = {}
+        self._served: dict[QueueBacklog, None] = {}  # the backlogs that have heirs, or whose group has ended
+        self._at_once = PAGE_ROWS  # the rows per assignment, which shrinks while commits fail
+
+    def add(self, stored: StoredSpan) -> None:
+        """Count a committed row."""
+        backlog = self.all.get((stored.to_agent, stored.priority))
+        if backlog is None:
+            backlog = self.all[stored.to_agent, stored.priority] = QueueBacklog(stored)
+            self._served[backlog] = None
+        size = size_in_row(stored)
+        self._spans.held_bytes += size - stored.payload_bytes
+        stored.payloads = None
+        backlog.count += len(stored.senders)
+        backlog.payload_bytes += size
+        backlog.last = stored.last
+        backlog.has_own_ids = backlog.has_own_ids and stored.message_id.endswith(f":{stored.first:x}")
+        if len(backlog.oldest) < MAX_NAMED:
+            backlog.oldest.append(stored)
+
+    def find_heirs(self, *, everywhere: bool) -> list[QueueBacklog]:
+        """Look up who takes the events. Returns the backlogs that have work, by priority and then by age."""
+        for backlog in self.all.values() if everywhere else list(self._served):
+            heirs = self._locator.heirs(backlog.queue)
+            ending = self._locator.ending_of(backlog.queue)
+            has_new_topics = [heir[:-1] for heir in heirs] != [heir[:-1] for heir in backlog.heirs]
+            if has_new_topics or ending is not backlog.ending or (backlog.has_refused and heirs != backlog.heirs):
+                backlog.cursors.clear()
+                backlog.has_refused = False
+            backlog.heirs = heirs
+            backlog.ending = ending
+            if heirs or ending:
+                self._served[backlog] = None
+            else:
+                self._served.pop(backlog, None)
+        return sorted(self._served, key=lambda each: (-each.sequence[1], each.oldest[0].timestamp_ms))
+
+    def must_wait(self, stored: StoredSpan) -> bool:
+        """Whether new events go to their queue's backlog, and not to the member that was chosen for them."""
+        address = address_of(stored.target)
+        has_backlog = (address, stored.priority) in self.all or self._work.work_of(address) > 0
+        return has_backlog or stored.to_agent in self._work.awaited or self._work.room(stored.to_agent) <= 0
+
+    def is_catching_up(self, stored: StoredSpan) -> bool:
+        """Whether the member that was chosen for new events has room for their queue's whole backlog too."""
+        address = address_of(stored.target)
+        backlog = self.all.get((address, stored.priority))
+        if stored.to_agent == address or (backlog is not None and backlog.has_refused):
+            return False
+        count = self._work.work_of(address) + (backlog.count if backlog is not None else 0)
+        return 0 < count <= self._work.room(stored.to_agent)
+
+    async def choose(self, backlog: QueueBacklog, heir: QueueHeir) -> list[tuple[StoredSpan, StoredSpan]]:
+        """Return the next rows for an heir, each with its copy for a member, whose room is reserved."""
+        free = [one for one in heir.members if one not in self._work.awaited]
+        if backlog.is_searched(heir.pattern) or not free:
+            return []
+        self._work.awaited.update(free)  # Younger events wait, also if room appears during the following steps.
+        if all(self._work.room(one) <= 0 for one in free):
+            return []
+        cursor = backlog.cursors.setdefault(heir.pattern, BacklogCursor())
+        ahead = await self._read_ahead(backlog, cursor)
+        chosen: list[tuple[StoredSpan, int]] = []
+        size = 0
+        while ahead and size < PAGE_BYTES and len(chosen) < self._at_once:
+            stored = ahead[0]
+            if heir_of(backlog.heirs, stored.group, stored.timestamp_ms) is heir:
+                members = self._locator.allowed(stored, heir.members)
+                backlog.has_refused = backlog.has_refused or not members
+                if members:
+                    member = self._work.least_busy(one for one in members if one in free)
+                    if member is None:
+                        break
+                    chosen.append((stored, member))
+                    self._work.reserve(member, len(stored.senders))
+                    size += stored.payload_bytes
+            ahead.popleft()
+        return await self._copies(backlog, chosen) if chosen else []
+
+    async def _read_ahead(self, backlog: QueueBacklog, cursor: BacklogCursor) -> deque[StoredSpan]:
+        if not cursor.ahead:
+            last = backlog.last
+            page = await self._heads(backlog, cursor.after, PAGE_ROWS)
+            cursor.after = page[-1].last if page else last
+            unwanted: list[StoredSpan] = []
+            for stored in page:
+                has_ended = backlog.queue.unless_replaced_by and self._locator.ending_of(backlog.queue, stored.group)
+                (unwanted if has_ended else cursor.ahead).append(stored)
+            await self._drop(backlog, unwanted, GroupState.REPLACED)
+        return cursor.ahead
+
+    async def _heads(self, backlog: QueueBacklog, after: int, limit: int) -> list[StoredSpan]:
+        """Read rows without payloads. Those that ``add`` has not counted yet are left out."""
+        page: list[StoredSpan] = await wait_for_callback(partial(self._table.heads, backlog.sequence, after, limit))
+        return [stored for stored in page if stored.last <= backlog.last]
+
+    async def _copies(
+        self, backlog: QueueBacklog, chosen: list[tuple[StoredSpan, int]]
+    ) -> list[tuple[StoredSpan, StoredSpan]]:
+        payloads = await read_payloads(self._table, [stored.row for stored, _ in chosen])
+        copies = []
+        for stored, member in chosen:
+            if stored.row in payloads:
+                copy = stored.part(stored.first, stored.last, payloads[stored.row])
+                copy.to_agent = member
+                copies.append((stored, copy))
+            else:
+                self._work.unreserve(member, len(stored.senders))
+                self._shipper.lose_damaged(sent_span(stored), stored)
+                self.remove(backlog, stored)
+        return copies
+
+    async def drop_unwanted(self, backlog: QueueBacklog, ending: GroupState) -> None:
+        """Delete the next rows of a group that has ended."""
+        await self._drop(backlog, await self._heads(backlog, 0, PAGE_ROWS), ending)
+
+    async def _drop(self, backlog: QueueBacklog, rows: list[StoredSpan], ending: GroupState) -> None:
+        if rows:
+            await wait_for_callback(partial(self._table.delete, rows))
+        for stored in rows:
+            self._shipper.end_unwanted(sent_span(stored), stored, ending)
+            self.remove(backlog, stored)
+
+    def remove(self, backlog: QueueBacklog, stored: StoredSpan) -> None:
+        """Stop counting a row that is deleted."""
+        self._at_once = min(2 * self._at_once, PAGE_ROWS)
+        backlog.removed += 1
+        backlog.count -= len(stored.senders)
+        backlog.payload_bytes -= stored.payload_bytes
+        self._spans.held_bytes -= stored.payload_bytes
+        if not backlog.count:
+            self._end(backlog)
+
+    def retry(self, backlog: QueueBacklog) -> None:
+        """Search a backlog again after a failure of the disk, which may have room for a smaller transaction."""
+        self._at_once = 1
+        backlog.cursors.clear()
+
+    async def find_oldest(self, backlog: QueueBacklog) -> None:
+        """Read the oldest rows. If there are none although some are counted, the journal has set them aside."""
+        last = backlog.last
+        if oldest := await self._heads(backlog, 0, MAX_NAMED):
+            backlog.oldest = oldest
+        elif backlog.count and backlog.last == last:
+            self._spans.held_bytes -= backlog.payload_bytes
+            backlog.count = 0
+            self._end(backlog)
+
+    def _end(self, backlog: QueueBacklog) -> None:
+        del self.all[backlog.sequence]
+        self._served.pop(backlog, None)
+        self._work.awaited.difference_update(one for heir in backlog.heirs for one in heir.members)
+
+    async def holds(self, message_id: str) -> bool:
+        """Whether a message waits here. ``message_id`` must be the id of a durable message."""
+        for backlog in list(self.all.values()):
+            after = int(message_id.rpartition(":")[2], 16) - 1 if backlog.has_own_ids else 0
+            while 0 <= after < backlog.last and (page := await self._heads(backlog, after, PAGE_ROWS)):
+                if any(message_id in stored.ids() for stored in page):
+                    return True
+                after = backlog.last if backlog.has_own_ids else page[-1].last
+        return False
