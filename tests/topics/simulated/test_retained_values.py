@@ -147,6 +147,135 @@ async def test_value_stored_under_a_wrong_clock_does_not_block_later_ones(mesh):
     assert await retained(a, "level") == [2]
 
 
+ROOMS = [f"setpoints.{room}" for room in range(12)]
+
+
+async def set_all(node, value, **options):
+    for room in ROOMS:
+        await node.call(node.network.topic(room).publish, value, retain=True, **options)
+    await asyncio.sleep(2)
+
+
+async def set_points(node):
+    return await node.call(retained, node.network, "setpoints.*", 1.5)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("skew_s", [180, -180])
+@pytest.mark.parametrize(("names", "first"), [("abc", 0), ("abc", -1), ("ac", 0), ("ac", -1)])
+@partial(directed, longest_s=300.0)
+async def test_values_end_on_the_last_write_when_the_machine_with_the_wrong_clock_fails(mesh, names, first, skew_s):
+    nodes = [await mesh.node(name) for name in names]
+    mesh.host("c").clock.step_wall(skew_s)
+    script = await mesh.node("script", client=True)
+    a = nodes[0]
+    events = await a.call(a.network.topic("setpoints.*").subscribe, last_values=True)
+    await set_all(script, 0)
+    await set_all(nodes[first], 18)
+    mesh.power_off("c")
+    await set_all(script, 22)
+    await asyncio.sleep(15)
+    assert {event.topic: event.value for event in await a.call(received, events)} == dict.fromkeys(ROOMS, 22)
+    assert await set_points(a) == [22] * 12
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("skew_s", [180, -180])
+@pytest.mark.parametrize("event", ["clock is set", "machine fails", "machine restarts"])
+@partial(directed, longest_s=300.0)
+async def test_one_wrong_clock_neither_extends_nor_shortens_a_ttl(mesh, event, skew_s):
+    a, _, c = [await mesh.node(name) for name in "abc"]
+    script = await mesh.node("script", client=True)
+    c.host.clock.step_wall(0 if event == "clock is set" else skew_s)
+    await set_all(script, 18, ttl_s=30)
+    expires_at = mesh.now + 30
+    await script.leave()
+    if event == "clock is set":
+        c.host.clock.step_wall(skew_s)
+    elif event == "machine fails":
+        mesh.power_off("c")
+    else:
+        await c.start()
+    await asyncio.sleep(15)
+    readers = [a] if event == "machine fails" else [a, c]
+    assert [await set_points(node) for node in readers] == [[18] * 12] * len(readers)
+    await asyncio.sleep(expires_at - mesh.now)
+    assert [await set_points(node) for node in readers] == [[]] * len(readers)
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("skew_s", [180, -180])
+@pytest.mark.parametrize("is_last", [False, True])
+@partial(directed, longest_s=300.0)
+async def test_writes_on_both_sides_of_a_partition_keep_their_order_despite_a_wrong_clock(mesh, is_last, skew_s):
+    a, b, c = [await mesh.node(name) for name in "abc"]
+    c.host.clock.step_wall(skew_s)
+    events = await b.call(b.network.topic("setpoints.*").subscribe, last_values=True)
+    await set_all(c, 0)
+    await asyncio.sleep(5)
+    with mesh.partition("c"):
+        await asyncio.sleep(0.1)
+        await set_all(a if is_last else c, 18)
+        await set_all(c if is_last else a, 22)
+        await asyncio.sleep(15)
+    await asyncio.sleep(40)
+    assert {event.topic: event.value for event in await b.call(received, events)} == dict.fromkeys(ROOMS, 22)
+    assert await set_points(b) == [22] * 12
+
+
+@pytest.mark.parametrize("skew_s", [180, -180])
+@simulated
+async def test_delayed_event_of_a_machine_with_a_wrong_clock_is_ordered_by_its_true_time(mesh, skew_s):
+    a, b = await mesh.pair()
+    await mesh.node("c")
+    mesh.simulation.host("a").clock.step_wall(skew_s)
+    await a.topic("level").publish(0, retain=True)
+    await asyncio.sleep(1)
+    async with b.topic("level").subscribe(last_values=True) as events:
+        with mesh.simulation.partition("a"):
+            await a.topic("level").publish(18, retain=True)
+            await asyncio.sleep(0.3)
+            await b.topic("level").publish(22, retain=True)
+            await asyncio.sleep(0.3)
+        assert [event.value for event in await received(events)] == [0, 22, 18, 22]
+
+
+@simulated
+async def test_write_right_after_the_publishers_clock_was_set_back_is_not_lost(mesh):
+    a, b = await mesh.pair()
+    script = await mesh.node("script", client=True)
+    await script.topic("level").publish(0, retain=True)
+    await asyncio.sleep(0.3)
+    await a.topic("level").publish(18, retain=True)
+    await asyncio.sleep(0.3)
+    mesh.simulation.host("script").clock.step_wall(-180)
+    await script.topic("level").publish(22, retain=True)
+    await asyncio.sleep(1)
+    assert await retained(b, "level") == [22]
+
+
+@partial(directed, longest_s=300.0)
+async def test_publisher_drops_a_value_that_was_cleared_through_another_server(mesh):
+    a, b, c = [await mesh.node(name) for name in "abc"]
+    running = await a.call(a.network.topic("level").subscribe, last_values=True)
+    await a.call(a.network.topic("level").publish, 0, retain=True)
+    await asyncio.sleep(1)
+    with mesh.partition("a"):
+        await asyncio.sleep(10)
+        await a.call(a.network.topic("level").publish, 18, retain=True)
+        await asyncio.sleep(5)
+        await b.call(b.network.topic("level").clear_retained)
+        await asyncio.sleep(5)
+    await asyncio.sleep(15)
+    await a.call(running.close)
+    # Like a subscriber whose first read of the store is late, this agent gets only the values in memory.
+    got = []
+    agent = await c.agent(handler=got.append)
+    await c.call(agent.join_group, "level", last_values=True)
+    await asyncio.sleep(3)
+    assert got == []
+
+
 @pytest.mark.parametrize("newest", [False, True])
 @simulated
 async def test_value_that_is_not_stored_yet_wins_over_the_stored_one(mesh, newest):

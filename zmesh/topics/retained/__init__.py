@@ -7,6 +7,7 @@ for shared state. A node imports this package when it first needs it.
 
 - ``messages``: ``RetainedValue``, and the messages between nodes.
 - ``channel``: chooses the server of a topic, sends requests, and estimates the server's clock.
+- ``clock``: the time that all servers share, whatever their own clocks say.
 - ``server``: reads and writes the registers in the weak store.
 - ``writer``: conflates and writes the values that this node publishes.
 - ``follower``: merges the stored values with the events that one agent receives.

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from hashlib import blake2b
 from itertools import count
-from math import inf
+from math import ceil, inf
 from typing import Any, Final
 
 from zmesh.base.backoff import Backoff
@@ -22,7 +22,7 @@ REQUEST_TIMEOUT: Final = Backoff(3.0, 60.0)
 # After a server has failed, its shards go to other servers for this long.
 AVOID_S: Final = 10.0
 # An estimate of a server's clock is trusted for this long, because either clock may be set at any time.
-CLOCK_VALID_S: Final = 1.0
+CLOCK_VALID_MS: Final = 1000
 
 
 def _hash(text: str) -> bytes:
@@ -51,7 +51,7 @@ class RetainedChannel:
         self._has_released_nodes = False
         self._avoided_until: dict[str, float] = {}
         self._took_s: dict[str, float] = {}  # by server: how long the last request has waited
-        # For each server, this has how far its clock is ahead of this node's, and when that was last measured.
+        # For each server, this has how far its clock is ahead of this node's, and the wall time of that measurement.
         self._offsets_ms: dict[str, tuple[int, float]] = {}
 
     def server_of(self, shard: int, *, is_write: bool = False) -> str | None:
@@ -63,6 +63,10 @@ class RetainedChannel:
             self._rankings[shard] = sorted(self._servers, key=lambda name: _hash(f"{name} {shard}"))
         now = self._runtime.clock()
         return min(self._rankings[shard], key=lambda name: max(now, self._avoided_until.get(name, now)), default=None)
+
+    def servers(self) -> list[str]:
+        self._choose_servers()
+        return self._servers
 
     def _choose_servers(self) -> None:
         access = self._runtime.access
@@ -93,15 +97,14 @@ class RetainedChannel:
         return self._offsets_ms.get(server, (0, -inf))[0]
 
     def knows_clock_of(self, server: str) -> bool:
-        return self._runtime.clock() < self._offsets_ms.get(server, (0, -inf))[1] + CLOCK_VALID_S
+        return abs(self._runtime.wall_ms() - self._offsets_ms.get(server, (0, -inf))[1]) < CLOCK_VALID_MS
 
-    async def request(self, server: str, make_request: Callable[[int], RetainedServiceMessage]) -> ServerReply | None:
+    async def exchange(self, server: str, make_request: Callable[[int], RetainedServiceMessage]) -> ServerReply | None:
         """Return None if the server refuses, or does not answer in time. ``make_request`` gets the ticket."""
         runtime = self._runtime
         ticket = next(self._tickets)
         answered: asyncio.Future[ServerReply] = runtime.loop.create_future()
         self._replies[server, ticket] = answered
-        sent_ms = runtime.wall_ms()
         sent_at = runtime.clock()
         timeout_s = max(REQUEST_TIMEOUT.first_s, REQUEST_TIMEOUT.longer(self._took_s.get(server, 0.0)))
         try:
@@ -110,13 +113,20 @@ class RetainedChannel:
         finally:
             del self._replies[server, ticket]
         self._took_s[server] = runtime.clock() - sent_at
-        if not answered.done() or answered.result().is_refused:
+        return answered.result() if answered.done() and not answered.result().is_refused else None
+
+    async def request(self, server: str, make_request: Callable[[int], RetainedServiceMessage]) -> ServerReply | None:
+        """Like ``exchange``, but avoid a server that fails, and estimate the clock of one that answers."""
+        runtime = self._runtime
+        reply = await self.exchange(server, make_request)
+        if reply is None:
             self._avoided_until[server] = runtime.clock() + AVOID_S
             return None
-        reply = answered.result()
+        # The wall clock may have been set meanwhile.
+        sent_ms = runtime.wall_ms() - ceil(self._took_s[server] * 1000)
         # As in NTP, the server has read its clock between the request and the reply, which bounds the offset.
         offset_ms = min(max(self.offset_ms(server), reply.now_ms - runtime.wall_ms()), reply.now_ms - sent_ms)
-        self._offsets_ms[server] = offset_ms, runtime.clock()
+        self._offsets_ms[server] = offset_ms, runtime.wall_ms()
         return reply
 
     def send(self, node_id: str, message: RetainedServiceMessage) -> None:

@@ -89,6 +89,8 @@ class RetainedFollower:
         self._forget_at = MAX_UNSTORED_KEYS
         self._followed_topic = ""
         self._offset_ms = 0
+        # For each publishing node, this has the time of its newest stored value, and how far its clock was behind then.
+        self._lags_ms: dict[str, tuple[int, int]] = {}
         self._unread_bytes = 0
 
     async def follow(self, pattern: str, joined: asyncio.Event, *, is_observer: bool) -> None:
@@ -177,6 +179,8 @@ class RetainedFollower:
 
     def _take_stored(self, value: RetainedValue) -> None:
         register = value.topic, value.key
+        lag = value.ordered_at_us, value.ordered_at_us // 1000 - value.published_at_ms
+        self._lags_ms[value.node_id] = max(lag, self._lags_ms.get(value.node_id, lag))
         if register in self._stored and self._stored[register][1].supersedes(value):
             return
         id_prefix = id_prefix_of(value.node_id, value.incarnation, topic_of(value.topic))
@@ -209,8 +213,9 @@ class RetainedFollower:
             register = (origin and origin.group) or "", message._key
             stored = self._stored.get(register)
             if origin is not None and origin.group is not None and (stored or self._is_followed(origin.group)):
+                published_ms = message.timestamp + self._lags_ms.get(origin.node_id, (0, 0))[1]
                 # An event cannot be from the future, whatever its publisher's clock says.
-                version = EventVersion(origin.id_prefix, message._number, min(message.timestamp, now_ms) * 1000)
+                version = EventVersion(origin.id_prefix, message._number, min(published_ms, now_ms) * 1000)
                 if stored is not None and stored[0].is_same(version):
                     version = stored[0]
                 last = self._received.get(register)
@@ -249,10 +254,11 @@ class RetainedFollower:
         behind = filter(self._is_behind, chain(self._behind, self._changed))
         self._behind = {each: self._received.get(each) for each in behind}
         self._changed = {}
-        if max(len(self._received), len(self._stored)) > self._forget_at:
+        if max(len(self._received), len(self._stored), len(self._lags_ms)) > self._forget_at:
             since_ms = self._runtime.wall_ms() + self._offset_ms - CORRECTION_MS
             self._stored = {each: stored for each, stored in self._stored.items() if stored[1].is_alive(since_ms)}
             self._received = {each: last for each, last in self._received.items() if each in self._stored}
+            self._lags_ms = {}
             self._forget_at = len(self._stored) + MAX_UNSTORED_KEYS
 
     def _deliver(self, registers: list[RegisterId]) -> None:

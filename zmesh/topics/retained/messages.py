@@ -23,6 +23,8 @@ FIELD_BYTES: Final = 64
 # For this long after a value has expired, it still corrects subscribers whose last event it has superseded. That covers
 # two polls of an idle subscriber.
 CORRECTION_MS: Final = 60_000
+# Clocks that differ by more than this disagree.
+CLOCK_TOLERANCE_US: Final = 1_000_000
 
 _Topic = Annotated[str, Meta(min_length=1, max_length=GROUP_NAME_BYTES)]
 _Key = Annotated[str, Meta(max_length=255)]
@@ -87,7 +89,10 @@ class WriteValues(Struct, array_like=True, frozen=True, tag=0):
 
 
 class ReadValues(Struct, array_like=True, frozen=True, tag=1):
-    """Asks for the values of a topic or pattern that have changed since each shard's cursor. The first cursor is 0."""
+    """Asks for the values of a topic or pattern that have changed since each shard's cursor. The first cursor is 0.
+
+    Without cursors, it only asks for the time by the server's own clock.
+    """
 
     ticket: Count
     pattern: _Topic

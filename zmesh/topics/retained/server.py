@@ -20,7 +20,9 @@ from zmesh.messaging.groups.retention import NEARLY_FULL
 from zmesh.security.policy.rules import Act
 from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, Shard, shard_of
 from zmesh.topics.retained.channel import RetainedChannel
+from zmesh.topics.retained.clock import SharedClock
 from zmesh.topics.retained.messages import (
+    CLOCK_TOLERANCE_US,
     CORRECTION_MS,
     KEY_PREFIX,
     PAGE_BYTES,
@@ -42,8 +44,6 @@ TOMBSTONE_MS: Final = 24 * 3600 * 1000
 # until it has twice the size. Each register counts with the memory that it takes in addition to its payload.
 MAX_SHARD_BYTES: Final = 32 * 1024 * 1024
 REGISTER_BYTES: Final = 1024
-# A stored time that is this far ahead comes from a wrong clock. A value that is at most this old then supersedes it.
-CLOCK_TOLERANCE_US: Final = 1_000_000
 # If the store is slow, requests pile up. Further ones are refused, and their senders try another server.
 MAX_OPEN_REQUESTS: Final = 4096
 
@@ -60,9 +60,9 @@ class ShardIndex:
         self._items: dict[str, dict[Dot, CrdtItem]] = {}
         self._positions = positions
 
-    def update(self) -> list[str]:
-        """Index the changed keys. Returns the keys from which it has removed superseded items."""
-        pruned = []
+    def update(self) -> list[RetainedValue]:
+        """Index the changed keys. Returns the superseded values that it has removed."""
+        pruned: list[RetainedValue] = []
         for key in self.changed:
             before = self._items.pop(key, {})
             items = self.shard.items(key)
@@ -70,14 +70,14 @@ class ShardIndex:
             for name in dict.fromkeys(item.name for item in (*differing, *before.values())):
                 if superseded := self._update_register(key, name):
                     # Otherwise a concurrent, older value would reappear when the newest one expires.
-                    self.shard.remove(key, superseded)
-                    pruned.append(key)
+                    self.shard.remove(key, list(superseded))
+                    pruned += superseded.values()
             if items := self.shard.items(key):
                 self._items[key] = dict(items)
         self.changed = {}
         return pruned
 
-    def _update_register(self, key: str, name: bytes) -> list[Dot]:
+    def _update_register(self, key: str, name: bytes) -> dict[Dot, RetainedValue]:
         """Returns the items that have lost against a concurrent write."""
         values = {}
         for dot, item in sorted(self.shard.part(key, ItemKind.REGISTER, name).items()):
@@ -86,10 +86,10 @@ class ShardIndex:
         register = key.removeprefix(KEY_PREFIX), name.decode(errors="replace")
         if not values:
             self.set(register, None)
-            return []
+            return {}
         newest = reduce(lambda one, other: other if other.supersedes(one) else one, values.values())
         self.set(register, newest)
-        return [dot for dot, value in values.items() if value is not newest and newest.supersedes(value)]
+        return {dot: value for dot, value in values.items() if value is not newest and newest.supersedes(value)}
 
     def set(self, register: RegisterId, value: RetainedValue | None) -> None:
         before = self.get(register)
@@ -124,6 +124,7 @@ class RetainedServer:
         self._store = node.state_host.weak
         self._is_revoked = node.is_revoked
         self._channel = channel
+        self._clock = SharedClock(self._runtime, channel)
         self._indexes: dict[int, ShardIndex] = {}
         self._changed: dict[str, None] | None = None
         # Positions begin at the node's start time, so that a cursor from its previous process precedes all of them.
@@ -133,7 +134,9 @@ class RetainedServer:
 
     def _receive(self, node_id: str, request: WriteValues | ReadValues) -> None:
         may_serve = self._runtime.access.may_replicate_state(self._runtime.node_id)
-        if may_serve and not self.is_leaving and self._open_requests < MAX_OPEN_REQUESTS:
+        if isinstance(request, ReadValues) and not request.cursors:
+            self._channel.send(node_id, ServerReply(request.ticket, self._runtime.wall_ms()))
+        elif may_serve and not self.is_leaving and self._open_requests < MAX_OPEN_REQUESTS:
             self._open_requests += 1
             self._runtime.tasks.spawn(self._answer(node_id, request), "request for retained values")
         else:
@@ -144,6 +147,7 @@ class RetainedServer:
 
     async def _answer(self, node_id: str, request: WriteValues | ReadValues) -> None:
         try:
+            await self._clock.synchronize()
             if isinstance(request, WriteValues):
                 reply = await self._write(node_id, request)
             else:
@@ -172,15 +176,17 @@ class RetainedServer:
         self._changed.clear()
         for use in uses:
             if self._indexes[use.number].changed:
-                for key in self._indexes[use.number].update():
-                    store.wrote(use, key)
+                superseded = self._indexes[use.number].update()
+                for value in superseded:
+                    store.wrote(use, KEY_PREFIX + value.topic)
+                self._notify_publishers(superseded)
                 self._report_size(use.number)
 
     async def _read(self, node_id: str, request: ReadValues) -> ServerReply:
         if not self._runtime.access.may(node_id, Act.WATCH, request.pattern):
             return self._refusal(request)
         await self._open(request.cursors)
-        now_ms = self._runtime.wall_ms()
+        now_ms = self._clock.now_us() // 1000
         values: list[RetainedValue] = []
         cursors: dict[int, int] = {}
         size = 0
@@ -216,14 +222,14 @@ class RetainedServer:
                 self._report_size(number)
             await self._store.flushed()
             self._notify_publishers(filter(None, superseded))
-        return ServerReply(request.ticket, self._runtime.wall_ms(), values=unstored)
+        return ServerReply(request.ticket, self._clock.now_us() // 1000, values=unstored)
 
     def _put(self, number: int, value: RetainedValue) -> RetainedValue | None:
         """Store a value unless its register has a newer one. Returns the loser, if it is from another publisher."""
         index = self._indexes[number]
         register = value.topic, value.key
         stored = index.get(register)
-        now_us = self._runtime.wall_ns() // 1000
+        now_us = self._clock.now_us()
         ordered_at_us = min(value.ordered_at_us, now_us)
         superseded = None
         if stored is not None and value.has_publisher_of(stored):
@@ -231,8 +237,9 @@ class RetainedServer:
                 return None
             ordered_at_us = max(ordered_at_us, stored.ordered_at_us)
         elif stored is not None:
-            is_clock_wrong = stored.ordered_at_us > now_us + CLOCK_TOLERANCE_US
-            if ordered_at_us < (now_us - CLOCK_TOLERANCE_US if is_clock_wrong else stored.ordered_at_us):
+            # A time in the future comes from a wrong clock, and says nothing about the order.
+            times_us = stored.ordered_at_us, stored.published_at_ms * 1000
+            if ordered_at_us < next((each for each in times_us if each <= now_us + CLOCK_TOLERANCE_US), 0):
                 return value
             ordered_at_us = max(ordered_at_us, stored.ordered_at_us + 1)
             superseded = stored
