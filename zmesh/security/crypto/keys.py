@@ -58,6 +58,9 @@ _Z85_KEY_LENGTH = 40
 _MESH_ID_BYTES = 16
 _BETWEEN_GROUPS = re.compile("[\\s\ufeff\u2010-\u2015-]")  # spaces and dashes, also those of word processors
 
+# The first call builds a global table without a lock. A second thread would meanwhile take valid keys for invalid.
+base64.b85decode(b"")
+
 
 def z85_encode(key: bytes) -> bytes:
     """The Z85 form (ZeroMQ RFC 32) of 32 bytes. It is Git's base 85 with another alphabet."""
