@@ -79,7 +79,6 @@ def test_the_clock_runs_in_real_time_if_the_system_reports_no_waits() -> None:
     assert scheduler.clock.now() == scheduler.now
 
 
-@pytest.mark.skipif(not Path("/proc/thread-self/schedstat").exists(), reason="the system has no scheduler statistics")
 class LateThread:
     """A virtual clock, and a thread whose timers are due once per second."""
 
@@ -114,6 +113,34 @@ def test_a_suspension_defers_no_check() -> None:
         assert not any(thread.tick() for _ in range(10))
 
 
+@pytest.mark.parametrize(
+    ("latency_s", "delay_s", "slowdown"), [(0.002, 0.125, 1), (0.002, 1.0, 4), (0.002, 8.0, 10), (0.0005, 1.0, 1)]
+)
+def test_repeated_delays_slow_the_clock_only_while_cpus_are_contended(latency_s, delay_s, slowdown) -> None:
+    thread = LateThread()
+    waits = ((latency_s * count, count) for count in itertools.count(1))
+    clock = DilatedClock(lambda: thread.now, lambda: next(waits))
+
+    def slowdowns(seconds, work_s):
+        for _ in range(seconds):
+            thread.tick(work_s=work_s)
+            clock.adjust(thread.lateness.take_delay_s)
+            yield clock.slowdown
+
+    assert {*slowdowns(1, 60.0), *slowdowns(10, 0.0)} == {1}, "a suspension is no overload"
+    assert [*slowdowns(30, delay_s)][-1] == pytest.approx(slowdown, rel=0.01)
+    assert [*slowdowns(12, 0.0)][-1] == 1
+
+
+def test_the_control_thread_gives_its_delays_to_its_clock(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    waits = ((0.002 * count, count) for count in itertools.count())
+    monkeypatch.setattr("zmesh.node.control.thread.run_queue_waits", lambda: next(waits))
+    monkeypatch.setattr(Lateness, "take_delay_s", lambda _self: 5.0)
+    with Node(Mesh(tmp_path, "lab").identity("busy")) as busy:
+        wait_for(lambda: busy.plane.slowdown > 2, "its clock is slower")
+
+
+@pytest.mark.skipif(not Path("/proc/thread-self/schedstat").exists(), reason="the system has no scheduler statistics")
 def test_the_kernel_counts_the_waits_of_a_thread() -> None:
     began = time.monotonic()
     before_s, before = run_queue_waits()

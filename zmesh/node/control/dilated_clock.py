@@ -10,6 +10,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 
 # The shortest timeouts of the control plane are about a second, and cover a handshake with dozens of wake-ups.
 TOLERATED_LATENCY_S: Final = 0.01
+CONTENDED_SHARE: Final = 0.1  # of the tolerated latency; with less, a lack of CPUs does not explain late timers
 MAX_SLOWDOWN: Final = 10.0  # so that an overloaded node still detects failures
 SAMPLE_INTERVAL_S: Final = 0.5  # at least
 RISE_HALF_LIFE_S: Final = 1.0
@@ -33,8 +34,10 @@ class DilatedClock:
     expired only because the CPUs are overloaded, that work makes further timeouts expire, and the mesh never recovers.
     Measuring all timeouts by this clock breaks those feedback loops together.
 
-    The *scheduling latency* is the mean time for which the thread waits for a CPU when it is ready to run. Neither a
-    suspension nor a wait for the interpreter lock counts. ``now`` and ``slowdown`` are safe in any thread.
+    The *scheduling latency* is the mean time for which the thread waits for a CPU when it is ready to run. A
+    suspension does not count. Nor does the time in which the holder of the interpreter lock waits for a CPU, which can
+    be a hundred times longer. So while CPUs are contended, the clock also follows the repeated delays that
+    ``Lateness`` measures. ``now`` and ``slowdown`` are safe in any thread.
     """
 
     def __init__(
@@ -66,13 +69,16 @@ class DilatedClock:
         real_at, own_at, slowdown = self._anchor
         return real_at + (at - own_at) * slowdown
 
-    def adjust(self) -> bool:
+    def adjust(self, take_delay_s: Callable[[], float] = float) -> bool:
         """Measure the latency if that is due, always on the same thread. Returns whether ``slowdown`` has changed."""
         elapsed_s = self._real_clock() - self._sampled_at
         if elapsed_s < self._sample_interval_s:
             return False
         self._sampled_at += elapsed_s
-        sample_s = min(self._sample_latency_s(), MAX_SLOWDOWN * self._tolerated_s)
+        sample_s, delay_s = self._sample_latency_s(), take_delay_s()
+        if sample_s >= CONTENDED_SHARE * TOLERATED_LATENCY_S:
+            sample_s = max(sample_s, TOLERATED_LATENCY_S * delay_s / LATE_S)
+        sample_s = min(sample_s, MAX_SLOWDOWN * self._tolerated_s)
         half_life_s = RISE_HALF_LIFE_S if sample_s > self._latency_s else FALL_HALF_LIFE_S
         self._latency_s = sample_s + (self._latency_s - sample_s) * 0.5 ** (elapsed_s / half_life_s)
         slowdown = max(self._latency_s / self._tolerated_s, 1.0)
@@ -96,7 +102,7 @@ class Lateness:
     """Defers tests of paths, and their consequences, while the control thread's timers are late for any reason.
 
     To a late node, working paths look broken, and each test or relay makes it later. The ``DilatedClock`` does not
-    prevent that if the thread waits for the interpreter lock, or has a backlog of its own.
+    prevent that if there are enough CPUs, and the thread waits for the interpreter lock or has a backlog of its own.
     """
 
     def __init__(self, real_clock: Callable[[], float], timeout_scale: float = 1.0) -> None:
@@ -105,6 +111,7 @@ class Lateness:
         self._woke_at = inf
         self._delayed_at = -inf
         self._late_since = inf
+        self._longest_s = 0.0
         self._allowed_at: dict[RepairStep, float] = {}
 
     def measure(self, wait: Callable[[float], T], until: float) -> T:
@@ -112,12 +119,18 @@ class Lateness:
         now = self._clock()
         if now - self._woke_at > LATE_S:
             # A single delay, such as a suspension, is no overload.
-            is_repeated = now - self._delayed_at < CALM_S * self._scale
+            is_repeated = self._woke_at - self._delayed_at < CALM_S * self._scale
             self._late_since = min(self._late_since, now) if is_repeated else inf
+            self._longest_s = max(self._longest_s, now - self._woke_at) if is_repeated else 0.0
             self._delayed_at = now
         result = wait(max(0.0, until - now))
         self._woke_at = min(self._clock(), max(now, until))
         return result
+
+    def take_delay_s(self) -> float:
+        """The longest repeated delay since the last call, or 0."""
+        longest_s, self._longest_s = self._longest_s, 0.0
+        return longest_s
 
     def defers(self, step: RepairStep) -> bool:
         """Whether to leave this step out now. While the thread is late, each is allowed once in ``DEFER_S``."""

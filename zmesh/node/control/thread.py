@@ -813,7 +813,7 @@ class ControlLoop:
                 return max(0.0, until - began)
 
     def _handle_timeouts(self) -> None:
-        if self.clock.adjust():
+        if self.clock.adjust(self.lateness.take_delay_s):
             self.membership.set_slowdown(self.clock.slowdown)
         now = time.monotonic()
         dilated_now = self.clock.now()
