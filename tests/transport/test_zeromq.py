@@ -187,6 +187,20 @@ def test_a_host_that_is_not_ours_is_named(
     assert host in str(caught.value)
 
 
+@in_loop
+async def test_a_connection_counts_as_accepted_during_a_slow_handshake() -> None:
+    keys, (public, _) = zmq.curve_keypair(), zmq.curve_keypair()
+    told: list[str] = []
+    with zmq.Context() as context, socket.create_server(("127.0.0.1", 0)) as listener:
+        callbacks = (lambda: told.append("connected"), lambda: told.append("disconnected"))
+        with closing(DealerTransport(context, asyncio.get_running_loop(), keys, *callbacks)) as transport:
+            transport.open(f"tcp://127.0.0.1:{listener.getsockname()[1]}", public)
+            await until(lambda: transport.is_accepted, "the kernel has accepted the connection")
+            assert (transport.is_connected, told) == (False, [])
+            listener.close()
+            await until(lambda: not transport.is_accepted, "the connection has ended")
+
+
 async def _told_of(context: zmq.Context[zmq.Socket[bytes]]) -> list[str]:
     """What is told of a server that is not there, comes, goes and comes again."""
     keys, (public, secret) = zmq.curve_keypair(), zmq.curve_keypair()

@@ -123,6 +123,10 @@ class SimulatedTransport:
     def is_connected(self) -> bool:
         return self._stream is not None and self._stream.is_open
 
+    @property
+    def is_accepted(self) -> bool:
+        return self.is_connected
+
     def open(self, address: PeerAddress) -> None:
         self._stream = Stream(self.host, address_of(address.endpoint), self._opened)
 

@@ -114,6 +114,10 @@ class PeerTransport:
         return self._uses_direct or self._dealer.is_connected
 
     @property
+    def is_accepted(self) -> bool:
+        return self._uses_direct or self._dealer.is_accepted
+
+    @property
     def is_local(self) -> bool:
         """Whether the connection is a Unix socket. A loopback TCP connection does not count: it may be a tunnel."""
         return self._uses_direct and isinstance(self._direct, UnixConnection)

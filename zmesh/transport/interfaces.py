@@ -77,6 +77,10 @@ class Transport(Protocol):
         """Whether there is a connection now."""
 
     @property
+    def is_accepted(self) -> bool:
+        """Whether the peer's machine has accepted a connection, whose handshake may still be running."""
+
+    @property
     def is_local(self) -> bool:
         """Whether the connection is known to stay within this machine, so that no network limits its bandwidth."""
 

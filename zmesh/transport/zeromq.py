@@ -387,6 +387,7 @@ class DealerTransport:
         self._monitor: SocketMonitor | None = None
         self._monitor_fd = -1
         self._is_new = False  # the first attempt has neither succeeded nor failed yet
+        self.is_accepted = False  # the TCP connection stands, but its CURVE handshake may still be running
         self.is_connected = False
 
     @property
@@ -402,7 +403,7 @@ class DealerTransport:
             socket = client_socket(self._context, zmq.DEALER, self._keys, server_key, MAX_PART_BYTES)
             socket.setsockopt(zmq.SNDHWM, 0)
             socket.setsockopt(zmq.IMMEDIATE, 1)
-            self._monitor = monitored(self._context, socket)
+            self._monitor = monitored(self._context, socket, DIALLER_EVENTS | zmq.EVENT_CONNECTED)
         self._monitor_fd = int(self._monitor.reader.getsockopt(zmq.FD))
         self._loop.add_reader(self._monitor_fd, self._read_monitor)
         self._socket = socket
@@ -422,7 +423,7 @@ class DealerTransport:
         self._socket.close(linger_ms)
         self._socket = self._connector = self._monitor = None
         self._send = _send_nowhere
-        self.is_connected = False
+        self.is_accepted = self.is_connected = False
 
     def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
         """Pass one message to ZeroMQ. Returns False if there is no connection."""
@@ -461,6 +462,9 @@ class DealerTransport:
             self._loop.call_later(GIVEN_UP_S, connector.reconnect_if_given_up)
 
     def _handle_event(self, event: int) -> None:
+        self.is_accepted = event in (zmq.EVENT_CONNECTED, zmq.EVENT_HANDSHAKE_SUCCEEDED) and self._socket is not None
+        if event == zmq.EVENT_CONNECTED:
+            return
         if event == zmq.EVENT_HANDSHAKE_SUCCEEDED and self._socket is not None:
             # A non-blocking send only looks for new connections once a millisecond, and would not find this one yet.
             # Reading the events makes ZeroMQ look now.

@@ -137,7 +137,7 @@ class LinkWatch:
             return  # it sends no heartbeats either
         stall.waited_s += CHECK_INTERVAL_S
         if stall.waited_s >= CHECK_PATH_S * self._timers.polling_scale:
-            self._control.check(node_id, is_connected=self._links.link_to_node(node_id).is_reachable)
+            self._control.check(node_id, is_connected=self._links.link_to_node(node_id).transport.is_accepted)
         if stall.waited_s >= self._limit_s:
             reason = (
                 f"messages to {node_id} are not getting through: it sends heartbeats, but has acknowledged nothing "
