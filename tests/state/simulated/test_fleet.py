@@ -269,3 +269,22 @@ async def test_nodes_that_do_not_use_the_raft_store_send_it_nothing(mesh: Direct
     mesh.kill(follower.name)
     await asyncio.sleep(5.0)
     assert probes == []
+
+
+@directed
+async def test_in_a_large_mesh_only_replicas_react_to_an_election(mesh: DirectedMesh, monkeypatch) -> None:
+    depots = [await mesh.node(f"depot-{number}", voter=True) for number in range(3)]
+    await depots[0].call(depots[0].network.state.strong("speed", int).put, 1)
+    robots = await asyncio.gather(*(mesh.node(f"robot-{number}", client=True) for number in range(31)))
+    await mesh.until(lambda: all(any(len(each.voters) == 3 for each in records_up(one)) for one in robots), 30.0)
+    await asyncio.sleep(10.0)
+    _, leader = node_of(depots[0].network).state_host.strong_membership()
+    sent = record_sent(monkeypatch, *robots)
+    mesh.kill(leader)
+    await asyncio.sleep(15.0)
+    assert sent == []
+    assert await robots[0].call(robots[0].network.state.strong("speed", int).get) == 1
+
+
+def records_up(node: DirectedNode) -> list[object]:
+    return node.network.registry.records_up()

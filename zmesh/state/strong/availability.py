@@ -17,6 +17,7 @@ from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.raft.messages import RaftStatus
 from zmesh.state.storage import VoterMemory
 from zmesh.state.strong.placement import PlacementCache
+from zmesh.state.strong.voters import SHORTLIST
 
 GONE_S: Final = 1.0  # how long a voter must be gone before requests fail because of it
 KNOWN_S: Final = 3600.0  # errors no longer name a member that has been gone for so long, if others are up
@@ -310,7 +311,10 @@ class QuorumMonitor:
         has_lost_one = status is None and not set(before).issubset(members) and not self._placement.current.has_leader
         # A node without a replica may just not have the leader's record yet.
         lacks_leader = not is_led and (status is not None or self._peers.has_all_records())
-        if has_lost_one or (now >= self._check_at and (is_missed or lacks_leader)):
+        # In a large mesh, all nodes would connect to the voters during each election, and might cause the next one.
+        is_bystander = status is None and not self._is_hearsay and len(self._placement.current.up) > SHORTLIST
+        is_doubted = has_lost_one or (lacks_leader and now >= self._check_at)
+        if (is_doubted and not is_bystander) or (is_missed and now >= self._check_at):
             self._start_check()
         is_settled = (
             now > self._changed_at + MEETING_S
