@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Iterable, Sequence
+from math import inf
 from typing import Final
 
 from msgspec import Struct
@@ -72,7 +73,6 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import (
-    LAG_LIMIT_S,
     TAIL_WAIT,
     HeldFrame,
     LargeFrame,
@@ -660,8 +660,8 @@ class PublishedTopic(SendQueue):
 
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         """Return the retransmissions for a subscriber that is missing the messages from ``position`` on."""
-        recent = self._parts.history.frames_since(self.origin.group or "", now - LAG_LIMIT_S)
-        return self.machine.receive_repair_request(now, node_id, position, recent)
+        history = self._parts.history.frames_since(self.origin.group or "", -inf)
+        return self.machine.receive_repair_request(now, node_id, position, history)
 
     # -- retained messages ---------------------------------------------------------------------------------------------
 

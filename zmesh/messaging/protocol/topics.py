@@ -14,6 +14,7 @@ import enum
 from bisect import bisect_left
 from collections import OrderedDict, deque
 from collections.abc import Collection, Sequence
+from operator import attrgetter
 from typing import Final, Generic, TypeVar
 
 from msgspec import Struct
@@ -38,6 +39,10 @@ SLOW_PATH_BYTES_PER_S: Final = 64_000
 MAX_TRANSIT_S: Final = 3.0  # a lost frame must be repaired well within ``LAG_LIMIT_S``
 # half of the publish socket's high-water mark, so that the socket has not dropped a held frame
 MAX_HELD_FRAMES: Final = 512
+# A subscriber that is no longer waited for still gets what it has missed, up to so many frames and this part of the
+# window. It may only have been slow to connect.
+MAX_LATE_FRAMES: Final = 32
+LATE_WINDOW_DIVISOR: Final = 16
 
 
 class PublisherSignal(enum.Enum):
@@ -318,17 +323,25 @@ class TopicPublisher:
         return True
 
     def receive_repair_request(
-        self, now: float, node_id: str, position: int, recent: Sequence[HeldFrame] = ()
+        self, now: float, node_id: str, position: int, history: Sequence[HeldFrame] = ()
     ) -> tuple[PublisherEffect, ...]:
         """Send a subscriber the held frames from ``position`` on.
 
-        ``recent`` has the newest frames of the publisher's history. They serve a node that left and joined again so
-        quickly that it took an old confirmation for the new one. A node that was too slow gets only the held frames.
+        The last ``LAG_LIMIT_S`` of the publisher's ``history`` serve a node that left and joined again so quickly
+        that it took an old confirmation for the new one. A node that was too slow gets frames from the history only
+        if a few of them spare it a loss. Otherwise it skips to the held frames, so that it can catch up.
         """
         subscriber = self._subscriber(now, node_id, position)
         if position >= self.next_record:
             return ()
-        available = self._held if subscriber.has_lagged or len(recent) <= len(self._held) else recent
+        if subscriber.has_lagged:
+            recent = history[-MAX_LATE_FRAMES:]
+            missing_bytes = sum(len(frame.data) for frame in recent if frame.first >= position)
+            if not recent or recent[0].first > position or missing_bytes > self._window // LATE_WINDOW_DIVISOR:
+                recent = ()
+        else:
+            recent = history[bisect_left(history, now - LAG_LIMIT_S, key=attrgetter("at")) :]
+        available = self._held if len(recent) <= len(self._held) else recent
         frames = tuple(held.data for held in available if held.first >= position)
         oldest = available[0].first if available else self.next_record
         if oldest > position:

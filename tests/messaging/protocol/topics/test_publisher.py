@@ -7,6 +7,7 @@ import pytest
 from zmesh.messaging.protocol.topics import (
     LAG_LIMIT_S,
     MAX_HELD_FRAMES,
+    HeldFrame,
     NotifySubscriber,
     PublisherSignal,
     SendRepair,
@@ -129,6 +130,21 @@ def test_frames_that_are_not_held_any_more_are_reported_as_gone(publisher: Topic
     publisher.receive_position(0.0, "a", 3)
     gone = NotifySubscriber("a", PublisherSignal.GONE, 3)
     assert publisher.receive_repair_request(0.0, "a", 1) == (gone, SendRepair("a", (b"2",)))
+
+
+@pytest.mark.parametrize(
+    ("frames", "size", "kept", "is_repaired"),
+    [(32, 1, 32, True), (33, 1, 33, False), (2, 32, 2, False), (3, 1, 2, False)],
+)
+def test_a_lagging_subscriber_gets_a_small_gap_from_the_history(publisher, frames, size, kept, is_repaired) -> None:
+    publisher.subscribe(0.0, "a")
+    history = [HeldFrame(1 + number, 1, bytes([number]) * size, 0.0) for number in range(frames)]
+    for frame in history:
+        publish(publisher, 1, frame.data)
+    assert SubscriberLagging("a") in publisher.handle_timeout(LAG_LIMIT_S)
+    whole = (SendRepair("a", tuple(frame.data for frame in history)),)
+    gone = (NotifySubscriber("a", PublisherSignal.GONE, 1 + frames), SendRepair("a", ()))
+    assert publisher.receive_repair_request(20.0, "a", 1, history[-kept:]) == (whole if is_repaired else gone)
 
 
 def test_where_nothing_is_held_everything_is_gone(publisher: TopicPublisher) -> None:
