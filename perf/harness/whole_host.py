@@ -30,7 +30,7 @@ from zmesh.transport.relay.thread import RelayThread
 FOREVER_S: Final = 1e6  # The script ends a run that takes too long.
 HEARD: Final = b"to all"
 FIRST_PORT: Final = 10_000  # This is below the ports of outgoing connections, which would be in a late node's way.
-DOZENS: Final = 25
+MANY_NODES: Final = 10
 PR_SET_PDEATHSIG: Final = 1
 M_ARENA_MAX: Final = -8
 
@@ -190,7 +190,7 @@ def run_host(setup: Setup, gauges: Gauges, channel: Channel, job: Job) -> None:
     if len(numbers) > 1:
         # libzmq allocates its table of sockets in advance, so this saves 0.7 MB per node.
         patch("zmesh.node.real_environment.MAX_SOCKETS", 8192).start()
-    if len(numbers) >= DOZENS:
+    if len(numbers) > MANY_NODES:
         sys.setswitchinterval(0.2)  # as docs/reference/networking.md recommends
     open_tunnel = RelayThread.open_tunnel
 
