@@ -11,7 +11,7 @@ import pytest
 import zmesh
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
-from tests.topics.simulated.test_durable_groups import groups, nodes, publish, serve
+from tests.topics.simulated.test_durable_groups import groups, holds_events, nodes, publish, serve
 from zmesh.gateway.services.authorization import ClientRights, Frontend
 from zmesh.gateway.services.durable_groups import delete_durable_group
 from zmesh.messaging.durable import tables
@@ -83,6 +83,18 @@ async def test_waiting_events_cost_neither_memory_nor_work_also_after_a_restart(
         assert (rows["read"], rows["written"], rows["checked"]) == (reads, 0, 0)
         assert a.statistics.durable_outbox_bytes == held_bytes
         assert spans_in_memory() - before < 10
+
+
+@directed
+async def test_held_events_of_a_publisher_that_is_cut_off_cost_no_memory(mesh):
+    a, b = await nodes(mesh, "ab")
+    await serve(b, [])
+    mesh.power_off("b")
+    await asyncio.sleep(5)
+    before = spans_in_memory()
+    await pile_up(a, 100)
+    assert holds_events(a)
+    assert spans_in_memory() - before < 10
 
 
 @pytest.mark.parametrize("end", ["leaves", "is killed"])

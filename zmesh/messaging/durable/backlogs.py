@@ -7,7 +7,15 @@ from functools import partial
 from typing import Final, cast
 
 from zmesh.base.process.loop import wait_for_callback
-from zmesh.messaging.durable.locator import AgentLocator, GroupQueue, QueueHeir, address_of, decode_target, heir_of
+from zmesh.messaging.durable.locator import (
+    HELD,
+    AgentLocator,
+    GroupQueue,
+    QueueHeir,
+    address_of,
+    decode_target,
+    heir_of,
+)
 from zmesh.messaging.durable.shipping import Shipper
 from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
 from zmesh.messaging.durable.tables import StoredSpan, size_in_row
@@ -67,7 +75,8 @@ class QueueBacklogs:
     deploy, the groups of several patterns may share a backlog. Each has its own cursor, so none holds up another, and
     events that match no pattern are passed only once.
 
-    ``DurableOutbox`` commits the rows, and calls ``add`` and ``remove`` afterwards.
+    Held events (``groups/held.py``) are a backlog without heirs. ``DurableOutbox`` commits the rows, and calls
+    ``add`` and ``remove`` afterwards.
     """
 
     def __init__(self, spans: OutboxSpans, shipper: Shipper, locator: AgentLocator) -> None:
@@ -90,6 +99,7 @@ class QueueBacklogs:
         self._spans.held_bytes += size - stored.payload_bytes
         stored.payloads = None
         backlog.count += len(stored.senders)
+        self._work.reserve(stored.to_agent, len(stored.senders))
         backlog.payload_bytes += size
         backlog.last = stored.last
         backlog.has_own_ids = backlog.has_own_ids and stored.message_id.endswith(f":{stored.first:x}")
@@ -115,18 +125,18 @@ class QueueBacklogs:
 
     def must_wait(self, stored: StoredSpan) -> bool:
         """Whether new events go to their queue's backlog, and not to the member that was chosen for them."""
-        address = address_of(stored.target)
-        has_backlog = (address, stored.priority) in self.all or self._work.work_of(address) > 0
+        has_backlog = self._work.work_of(address_of(stored.target)) > 0
         return has_backlog or stored.to_agent in self._work.awaited or self._work.room(stored.to_agent) <= 0
 
     def is_catching_up(self, stored: StoredSpan) -> bool:
         """Whether the member that was chosen for new events has room for their queue's whole backlog too."""
         address = address_of(stored.target)
-        backlog = self.all.get((address, stored.priority))
-        if stored.to_agent == address or (backlog is not None and backlog.has_refused):
+        if stored.to_agent in (address, HELD) or not 0 < self._work.work_of(address) <= self._work.room(
+            stored.to_agent
+        ):
             return False
-        count = self._work.work_of(address) + (backlog.count if backlog is not None else 0)
-        return 0 < count <= self._work.room(stored.to_agent)
+        backlog = self.all.get((address, stored.priority))
+        return backlog is None or not backlog.has_refused
 
     async def choose(self, backlog: QueueBacklog, heir: QueueHeir) -> list[tuple[StoredSpan, StoredSpan]]:
         """Return the next rows for an heir, each with its copy for a member, whose room is reserved."""
@@ -158,16 +168,16 @@ class QueueBacklogs:
     async def _read_ahead(self, backlog: QueueBacklog, cursor: BacklogCursor) -> deque[StoredSpan]:
         if not cursor.ahead:
             last = backlog.last
-            page = await self._heads(backlog, cursor.after, PAGE_ROWS)
+            page = await self.heads(backlog, cursor.after, PAGE_ROWS)
             cursor.after = page[-1].last if page else last
             unwanted: list[StoredSpan] = []
             for stored in page:
                 has_ended = backlog.queue.unless_replaced_by and self._locator.ending_of(backlog.queue, stored.group)
                 (unwanted if has_ended else cursor.ahead).append(stored)
-            await self._drop(backlog, unwanted, GroupState.REPLACED)
+            await self.drop(backlog, unwanted, GroupState.REPLACED)
         return cursor.ahead
 
-    async def _heads(self, backlog: QueueBacklog, after: int, limit: int) -> list[StoredSpan]:
+    async def heads(self, backlog: QueueBacklog, after: int, limit: int) -> list[StoredSpan]:
         """Read rows without payloads. Those that ``add`` has not counted yet are left out."""
         page: list[StoredSpan] = await wait_for_callback(partial(self._table.heads, backlog.sequence, after, limit))
         return [stored for stored in page if stored.last <= backlog.last]
@@ -188,11 +198,8 @@ class QueueBacklogs:
                 self.remove(backlog, stored)
         return copies
 
-    async def drop_unwanted(self, backlog: QueueBacklog, ending: GroupState) -> None:
-        """Delete the next rows of a group that has ended."""
-        await self._drop(backlog, await self._heads(backlog, 0, PAGE_ROWS), ending)
-
-    async def _drop(self, backlog: QueueBacklog, rows: list[StoredSpan], ending: GroupState) -> None:
+    async def drop(self, backlog: QueueBacklog, rows: list[StoredSpan], ending: GroupState) -> None:
+        """Delete rows that no group needs any more."""
         if rows:
             await wait_for_callback(partial(self._table.delete, rows))
         for stored in rows:
@@ -204,6 +211,7 @@ class QueueBacklogs:
         self._at_once = min(2 * self._at_once, PAGE_ROWS)
         backlog.removed += 1
         backlog.count -= len(stored.senders)
+        self._work.unreserve(stored.to_agent, len(stored.senders))
         backlog.payload_bytes -= stored.payload_bytes
         self._spans.held_bytes -= stored.payload_bytes
         if not backlog.count:
@@ -217,10 +225,11 @@ class QueueBacklogs:
     async def find_oldest(self, backlog: QueueBacklog) -> None:
         """Read the oldest rows. If there are none although some are counted, the journal has set them aside."""
         last = backlog.last
-        if oldest := await self._heads(backlog, 0, MAX_NAMED):
+        if oldest := await self.heads(backlog, 0, MAX_NAMED):
             backlog.oldest = oldest
         elif backlog.count and backlog.last == last:
             self._spans.held_bytes -= backlog.payload_bytes
+            self._work.unreserve(backlog.sequence[0], backlog.count)
             backlog.count = 0
             self._end(backlog)
 
@@ -233,7 +242,7 @@ class QueueBacklogs:
         """Whether a message waits here. ``message_id`` must be the id of a durable message."""
         for backlog in list(self.all.values()):
             after = int(message_id.rpartition(":")[2], 16) - 1 if backlog.has_own_ids else 0
-            while 0 <= after < backlog.last and (page := await self._heads(backlog, after, PAGE_ROWS)):
+            while 0 <= after < backlog.last and (page := await self.heads(backlog, after, PAGE_ROWS)):
                 if any(message_id in stored.ids() for stored in page):
                     return True
                 after = backlog.last if backlog.has_own_ids else page[-1].last

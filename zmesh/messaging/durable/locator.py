@@ -74,7 +74,7 @@ def is_queue(encoded: str) -> bool:
 
 
 def is_in_backlog(stored: StoredSpan) -> bool:
-    return is_queue(stored.target) and stored.to_agent == address_of(stored.target)
+    return is_queue(stored.target) and stored.to_agent in (HELD, address_of(stored.target))
 
 
 def decode_target(encoded: str) -> Target:

@@ -22,7 +22,7 @@ from zmesh.base.process.timers import earliest
 from zmesh.base.sqlite.journal import Done
 from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageError
 from zmesh.messaging.durable.acks import DurableBatchAcks
-from zmesh.messaging.durable.backlogs import QueueBacklog, QueueBacklogs
+from zmesh.messaging.durable.backlogs import PAGE_ROWS, QueueBacklog, QueueBacklogs
 from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of, is_in_backlog, is_queue
 from zmesh.messaging.durable.receipts import SpanProgress
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
@@ -33,7 +33,7 @@ from zmesh.messaging.durable.work_queue import MAX_QUEUE_SPAN, MOVED_AT_ONCE, Re
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES, OutboxKey, SentSpan
-from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck, DurableOutcome
+from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck, DurableOutcome, GroupState
 from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import SendOptions
@@ -432,7 +432,7 @@ class DurableOutbox:
     async def _assign_from(self, backlog: QueueBacklog) -> None:
         progress = backlog.progress
         if backlog.ending is not None:
-            await self.backlogs.drop_unwanted(backlog, backlog.ending)
+            await self.backlogs.drop(backlog, await self.backlogs.heads(backlog, 0, PAGE_ROWS), backlog.ending)
         for heir in () if backlog.ending else backlog.heirs:
             if moves := await self.backlogs.choose(backlog, heir):
                 await self._move(backlog, moves)
@@ -490,23 +490,21 @@ class DurableOutbox:
 
     async def distribute_held(self, targets_of: Callable[[StoredSpan], list[str]]) -> None:
         """Store the held events for the queues that ``targets_of`` names, and delete them. Raises ``JournalError``."""
-        held = [span for span in self._spans.stored if span.to_agent == HELD]
-        for start in range(0, len(held), MOVED_AT_ONCE):
-            spans = held[start : start + MOVED_AT_ONCE]
-            payloads = await self._spans.read(spans)
-            commits = []
-            for span in filter(payloads.__contains__, spans):
-                stored = self._spans.stored[span]
-                for target in targets_of(stored):
-                    copy = stored.part(span.first, span.last, payloads[span])
-                    copy.to_agent = address_of(target)
-                    copy.target = target
-                    # Each group's copy has an id of its own, which is the same if a crash makes this run again.
-                    copy.message_id = copy.message_id.replace(f":{HELD:x}:", f":{copy.to_agent:x}:")
-                    commits.append(self._submit_whole(copy))
-            await asyncio.gather(*commits)
-            for span in spans:
-                self._work.reassigned(span, [span])
+        for backlog in [each for (address, _), each in self.backlogs.all.items() if address == HELD]:
+            while rows := await self.backlogs.heads(backlog, 0, MOVED_AT_ONCE):
+                payloads = await read_payloads(self.table, [stored.row for stored in rows])
+                commits = []
+                for stored in rows:
+                    for target in targets_of(stored) if stored.row in payloads else ():
+                        copy = stored.part(stored.first, stored.last, payloads[stored.row])
+                        copy.to_agent = address_of(target)
+                        copy.target = target
+                        # Each group's copy has an id of its own, which is the same if a crash makes this run again.
+                        copy.message_id = copy.message_id.replace(f":{HELD:x}:", f":{copy.to_agent:x}:")
+                        commits.append(self._submit_whole(copy))
+                await asyncio.gather(*commits)
+                await self.backlogs.drop(backlog, rows, GroupState.REPLACED)
+            await self.backlogs.find_oldest(backlog)
 
     # -- events --------------------------------------------------------------------------------------------------------
 
@@ -596,8 +594,8 @@ class DurableOutbox:
         """Yield (target, unfinished messages, time of the oldest in ms) for each backlog, and each agent's work."""
         for backlog in self.backlogs.all.values():
             yield backlog.oldest[0].target, backlog.count, backlog.oldest[0].timestamp_ms
-        for (agent_id, _, target), spans in self._backlog.spans.items():
-            if is_queue(target) and agent_id != HELD:
+        for (_, _, target), spans in self._backlog.spans.items():
+            if is_queue(target):
                 count = sum(part.length for span in spans for part in self._work.unfinished_parts(span))
                 yield target, count, min(self._spans.stored[span].timestamp_ms for span in spans)
 

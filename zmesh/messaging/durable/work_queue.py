@@ -18,7 +18,6 @@ from typing import Final, NamedTuple
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.dispatch import STALLED_S, InboxDispatcher
 from zmesh.messaging.durable.locator import (
-    HELD,
     AgentLocator,
     GroupQueue,
     address_of,
@@ -162,7 +161,7 @@ class WorkQueue:
         for (agent_id, _, encoded), spans in list(self._backlog.spans.items()):
             reachability = self._locator.reachability(agent_id)
             is_lost = self._absences.must_reassign(now, agent_id, reachability)
-            if reachability is Reachability.PRESENT or agent_id == HELD:
+            if reachability is Reachability.PRESENT:
                 continue
             ending = self._locator.ending_of(decode_target(encoded))
             for span in list(islice((span for span in spans if span not in self._moving), MOVED_AT_ONCE)):

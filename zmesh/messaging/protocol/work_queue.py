@@ -36,7 +36,7 @@ class WorkBacklog:
         self.finished: Counter[int] = Counter()  # messages that have ended since ``update_prefetch``, by agent
         self.is_draining = False  # the node leaves, so prefetch is unlimited
         self.awaited: set[int] = set()  # Older events wait for these members, so newer ones may not use their room.
-        self._reserved: Counter[int] = Counter()  # messages that are not committed yet, by agent
+        self._reserved: Counter[int] = Counter()  # messages that are not committed yet, or are in a backlog
         self._finished_before: Counter[int] = Counter()  # ``finished`` at the last ``update_prefetch``
 
     def work_of(self, agent_id: int) -> int:
