@@ -10,6 +10,8 @@ The benchmark reads /proc, so it needs Linux. It measures:
 - the time until a late subscriber has the retained values of 10,000 topics;
 - the throughput of durable events to a queue group, compared with JetStream (``harness/durable_events.py``);
 - the throughput and memory use of 720p video frames, sent as NumPy arrays.
+
+With ``--backlog``, it only measures what waiting durable events cost their publisher.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ import contextlib
 import time
 
 from harness import programs
-from harness.durable_events import measure_durable
+from harness.durable_events import measure_backlog, measure_durable
 from harness.launcher import SideFailed
 from harness.programs import Samples, System, first_line, number_from, private_mb, running_node
 from harness.runner import add_json_option, add_number, run_script, script_parser, write_json
@@ -212,12 +214,20 @@ def main(argv: list[str]) -> int:
     add_number(parser, "--durable", 10_000, "durable events per run", least=2)
     add_number(parser, "--frames", 600, "720p arrays", least=2)
     add_number(parser, "--retained", 10_000, "retained topics")
+    parser.add_argument("--backlog", type=int, nargs="+", metavar="N", help="only measure N waiting durable events")
     parser.add_argument("--rival", choices=("all", "nats", "mosquitto", "none"), default="all", help="default: all")
     add_json_option(parser)
     options = parser.parse_args(argv)
     values = Samples()
     with contextlib.ExitStack() as stack:
         zmesh = programs.zmesh_system(stack)
+        if options.backlog:
+            (zmesh.directory / "bytecode").mkdir()
+            for count in options.backlog * options.runs:
+                measure_backlog(zmesh, READING, count, min(5.0, count / 1000), values)
+            values.show()
+            write_json(options.json, values)
+            return 0
         (node_pid,) = stack.enter_context(running_node(zmesh.start))
         systems = [zmesh, programs.nats_system(stack)] if options.rival in ("all", "nats") else [zmesh]
         for system in systems:

@@ -10,8 +10,10 @@ zmesh is measured in two arrangements. As *nodes*, the publisher and a decorated
 from __future__ import annotations
 
 import contextlib
+import time
 
-from harness.programs import Samples, System, first_line, number_from, running_node, workplace
+from harness.programs import Samples, System, first_line, number_from, private_mb, running_node, workplace
+from harness.usage import cpu_s
 
 TIMEOUT_S = 300
 IN_FLIGHT = (1, 100)  # how many tasks publish at a time, each of which waits for its event to be stored
@@ -72,6 +74,32 @@ with zmesh.connect().topic("orders.*", KIND).subscribe(queue="billing", durable=
     for event in events:
         handled()
 """
+# After each line of input, this prints its slowest publish since the last one. Alternating topics give each event a row
+# of its own, as if the events were published at different times.
+BACKLOG_PUBLISHER = """
+import itertools, zmesh
+
+async def main():
+    async with zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="shop")) as mesh:
+        topics = itertools.cycle([mesh.topic(f"orders.{number}", KIND) for number in range(2)])
+        await next(topics).publish(VALUE, durable=True)
+        print(0)
+        await asyncio.to_thread(input)
+        await publish_all(lambda: next(topics).publish(VALUE, durable=True))
+        print(0)
+        await asyncio.to_thread(input)
+        while True:
+            asked, slowest = asyncio.create_task(asyncio.to_thread(input)), 0.0
+            while not asked.done():
+                began = time.perf_counter()
+                await asyncio.sleep(0.02)
+                await next(topics).publish(VALUE, durable=True)
+                slowest = max(slowest, time.perf_counter() - began - 0.02)
+            print(slowest)
+
+zmesh.run(main())
+"""
+SLOW_FUNCTION = ZMESH_FUNCTION.replace("handled()", "await asyncio.sleep(0.005)").replace('"billing")', "sys.argv[3])")
 NATS_PUBLISHER = """
 import nats
 
@@ -117,15 +145,54 @@ def measure_durable(systems: list[System], value: str, count: int, runs: int, va
         }
         for arrangement, programs in (("nodes", AS_NODES), ("clients", AS_CLIENTS)):
             with contextlib.ExitStack() as stack:
-                # Each run has a new mesh, and shares the compiled modules.
-                directory = workplace(stack)
-                (directory / "bytecode").symlink_to(zmesh.directory / "bytecode")
-                system = zmesh._replace(directory=directory)
+                system = _new_mesh(zmesh, stack)
                 if programs is AS_CLIENTS:
                     stack.enter_context(running_node(system.start))
                 rates = {zmesh.name: _rate(system, value, programs, count, in_flight), **theirs}
             for name, rate in rates.items():
                 values.add(f"zmesh as {arrangement}, {in_flight} in flight: durable events per second", name, rate)
+
+
+def measure_backlog(zmesh: System, value: str, count: int, seconds: float, values: Samples) -> None:
+    """Let ``count`` events wait for a stopped subscriber, which returns and is deployed. Each takes ``seconds``."""
+
+    def subscribe(name: str) -> None:
+        first_line(subscribers.enter_context(system.running(value + COMMON + SLOW_FUNCTION, 0, 0, name)))
+
+    def next_step() -> float:
+        print(file=shop.stdin, flush=True)
+        return number_from(shop, TIMEOUT_S, "the publisher has stopped")
+
+    with contextlib.ExitStack() as stack, contextlib.ExitStack() as subscribers:
+        system = _new_mesh(zmesh, stack)
+        subscribe("first")
+        shop = stack.enter_context(system.running(value + COMMON + BACKLOG_PUBLISHER, count, 100))
+        first_line(shop)
+        subscribers.close()
+        before_mb = private_mb(shop.pid)
+        next_step()
+        time.sleep(4 * seconds)  # ``zmesh doctor`` reports the waiting events after 15 s, which must be cheap too.
+        before_s = cpu_s(shop.pid)
+        time.sleep(seconds)
+        case = f"{count} waiting durable events"
+        values.add(
+            f"{case}: CPU time of the idle publisher, ms/s", "zmesh", (cpu_s(shop.pid) - before_s) * 1000 / seconds
+        )
+        values.add(f"{case}: its extra memory, MB", "zmesh", private_mb(shop.pid) - before_mb)
+        print(file=shop.stdin, flush=True)
+        for name, step in ("first", "the subscriber returns"), ("second", "it is deployed"):
+            former = subscribers.pop_all()
+            subscribe(name)
+            former.close()
+            time.sleep(seconds)
+            values.add(f"{case}: slowest publish, s", step, next_step())
+
+
+def _new_mesh(zmesh: System, stack: contextlib.ExitStack) -> System:
+    """Each run has a new mesh, and shares the compiled modules."""
+    directory = workplace(stack)
+    (directory / "bytecode").symlink_to(zmesh.directory / "bytecode")
+    return zmesh._replace(directory=directory)
 
 
 def _rate(system: System, value: str, programs: tuple[str, str], count: int, in_flight: int) -> float:

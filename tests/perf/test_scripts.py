@@ -133,6 +133,14 @@ def test_topics_reports_an_event_rate(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_topics_reports_the_costs_of_a_backlog(tmp_path: Path) -> None:
+    run("topics.py", "--backlog", 200, "--runs", 1, "--json", tmp_path / "values")
+    assert json.loads((tmp_path / "values").read_text())["200 waiting durable events: slowest publish, s"][
+        "it is deployed"
+    ]
+
+
+@pytest.mark.slow
 def test_clients_runs_scripts_and_both_kinds_of_client(tmp_path: Path) -> None:
     small = ("--runs", 1, "--scripts", 4, "--calls", 10, "--idle-s", 0.1)
     run("clients.py", "--rival", "none", *small, "--json", tmp_path / "values")
