@@ -115,7 +115,8 @@ def _outdated(node_error: str) -> UsageError:
 
 def _run(command: Command, settings: ClientSettings, console: Console, arguments: dict[str, Any]) -> int:
     reports = command.on_disk(settings, **arguments) if command.on_disk is not None else None
-    if reports is not None or command.run is None:
+    run = command.run or command.in_node
+    if reports is not None or run is None:
         return _show_all(command, console, reports or ())
     if command.needs_node:
         silence = describe_unresponsive_node(settings.network_config())
@@ -131,9 +132,7 @@ def _run(command: Command, settings: ClientSettings, console: Console, arguments
     only_watches = command.is_endless and not arguments.get("lossless")
     try:
         with logging_to(console, settings.log_level), stop_on_signals() as stop:
-            is_done = zmesh.run(
-                _run_as_client(settings, console, partial(command.run, **arguments), stop, only_watches)
-            )
+            is_done = zmesh.run(_run_as_client(settings, console, partial(run, **arguments), stop, only_watches))
     except NoNodeAnswered:
         if command.alone is None:
             raise

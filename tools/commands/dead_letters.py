@@ -3,7 +3,7 @@
 Dead letters are in the journal of the receiving node, and a running node locks that file. So each command has three
 variants. ``*_on_disk`` opens the journal of a stopped node, or asks the file service of the program that has it open.
 ``*_in_node`` runs inside ``zmesh-node``, for a shell. ``dead_letters``, ``replay`` and ``purge`` are typed at its
-prompt.
+prompt. With ``--everywhere``, ``_act_everywhere`` replaces these, in a running node or in a client.
 """
 
 from __future__ import annotations
@@ -11,13 +11,14 @@ from __future__ import annotations
 import os
 import signal
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import zmesh
-from zmesh.base.model import Capability, is_store_node
+from zmesh.base.model import Capability, is_store_node, show_count
+from zmesh.base.sqlite.files import may_have_rows
 from zmesh.errors import UsageError
 from zmesh.tools.commands.messages import parse_agent_id, parse_destination
 from zmesh.tools.framework.command_socket import command_socket_path
@@ -28,13 +29,14 @@ from zmesh.tools.framework.options import (
     Argument,
     ClientSettings,
     NodeIsRunning,
+    OnDiskT,
     Reports,
     disk_command,
     keystore_of,
     network_command,
     whole_number,
 )
-from zmesh.tools.framework.output import clock_time, damage_reports, payload_text
+from zmesh.tools.framework.output import clock_time, damage_reports, payload_text, unreached_reports
 from zmesh.tools.workers.names import DELIVERY_PID_FILE
 
 if TYPE_CHECKING:
@@ -47,6 +49,10 @@ if TYPE_CHECKING:
 
 MAX_NAMED: Final = 20  # an error message lists at most this many dead-letter ids
 EXIT_POLL_S: Final = 0.05
+USED_TABLES: Final = ("outbox_streams", "inbox_streams", "dead_letters")  # They are empty until the first message.
+HINT: Final = "'zmesh dead-letters list --everywhere' covers all nodes of the mesh"
+NONE_HERE: Final = Report("", [HINT], is_for_logs=True)
+NO_LETTERS: Final = [Report("", ["no dead letters"]), NONE_HERE]
 
 
 @network_command(
@@ -143,6 +149,8 @@ def _replay_reports(
         yield Report("", [kept], beside_output=True, is_for_logs=True)
     line = f"{replayed} redelivered" if to is None else f"{replayed} sent to {_describe_receiver(to)}"
     yield Report("replayed", [line], {"letters": selected, "replayed": replayed})
+    if not selected:
+        yield NONE_HERE
 
 
 def _describe_receiver(to: int | Capability) -> str:
@@ -159,7 +167,8 @@ async def purge_in_node(
 ) -> Reports:
     selected = _chosen("purge", letters, every)
     _check_exist(selected or [], await context.network.dead_letters())
-    yield _purge_report(selected, await context.network.purge_dead_letters(selected))
+    for report in _purge_reports(selected, await context.network.purge_dead_letters(selected)):
+        yield report
 
 
 def _chosen(verb: str, letters: Sequence[int], every: bool) -> list[int] | None:
@@ -171,13 +180,68 @@ def _chosen(verb: str, letters: Sequence[int], every: bool) -> list[int] | None:
     return None if every else list(dict.fromkeys(letters))
 
 
+async def _act_everywhere(
+    context: CommandContext,
+    action: str,
+    node: str | None,
+    letters: Sequence[int] = (),
+    every: bool = False,
+    **local: Any,
+) -> Reports:
+    from zmesh.node.network import node_of  # slow to import
+
+    if local.get("waiting") or local.get("to") is not None:
+        raise UsageError("--waiting and --to do not work with --everywhere: run the command on the node's machine")
+    chosen = None if action == "list" else _chosen(action, letters, every)
+    if chosen and not node:
+        raise UsageError("each node numbers its own dead letters: add --node NAME, or use --all")
+    await context.wait_for_sync()
+    results, unreached = await node_of(context.network).letters.ask(action, node or "", chosen or [], context.timeout_s)
+    if not results and not unreached:
+        raise UsageError(f"the mesh has no node {node!r} with stored messages ('zmesh members' lists the running ones)")
+    done = {"list": "", "replay": "replayed", "purge": "purged"}[action]
+    found = sorted((each for each in results if each.count), key=lambda each: each.node_id)
+    for each in found:
+        line = f"{each.node_id}: {show_count(each.count, 'dead letter')} {done}".rstrip()
+        yield Report(done, [line], {"node_id": each.node_id, "letters": chosen, done: each.count})
+        for report in table_reports("dead_letter", each.letters, _letter_row, _letter_fields):
+            yield Report(report.event, [f"  {report.lines[0]}"], {"node_id": each.node_id, **report.fields})
+    if not found and not unreached:
+        yield Report("", ["no dead letters"])
+    for report in unreached_reports(zmesh.security.Reach((), tuple(unreached)), "the result is incomplete"):
+        yield report
+
+
+def _subcommand(
+    action: str, text: str, *own: Argument, in_node: Callable[..., Reports]
+) -> Callable[[OnDiskT], OnDiskT]:
+    """Like ``disk_command``, and adds the options that choose the nodes."""
+
+    def add(on_disk: OnDiskT) -> OnDiskT:
+        def run(context: CommandContext, everywhere: bool, **arguments: Any) -> Reports:
+            return _act_everywhere(context, action, **arguments) if everywhere else in_node(context, **arguments)
+
+        @disk_command(f"dead-letters {action}", text, NODE, EVERYWHERE, *own, in_node=run)
+        def run_on_disk(settings: ClientSettings, everywhere: bool, **arguments: Any) -> Iterable[Report] | None:
+            return None if everywhere else on_disk(settings, **arguments)
+
+        return on_disk
+
+    return add
+
+
 NODE = Argument("--node", "the node (default: the only one on this machine with stored messages)", "NAME")
+EVERYWHERE = Argument(
+    "--everywhere", "include all machines; with --node, find that node on any machine", options=SWITCH
+)
+LETTERS = Argument(
+    "letters", "the number of a dead letter, from 'zmesh dead-letters list'", "LETTER", whole_number, {"nargs": "*"}
+)
 
 
-@disk_command(
-    "dead-letters list",
+@_subcommand(
+    "list",
     "list the messages that failed on all delivery attempts",
-    NODE,
     Argument("--waiting", "count the undelivered messages of a stopped node instead", options=SWITCH),
     in_node=list_in_node,
 )
@@ -192,13 +256,10 @@ def list_on_disk(settings: ClientSettings, node: str | None, waiting: bool = Fal
     )
 
 
-@disk_command(
-    "dead-letters replay",
+@_subcommand(
+    "replay",
     "redeliver dead letters to their handlers or to another agent; a stopped node does so when it starts",
-    NODE,
-    Argument(
-        "letters", "the number of a dead letter, from 'zmesh dead-letters list'", "LETTER", whole_number, {"nargs": "*"}
-    ),
+    LETTERS,
     Argument("--all", "all dead letters, oldest first", options=SWITCH | {"dest": "every"}),
     Argument("--to", "send the dead letters to this agent id or capability instead", "TO", parse_destination),
     in_node=replay_in_node,
@@ -219,7 +280,8 @@ def replay_on_disk(
         line = f"{replayed} of {len(selected)} requeued: they will be redelivered when the node starts"
         if to is not None:
             line = f"{replayed} of {len(selected)} will be sent to agent {to} when the node starts"
-        return [Report("replayed", [line], {"letters": selected, "replayed": replayed})]
+        report = Report("replayed", [line], {"letters": selected, "replayed": replayed})
+        return [report] if selected else [report, NONE_HERE]
 
     def replay_running(running: FileClient) -> list[Report]:
         selected = _found(chosen, running.dead_letters())
@@ -228,13 +290,10 @@ def replay_on_disk(
     return _with_letters(settings, node, replay, replay_running)
 
 
-@disk_command(
-    "dead-letters purge",
+@_subcommand(
+    "purge",
     "delete dead letters",
-    NODE,
-    Argument(
-        "letters", "the number of a dead letter, from 'zmesh dead-letters list'", "LETTER", whole_number, {"nargs": "*"}
-    ),
+    LETTERS,
     Argument("--all", "all dead letters", options=SWITCH | {"dest": "every"}),
     Argument("--waiting", "delete the undelivered messages of a stopped node instead", options=SWITCH),
     Argument("--to", "with --waiting: delete only the messages for the agent with this id", "AGENT", parse_agent_id),
@@ -261,17 +320,18 @@ def purge_on_disk(
 
     def purge(stored: StoredDeadLetters | None) -> list[Report]:
         _check_exist(selected or [], stored.all() if stored else [])
-        return [_purge_report(selected, stored.purge(selected) if stored else 0)]
+        return _purge_reports(selected, stored.purge(selected) if stored else 0)
 
     def purge_running(running: FileClient) -> list[Report]:
         _check_exist(selected or [], running.dead_letters())
-        return [_purge_report(selected, running.purge(selected))]
+        return _purge_reports(selected, running.purge(selected))
 
     return _with_letters(settings, node, purge, purge_running)
 
 
-def _purge_report(selected: list[int] | None, purged: int) -> Report:
-    return Report("purged", [f"{purged} purged"], {"letters": selected, "purged": purged})
+def _purge_reports(selected: list[int] | None, purged: int) -> list[Report]:
+    report = Report("purged", [f"{purged} purged"], {"letters": selected, "purged": purged})
+    return [report, NONE_HERE] if selected is None and not purged else [report]
 
 
 def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
@@ -282,7 +342,7 @@ def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
 
 
 def _purge_waiting(stored: StoredDeadLetters | None, to: int | None) -> list[Report]:
-    return [_purge_report([], stored.purge_waiting(to) if stored else 0)]
+    return _purge_reports([], stored.purge_waiting(to) if stored else 0)
 
 
 def _with_letters(
@@ -317,7 +377,7 @@ def _with_letters(
 def _node_with_letters(settings: ClientSettings) -> str | None:
     """The only node that may have dead letters. A running node may have its journal just for the list of groups."""
     keystore = keystore_of(settings.network_config())
-    names = [name for name in keystore.journals() if not is_store_node(name)]
+    names = list(_used_journals(keystore))
     for name in sorted({each.node_id for each in keystore.running()}.intersection(names)):
         with suppress(NodeIsRunning):
             if len(names) > 1 and list_on_disk(settings, name) == _letter_reports([]):
@@ -372,14 +432,22 @@ def _with_stored(
     return [*damage_reports(stored.losses, path), *reports]  # complete only after closing
 
 
+def _used_journals(keystore: Keystore) -> dict[str, Path]:
+    """This machine's journals, except those of store nodes and of stopped nodes that only kept the list of groups."""
+    running = {node.node_id for node in keystore.running()}
+    journals = {name: path for name, path in keystore.journals().items() if not is_store_node(name)}
+    return {name: path for name, path in journals.items() if name in running or may_have_rows(path, *USED_TABLES)}
+
+
 def _journal_of(keystore: Keystore, name: str | None) -> Path | None:
     running = {node.node_id: node.pid for node in keystore.running()}
     journals = keystore.journals()
     if name is None:
-        journals = {each: path for each, path in journals.items() if not is_store_node(each)}  # It has no agents.
+        journals = _used_journals(keystore)
         if len(journals) > 1:
             raise UsageError(
                 f"several nodes on this machine have stored messages: choose one with --node, {' or '.join(journals)}"
+                f" ({HINT})"
             )
         name = next(iter(journals), None)
     elif name not in journals and name not in keystore.names():
@@ -392,7 +460,7 @@ def _journal_of(keystore: Keystore, name: str | None) -> Path | None:
 
 
 def _letter_reports(letters: Sequence[DeadLetter]) -> list[Report]:
-    return list(table_reports("dead_letter", letters, _letter_row, _letter_fields)) or [Report("", ["no dead letters"])]
+    return list(table_reports("dead_letter", letters, _letter_row, _letter_fields)) or NO_LETTERS
 
 
 def _letter_row(letter: DeadLetter) -> list[str]:
@@ -435,6 +503,7 @@ def _check_exist(selected: Sequence[int], letters: Sequence[DeadLetter]) -> None
     if missing:
         raise UsageError(
             f"there is no dead letter {_some(missing)} on this node (existing: {_some(list(existing)) or 'none'})"
+            + ("" if existing else f": {HINT}")
         )
 
 

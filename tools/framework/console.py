@@ -49,7 +49,7 @@ class Report(msgspec.Struct, frozen=True):
     timed: bool = False  # print the time before the lines, because this is not the answer to a typed command
     data: bytes | None = None  # replaces the lines for people; written unchanged to a pipe or file
     beside_output: bool = False  # for people, on standard error, and only if that is a terminal
-    is_for_logs: bool = False  # with ``beside_output``: always print to standard error, even with --json
+    is_for_logs: bool = False  # print to standard error, terminal or not; with ``beside_output``, even with --json
     is_failure: bool = False  # nothing is known about the requested item; the only line says so, and ends ``zmesh``
 
 
@@ -80,7 +80,7 @@ class Console:
 
     def report(self, report: Report) -> None:
         """Write one report."""
-        if report.is_for_logs:
+        if report.is_for_logs and (report.beside_output or not self.as_json):
             _print_to_stderr(report)
         elif self.as_json:
             if report.event:

@@ -407,7 +407,7 @@ class Command(msgspec.Struct, frozen=True):
     run: Callable[..., Reports] | None = None
     on_disk: Callable[..., Iterable[Report] | None] | None = None
     # This function replaces ``on_disk`` if a running node has locked the necessary files. The function runs inside that
-    # node, and has the same signature as ``run``.
+    # node, and has the same signature as ``run``. It also stands in for ``run``, but is not offered at the prompt.
     in_node: Callable[..., Reports] | None = None
     # This function is the fallback if no node answers. It has the same parameters as ``on_disk``.
     alone: Callable[..., Iterable[Report]] | None = None
@@ -579,7 +579,7 @@ def network_command(
 def disk_command(
     name: str, text: str, *arguments: Argument | tuple[Argument, ...], **more: Any
 ) -> Callable[[OnDiskT], OnDiskT]:
-    """Register the decorated function as a command that never joins the mesh."""
+    """Register the decorated function as a command that works on this machine's files."""
 
     def add(on_disk: OnDiskT) -> OnDiskT:
         COMMANDS[name] = Command(name, text, arguments, on_disk=on_disk, **more)

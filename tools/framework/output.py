@@ -389,12 +389,12 @@ def decision_reports(
         raise Incomplete(f"the change was made, but not all nodes have confirmed it. Not reached: {reach.shortfall()}")
 
 
-def unreached_reports(reach: Reach) -> Iterator[Report]:
+def unreached_reports(reach: Reach, text: str = "this list may be incomplete. Not reached") -> Iterator[Report]:
     """End a list that was gathered from several machines. Raises ``Incomplete`` if some have not answered."""
     for each in reach.unreached:
         yield Report(UNREACHED, [], msgspec.to_builtins(each))
     if not reach.is_complete:
-        raise Incomplete(f"this list may be incomplete. Not reached: {reach.shortfall()}")
+        raise Incomplete(f"{text}: {reach.shortfall()}")
 
 
 def warning_reports(warnings: Sequence[str]) -> list[Report]:

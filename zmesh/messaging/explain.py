@@ -36,8 +36,8 @@ _ADVICE: Final[dict[str, str]] = {
     LossCause.OVERFLOW: "the agent cannot keep up with its messages: raise its mailbox_limit, or use Overflow.BLOCK",
     LossCause.HANDLER_ERROR: "the handler raised an exception: see the traceback in its node's log",
     LossCause.DEAD_LETTER: (
-        "the handler failed on every attempt: on the receiver's machine, 'zmesh dead-letters list' shows the error, "
-        "and 'zmesh dead-letters replay N' retries the message"
+        "the handler failed on every attempt: 'zmesh dead-letters list' shows the error, and "
+        "'zmesh dead-letters replay N' retries the message. On another machine, add --everywhere --node NAME"
     ),
     LossCause.DAMAGED: "the stored message is corrupt: check the disk",
     LossCause.TOPIC_GAP: (

@@ -36,6 +36,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.node.admin.activity import MeshActivity
 from zmesh.node.admin.audit_search import AuditSearch
 from zmesh.node.admin.auditor import Auditor
+from zmesh.node.admin.dead_letters import MeshDeadLetters
 from zmesh.node.admin.history import HistoryCollector
 from zmesh.node.admin.inventory import MeshInventory
 from zmesh.node.admin.one_way import HALF_CONNECTED, OneWayDiagnosis
@@ -240,6 +241,9 @@ class Node:
         )
         self.audit_search = AuditSearch(plane, registry, self.home.audit, self.rpc, self.propagation)
         self.activity = MeshActivity(plane, registry, self.rpc, self.statistics, self.problems, self.propagation)
+        self.letters = MeshDeadLetters(
+            plane, registry, self.rpc, self.home, self.durable, self.auditor, self.propagation
+        )
         self.history = HistoryCollector(plane, registry, self.rpc)
         self.topic_list = TopicList(plane, registry, self.rpc, self.agent_manager.groups)
         self.group_listing = GroupListing(plane, registry, self.rpc, self.durable, self.group_directory)

@@ -274,6 +274,74 @@ def test_a_journal_with_only_the_list_of_groups_needs_no_choice(filled: Path) ->
         assert b"to agent 9" in asyncio.run(keep_the_list(name))
 
 
+def test_a_stopped_node_that_only_kept_the_list_of_groups_needs_no_choice(filled: Path) -> None:
+    (filled / "default/nodes/sender/messages.sqlite").unlink()
+
+    async def keep_the_list() -> None:
+        async with zmesh.AgentNetwork(config_of(filled, node_id="sender")) as network:
+            await network.topic("orders", int).subscribe(queue="billing", durable=True)
+
+    asyncio.run(keep_the_list())
+    assert list(Keystore(filled, "default").journals()) == ["desk", "sender"]
+    assert b"to agent 9" in run_here("zmesh", "dead-letters", "list", home=filled).stdout
+    assert run_here("zmesh", "dead-letters", "list", "--waiting", home=filled).stdout == b"no undelivered messages\n"
+
+
+@pytest.mark.parametrize("words", ["list", "replay --all", "purge --all", "replay 1"])
+def test_a_command_that_finds_none_names_the_option_for_the_whole_mesh(words: str, tmp_path: Path) -> None:
+    run_here("zmesh", "init", home=tmp_path)
+    assert b"--everywhere" in run_here("zmesh", "dead-letters", *words.split(), home=tmp_path).stderr
+
+
+def test_everywhere_covers_running_and_stopped_nodes_once_and_is_audited(tmp_path: Path) -> None:
+    def everywhere(words: str, code: int = 0) -> list[dict[str, Any]]:
+        ended = run_via_node("dead-letters", *words.split(), "--everywhere", "--json", home=tmp_path)
+        assert ended.returncode == code, ended.stderr
+        return [json.loads(line) for line in ended.stdout.splitlines()]
+
+    fill(tmp_path, "one", "two")
+    with node_here(tmp_path, "--name", "attic") as attic, start_failing(tmp_path, "cellar") as cellar:
+        asyncio.run(send(tmp_path, cellar, ["three"]))
+        attic.event("node_joined")
+        listed = [(each["node_id"], each["letter"]) for each in everywhere("list")]
+        assert sorted(listed) == [("cellar", 1), ("desk", 1), ("desk", 2)]
+        assert [(each["node_id"], each["purged"]) for each in everywhere("purge 2 --node desk")] == [("desk", 1)]
+        assert [(each["event"], each["node_id"]) for each in everywhere("purge 2 --node desk", 5)] == [
+            ("unreached", "desk")
+        ]
+        for wrong in (
+            "list --node dsek",
+            f"list --node {'x' * 200}",
+            "replay 1",
+            "replay --all --to 7",
+            "list --waiting",
+        ):
+            assert everywhere(wrong, 2) == []
+        (tmp_path / "well").touch()
+        assert {each["node_id"]: each["replayed"] for each in everywhere("replay --all")} == {"cellar": 1, "desk": 1}
+        cellar.wait_until((tmp_path / "did three").exists, "the letter is not handed out")
+        assert everywhere("list") == []
+    logged = [each for each in Keystore(tmp_path, "default").audit().entries() if each.who == "attic" and each.count]
+    assert sorted((each.event, each.target) for each in logged if each.event.startswith("dead_letters")) == [
+        ("dead_letters.purged", "desk"),
+        ("dead_letters.replayed", "cellar"),
+        ("dead_letters.replayed", "desk"),
+    ]
+
+
+def test_everywhere_works_from_a_machine_without_a_running_node(filled: Path, tmp_path_factory: Any) -> None:
+    other = tmp_path_factory.mktemp("other")
+    with node_here(filled, "--name", "attic") as attic:
+        invited = json.loads(run_via_node("invite", "--json", home=filled).stdout)
+        with node_here(other, "--name", "laptop", "--join", invited["join"], "--durable-attempts", "1", *AGENT) as node:
+            asyncio.run(send(filled, node, ["two"]))
+        bootstrap = ("--bootstrap", attic.event("banner")["addresses"][0], "--timeout", str(PATIENCE_S))
+        ended = run_here("zmesh", "dead-letters", "list", "--everywhere", *bootstrap, home=other)
+    assert (ended.returncode, ended.stderr) == (0, b"")
+    headings = [line for line in ended.stdout.decode().splitlines() if not line.startswith(" ")]
+    assert sorted(headings) == ["desk: 1 dead letter", "laptop: 1 dead letter"]
+
+
 def test_a_journal_that_somebody_else_has_open_is_reported(filled: Path) -> None:
     held = sqlite3.connect(filled / "default" / "nodes" / "desk" / "messages.sqlite")
     try:

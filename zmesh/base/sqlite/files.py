@@ -327,21 +327,28 @@ def _make(path: Path, schema: Schema) -> None:
 
 
 def holds_messages(path: Path, *, with_received: bool = False) -> bool:
-    """Whether a journal contains messages to be sent. This takes no lock, so its own process may open it at any time.
+    """Whether a journal may contain messages to be sent.
+
+    ``with_received`` also counts those that wait for a handler, and takes an unreadable file for one that has some.
+    """
+    return may_have_rows(path, "outbox", "inbox") if with_received else may_have_rows(path, "outbox", on_error=False)
+
+
+def may_have_rows(path: Path, *tables: str, on_error: bool = True) -> bool:
+    """Whether any of these tables has a row. This takes no lock, so the file's own process may open it at any time.
 
     The answer is exact if the last process closed the file. A killed process leaves a write-ahead log, which is not
-    read: then True means that there may be some. ``with_received`` also counts the messages that wait for a handler,
-    and takes a file that cannot be read for one that has some.
+    read: then True means that there may be some.
     """
     try:
         log = path.with_name(f"{path.name}-wal")
         if log.exists() and log.stat().st_size > 0:
             return True
         with closing(connect_to_read(path)) as connection:
-            query = "SELECT 1 FROM outbox UNION ALL SELECT 1 FROM inbox WHERE ? LIMIT 1"
-            return connection.execute(query, (with_received,)).fetchone() is not None
+            queries = (f"SELECT 1 FROM {table} LIMIT 1" for table in tables)  # noqa: S608 -- the names are constants
+            return any(connection.execute(query).fetchone() for query in queries)
     except (OSError, sqlite3.Error, UnicodeDecodeError, JournalError):
-        return with_received  # the process that opens the file reports the error
+        return on_error  # the process that opens the file reports the error
 
 
 # -- damage ------------------------------------------------------------------------------------------------------------

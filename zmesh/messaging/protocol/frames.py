@@ -15,7 +15,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Iterator
 from itertools import pairwise
-from typing import Annotated, Final
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -1131,6 +1131,19 @@ class GroupsReport(msgspec.Struct, array_like=True, frozen=True, tag=39):
     has_quorum: bool | None = None  # It is None if the sender is new in the mesh, and cannot tell yet.
 
 
+MAX_LETTERS: Final = 1000  # So many numbers fit into one record, and so many listed dead letters take about 1 MB.
+
+
+class AskDeadLetters(msgspec.Struct, array_like=True, frozen=True, tag=40):
+    """Asks a node of revision 8 to act on dead letters. The answer is split over ``AuditReport`` messages."""
+
+    ticket: _Number
+    action: Literal["list", "replay", "purge"]
+    node_id: _NodeName = ""  # An empty name means all nodes, and an empty list all their dead letters.
+    letters: Annotated[list[_Number], Meta(max_length=MAX_LETTERS)] = []
+    limit: Annotated[int, Meta(ge=0, le=MAX_LETTERS)] = 0  # The answer lists at most this many dead letters.
+
+
 ControlMessage = (
     AskOutcome
     | OutcomeReport
@@ -1172,6 +1185,7 @@ ControlMessage = (
     | AskGroups
     | AskBacklogs
     | GroupsReport
+    | AskDeadLetters
 )
 
 

@@ -150,13 +150,7 @@ class MeshActivity:
             lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED),
         )
         if on_unreached is not None:
-            off = await self._propagation.absent([each.node_id for each in records])
-            failed = [each for each in reported if isinstance(each, Unreached)]
-            unreached = [
-                *(each for each in failed if self._propagation.is_awaited(each.node_id)),
-                *(Unreached(name, "off", "offline or unreachable") for name in off),
-            ]
-            for each in sorted(unreached, key=lambda each: each.node_id):
+            for each in await self._propagation.unreached([record.node_id for record in records], reported):
                 on_unreached(each)
         own = self._runtime.losses.log.losses()[-MAX_REPORTED:]
         found = (loss for losses in (own, *reported) if isinstance(losses, list) for loss in losses)

@@ -6,7 +6,7 @@ Nodes with the same decisions have the same digest of them. So one request serve
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -103,10 +103,8 @@ class PropagationCheck:
             for record, verdict in zip(records, verdicts, strict=True)
             if verdict is None
         ]
-        off = await self.absent([record.node_id for record in records], concerns)
-        failed = [each for each in verdicts if each is not None and self.is_awaited(each.node_id)]
-        unreached = [*failed, *(Unreached(name, "off", OFF) for name in off)]
-        return Reach(tuple(sorted(set(reached))), tuple(sorted(unreached, key=lambda each: each.node_id)))
+        unreached = await self.unreached([record.node_id for record in records], verdicts, concerns, OFF)
+        return Reach(tuple(sorted(set(reached))), tuple(unreached))
 
     def is_awaited(self, node_id: str) -> bool:
         """Whether a command is incomplete without this node.
@@ -121,15 +119,23 @@ class PropagationCheck:
             return not (is_absent and self._revocation_of(node_id))
         return True
 
-    async def absent(self, nodes: Collection[str], concerns: Callable[[str], bool] = lambda machine: True) -> set[str]:
-        """The machines and nodes that are off or cut off, if only these nodes are up."""
+    async def unreached(
+        self,
+        nodes: Collection[str],
+        answers: Iterable[object],
+        concerns: Callable[[str], bool] = lambda machine: True,
+        why_off: str = "offline or unreachable",
+    ) -> list[Unreached]:
+        """The failures among the answers of these nodes, and the other machines and nodes, which are off or cut off."""
         asked = {machine_of(each) for each in (self._runtime.node_id, *nodes)}
         expected = await self.expected()
         off = {each.name for each in expected if concerns(each.name) and asked.isdisjoint((each.name, each.home))}
         off |= {
             name for name in await self._lost(expected) if concerns(machine_of(name)) and machine_of(name) not in off
         }
-        return off.difference(nodes)
+        failed = [each for each in answers if isinstance(each, Unreached) and self.is_awaited(each.node_id)]
+        failed += [Unreached(name, "off", why_off) for name in off.difference(nodes)]
+        return sorted(failed, key=lambda each: each.node_id)
 
     async def expected(self) -> list[Machine]:
         """The other machines that can take part."""

@@ -1,0 +1,140 @@
+"""The dead letters of the whole mesh, and the guide's recipe for a long outage."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+import zmesh
+from tests.support.directed import directed
+from tests.support.real_meshes import node_of
+from zmesh.node.admin.dead_letters import MAX_LISTED
+
+GUIDE = Path(__file__).parents[3] / "docs/guides/durable-messages.md"
+HOUR_S = 3600
+
+
+async def serve(node, handled, is_up, error="the database is down"):
+    @zmesh.subscriber("orders", queue="billing", durable=True)
+    async def bill(order: int) -> None:
+        if not is_up():
+            raise ConnectionError(error)
+        handled.append(order)
+
+    await node.call(node.network.serve, bill, name="bill")
+
+
+def publish(node, orders):
+    topic = node.network.topic("orders", int)
+    return node.call(lambda: asyncio.gather(*(topic.publish(order, durable=True) for order in orders)))
+
+
+async def ask(node, action, node_id="", letters=()):
+    results, unreached = await node.call(node_of(node.network).letters.ask, action, node_id, list(letters), 1.0)
+    return {each.node_id: each for each in results if each.count}, {each.node_id: each.cause for each in unreached}
+
+
+def counts(results):
+    return {name: each.count for name, each in results.items()}
+
+
+async def with_letters(mesh, orders, **options):
+    """The node a has published the orders, which have failed on b."""
+    a, b = await mesh.node("a"), await mesh.node("b", durable_attempts=1)
+    await serve(b, [], lambda: False, **options)
+    await publish(a, orders)
+    await asyncio.sleep(5)
+    return a, b
+
+
+@directed
+async def test_any_node_lists_replays_and_purges_the_dead_letters_of_a_group(mesh):
+    _, b = await with_letters(mesh, [1, 2, 3])
+    c = await mesh.node("c")
+    found, unreached = await ask(c, "list")
+    assert (counts(found), unreached) == ({"b": 3}, {})
+    assert found["b"].letters == await b.call(b.network.dead_letters)
+
+    assert counts((await ask(c, "purge", "b", [2]))[0]) == {"b": 1}
+    assert await ask(c, "purge", "b", [2]) == ({}, {"b": "refused"})
+    await b.start()
+    await serve(c, handled := [], lambda: True)
+    await asyncio.sleep(3)
+    assert counts((await ask(c, "replay"))[0]) == {"b": 2}
+    await mesh.until(lambda: sorted(handled) == [1, 3], 30, "the group has the events again")
+    assert await ask(c, "list") == ({}, {})
+
+
+@directed
+async def test_asking_creates_no_journal(mesh):
+    a, b = await mesh.node("a"), await mesh.node("b")
+    for action in "list", "replay", "purge":
+        assert await ask(a, action) == ({}, {})
+    assert [node_of(each.network).home.journal.exists() for each in (a, b)] == [False, False]
+
+
+@pytest.mark.parametrize("action", ["list", "replay", "purge"])
+@directed
+async def test_only_an_administrator_reaches_the_dead_letters_of_others(mesh, action):
+    a, b = await with_letters(mesh, [1])
+    await a.call(a.network.apply_policy, b'[admins]\nnodes = ["b"]\nmay.do = "everything"\n')
+    await asyncio.sleep(1)
+    before = await b.call(b.network.dead_letters)
+    assert await ask(a, action) == ({}, {"b": "refused"})
+    assert await b.call(b.network.dead_letters) == before
+    found, unreached = await ask(b, action)
+    assert (counts(found), unreached) == ({"b": 1}, {})
+
+
+@directed
+async def test_nodes_that_are_silent_off_or_older_are_named(mesh):
+    a, _ = await with_letters(mesh, [1])
+    silent, old = await mesh.node("silent"), await mesh.node("old")
+    await old.call(node_of(old.network).own_record.change, protocol_revision=7)
+    await asyncio.sleep(1)
+    silent.host.pause()
+    found, unreached = await ask(a, "list")
+    assert (counts(found), unreached) == ({"b": 1}, {"old": "earlier_version", "silent": "silent"})
+    await asyncio.sleep(15)
+    assert (await ask(a, "list"))[1] == {"old": "earlier_version", "silent": "off"}
+    assert (await ask(a, "list", "b"))[1] == {}
+    assert "silent" in (await ask(a, "list", "silent"))[1]
+
+
+@pytest.mark.slow
+@directed
+async def test_a_list_is_bounded_and_says_so_while_a_purge_covers_all(mesh):
+    a, _ = await with_letters(mesh, range(1001), error="long " * 500)
+    for number in range(18):
+        await mesh.node(f"idle-{number}")
+    for node_id, listed in ("", MAX_LISTED // 20), ("b", 1000):
+        found, unreached = await ask(a, "list", node_id)
+        assert (counts(found), unreached) == ({"b": 1001}, {"b": "not_asked"})
+        assert [each.letter for each in found["b"].letters] == list(range(1, listed + 1))
+        assert {len(each.error) for each in found["b"].letters} == {500}
+    found, unreached = await ask(a, "purge")
+    assert (counts(found), unreached) == ({"b": 1001}, {})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("members", "events"), [(1, 20), (3, 1)])
+@partial(directed, longest_s=2 * HOUR_S)
+async def test_the_guide_s_number_of_attempts_outlasts_an_outage_of_an_hour(mesh, members, events):
+    (attempts,) = re.findall(r"--durable-attempts (\d+)", GUIDE.read_text())
+    a = await mesh.node("a", preset="wan")  # This preset has the fewest heartbeats to simulate.
+    back_at = mesh.now + HOUR_S + 5
+    handled = []
+    for number in range(members):
+        worker = await mesh.node(f"worker-{number}", preset="wan", durable_attempts=int(attempts))
+        await serve(worker, handled, lambda: mesh.now > back_at)
+    await asyncio.sleep(1)
+    await publish(a, range(events))
+    await asyncio.sleep(back_at - mesh.now)
+    assert handled == []
+    await asyncio.sleep(65)
+    assert sorted(handled) == list(range(events))
+    assert await ask(a, "list") == ({}, {})
