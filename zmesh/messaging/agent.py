@@ -72,6 +72,7 @@ from zmesh.messaging.rpc.slot_requests import SlotRequester
 from zmesh.messaging.rpc.slots import SlotServer
 from zmesh.messaging.rpc.streams import Stream
 from zmesh.messaging.validation import (
+    EventId,
     SendOptions,
     check_agent_id,
     check_ahead,
@@ -442,12 +443,21 @@ class Agent:
             receipt = await self._manager.publish(self.agent_id, group, payload, options, key or "")
         return await self._pacer.flush(receipt) if is_due else receipt
 
-    async def publish_event(self, group: str, payload: bytes, key: str, classes: str, durable: bool) -> Receipt:
-        """Internal. Like ``publish``, for a packed value whose ``classes`` travel in a header."""
+    async def publish_event(
+        self,
+        group: str,
+        payload: bytes,
+        key: str,
+        classes: str,
+        durable: bool,
+        sealed: bool = False,
+        event_id: EventId | None = None,
+    ) -> Receipt:
+        """Internal. Like ``publish``, for a packed value with ``classes`` in a header, or with an id from a client."""
         is_due = get_ident() != self._pacer.batching_thread and self._pacer.take_token()
         if self._mailbox.closed:
             self._manager.check_open(self)
-        options = SendOptions(_BROADCAST, _NORMAL, 0, Encoding.PACKED, False, durable, classes)
+        options = SendOptions(_BROADCAST, _NORMAL, 0, Encoding.PACKED, sealed, durable, classes, event_id)
         receipt = await self._manager.publish(self.agent_id, group, payload, options, key)
         return await self._pacer.flush(receipt) if is_due else receipt
 

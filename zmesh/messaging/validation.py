@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from inspect import iscoroutinefunction
 from math import inf
-from typing import Final
+from typing import Annotated, Final
 
-from msgspec import Struct
+from msgspec import Meta, Struct
 
 from zmesh.base.limits import GROUP_NAME_BYTES, MAX_NUMBER, MAX_TTL_MS, MESSAGE_ID_BYTES
 from zmesh.base.model import (
@@ -32,6 +32,13 @@ from zmesh.errors import ConfigurationError, MessageTooLarge, UnknownAgent, Usag
 MAX_AHEAD: Final = 1_000_000  # items of a stream that may wait to be taken
 
 
+class EventId(Struct, frozen=True, array_like=True, gc=False):
+    """The first and the last part of the id of each copy of a durable event, if its publisher has chosen them."""
+
+    producer_id: Annotated[int, Meta(ge=0, lt=1 << 48)]
+    number: Annotated[int, Meta(ge=1, lt=1 << 48)]
+
+
 class SendOptions(Struct, frozen=True, gc=False):
     """The options of a message that is sent or published.
 
@@ -45,6 +52,7 @@ class SendOptions(Struct, frozen=True, gc=False):
     is_sealed: bool = False
     is_durable: bool = False
     classes: str = ""  # The classes of a typed event travel in a header (``topics/class_names.py``).
+    event_id: EventId | None = None
 
     def __post_init__(self) -> None:
         if type(self.message_type) is not MessageType:

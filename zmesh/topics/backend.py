@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import UsageError
-from zmesh.messaging.validation import checked_group, checked_queue
+from zmesh.messaging.validation import EventId, checked_group, checked_queue
 
 FORBIDDEN_GAP: Final = "because the mesh policy did not allow this node to subscribe at the time"
 # The topic, the payload, its encoding, the key, whether it was retained, and the id if the event is durable.
@@ -41,12 +41,14 @@ class PackedEvent(Struct, array_like=True, eq=False, gc=False):
     key: str
 
 
-class PublishBatch(Struct):
+class PublishBatch(Struct, omit_defaults=True):
     """The payload of a client's request to publish."""
 
     topic: str
     events: list[PackedEvent]
     options: PublishOptions
+    event_id: EventId | None = None
+    """The client's id for a single durable event, which stays the same if the request is sent again."""
 
 
 class SubscribeOptions(Struct, frozen=True, omit_defaults=True):

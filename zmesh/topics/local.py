@@ -85,11 +85,13 @@ class LocalTopics:
             if node.config.client:
                 raise _no_journal()
             await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
+        event_id = batch.event_id if len(batch.events) == 1 else None
         for payload, key in map(astuple, batch.events):
-            if options.classes and not (sealed or (durable and key)):
-                receipt = await agent.publish_event(topic, payload, key, options.classes, durable)
+            if durable or (options.classes and not sealed):
+                classes = "" if sealed else options.classes
+                receipt = await agent.publish_event(topic, payload, key, classes, durable, sealed, event_id)
             else:
-                receipt = await agent.publish(topic, payload, key=key, durable=durable, sealed=sealed, encoding=_PACKED)
+                receipt = await agent.publish(topic, payload, key=key, sealed=sealed, encoding=_PACKED)
             if options.ttl_s:
                 _retained_of(self._functions.node()).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
 

@@ -15,7 +15,9 @@ import threading
 import time
 from abc import ABC, abstractmethod
 from collections import deque
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import count, repeat
 from typing import TYPE_CHECKING, Final
 from weakref import WeakSet
 
@@ -25,6 +27,7 @@ from zmesh.base.lazy import load
 from zmesh.base.limits import RECORD_OVERHEAD_BYTES
 from zmesh.client.sender import RequestSender, run_blocking
 from zmesh.errors import ConfigurationError
+from zmesh.messaging.validation import EventId
 from zmesh.node.clients.messages import Op, Options, Request, encode
 from zmesh.topics.backend import EventRejection, PackedEvent, PublishBatch, PublishOptions, SubscribeOptions
 
@@ -115,9 +118,9 @@ class Burst:
         except Exception as error:  # noqa: BLE001 - the next use of the topic raises it
             failure = error
             self.finish()
-            count = len(events) + len(self._take())
+            unsent = len(events) + len(self._take())
             logger = load("logging").getLogger("zmesh.topics")
-            logger.error("up to %d events were not published to %r: %s", count, self._topic, error)
+            logger.error("up to %d events were not published to %r: %s", unsent, self._topic, error)
         finally:
             self.done.set_result(failure)
 
@@ -144,6 +147,7 @@ class Bursts:
         # By topic: how many events came in quick succession, and when the last one was accepted.
         self._streaks: dict[str, tuple[int, float]] = {}
         self._lock = threading.RLock()
+        self.event_ids = _new_event_ids()
         _all_bursts.add(self)
 
     def count(self, topic: str, began: float) -> bool:
@@ -177,6 +181,12 @@ class Bursts:
         """Leave the waiting events to the parent process, after a fork."""
         self.by_topic = {}
         self._lock = threading.RLock()
+        self.event_ids = _new_event_ids()
+
+
+def _new_event_ids() -> Iterator[EventId]:
+    """The ids of a client's durable events. Unlike a generator, this iterator can be shared by threads."""
+    return map(EventId, repeat(int.from_bytes(os.urandom(6))), count(1))
 
 
 def _exit_waits_for_threads() -> bool:
@@ -206,7 +216,8 @@ class ClientPublisher(ABC):
                 return
             await self.flush(topic)
         began = time.monotonic()
-        await self._sender.perform(_request(PublishBatch(topic, [PackedEvent(payload, key)], options)))
+        event_id = next(self._bursts.event_ids) if options.durable else None
+        await self._sender.perform(_request(PublishBatch(topic, [PackedEvent(payload, key)], options, event_id)))
         if not (options.durable or options.sealed or options.clear) and self._bursts.count(topic, began):
             self._start_burst(topic, options)
 

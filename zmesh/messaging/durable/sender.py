@@ -36,7 +36,7 @@ from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES, OutboxKey
 from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck, DurableOutcome, GroupState
 from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.messaging.validation import SendOptions
+from zmesh.messaging.validation import EventId, SendOptions
 
 MAX_CONFLICT: Final = MAX_NUMBER - (1 << 40)  # A conflict at a higher number would leave a sequence too few numbers.
 # New events wait at most this long for a short backlog to be assigned. A busy publisher's backlog would otherwise never
@@ -212,12 +212,18 @@ class DurableOutbox:
                 trace=trace,
                 encoding=options.encoding,
             )
+            if (given := options.event_id) is not None:
+                # Another member of a queue may get the event when it is sent again, so the id names the queue.
+                receiver = address_of(target) if target and to_agent != HELD else to_agent
+                stored.message_id = f"{given.producer_id:012x}:{receiver:x}:{priority}:{given.number:x}"
             span = self._open[to_agent, priority] = SubmittedSpan(stored, options)
             self._submit(span)
             if target or group or trace is not None or options.is_sealed:
                 self._extendable.pop(to_agent, None)
             else:
                 self._extendable[to_agent] = span
+        if (given := options.event_id) is not None:  # The ids within a span are consecutive.
+            span.options = msgspec.structs.replace(options, event_id=EventId(given.producer_id, given.number + 1))
         if target:
             self._backlog.reserve(to_agent, 1)
         span.room -= size + RECORD_BYTES
