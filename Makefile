@@ -289,6 +289,7 @@ soak: $(VENV)/.installed-dev
 crashes: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.crashes state
 	$(BIN)/python -m tests.crashes durable
+	$(BIN)/python -m tests.crashes durable --ephemeral --seconds 300
 	$(BIN)/python -m tests.crashes queue --messages 100000
 
 # Before a release: 100 seeds of each protocol, each replayed 100 times in processes of their own; in pieces, for example

@@ -11,7 +11,8 @@ The benchmark reads /proc, so it needs Linux. It measures:
 - the throughput of durable events to a queue group, compared with JetStream (``harness/durable_events.py``);
 - the throughput and memory use of 720p video frames, sent as NumPy arrays.
 
-With ``--backlog``, it only measures what waiting durable events cost their publisher.
+With ``--backlog``, it only measures what waiting durable events cost their publisher. With ``--ephemeral``, it
+only measures the throughput of an ephemeral machine's durable events, and how many are lost with it.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import contextlib
 import time
 
 from harness import programs
-from harness.durable_events import measure_backlog, measure_durable
+from harness.durable_events import measure_backlog, measure_durable, measure_ephemeral
 from harness.launcher import SideFailed
 from harness.programs import Samples, System, first_line, number_from, private_mb, running_node
 from harness.runner import add_json_option, add_number, run_script, script_parser, write_json
@@ -216,15 +217,18 @@ def main(argv: list[str]) -> int:
     add_number(parser, "--retained", 10_000, "retained topics")
     parser.add_argument("--backlog", type=int, nargs="+", metavar="N", help="only measure N waiting durable events")
     parser.add_argument("--rival", choices=("all", "nats", "mosquitto", "none"), default="all", help="default: all")
+    parser.add_argument("--ephemeral", action="store_true", help="only measure durable events of an ephemeral machine")
     add_json_option(parser)
     options = parser.parse_args(argv)
     values = Samples()
     with contextlib.ExitStack() as stack:
         zmesh = programs.zmesh_system(stack)
-        if options.backlog:
+        if options.backlog or options.ephemeral:
             (zmesh.directory / "bytecode").mkdir()
-            for count in options.backlog * options.runs:
+            for count in (options.backlog or []) * options.runs:
                 measure_backlog(zmesh, READING, count, min(5.0, count / 1000), values)
+            if options.ephemeral:
+                measure_ephemeral(zmesh, READING, options.durable, options.runs, values)
             values.show()
             write_json(options.json, values)
             return 0

@@ -5,12 +5,18 @@ Both subscribers decode and acknowledge every event. The time runs from the firs
 
 zmesh is measured in two arrangements. As *nodes*, the publisher and a decorated subscriber each have a journal. As
 *clients*, a publisher and a loop attach to one ``zmesh-node``, which is the arrangement of NATS.
+
+``measure_ephemeral`` compares a node on an ephemeral machine with a client of the server. It then kills or stops each
+publisher, and counts the confirmed events that a subscriber on the server does not get.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
+import signal
 import time
+from itertools import product
 
 from harness.programs import Samples, System, first_line, number_from, private_mb, running_node, workplace
 from harness.usage import cpu_s
@@ -132,6 +138,40 @@ async def main():
 
 asyncio.run(main())
 """
+GROUP_CREATOR = """
+import zmesh
+
+with zmesh.connect() as mesh:
+    mesh.topic("orders.*", KIND).subscribe(queue="billing", durable=True).close()
+"""
+TIMED_PUBLISHER = """
+import zmesh
+
+async def main():
+    async with %s as mesh:
+        topic = mesh.topic("orders.new", KIND)
+        await topic.publish(VALUE, durable=True)
+        began = time.perf_counter()
+        await publish_all(lambda: topic.publish(VALUE, durable=True))
+        print(COUNT / (time.perf_counter() - began))
+        await stay()
+
+zmesh.run(main())
+"""
+COUNTER = """
+import zmesh
+
+ids = set()
+with zmesh.connect().topic("orders.*", KIND).subscribe(queue="billing", durable=True) as events:
+    while len(ids) <= COUNT:
+        try:
+            ids.add(events.receive(10).durable_id)
+        except zmesh.RequestTimeout:
+            break
+print(COUNT + 1 - len(ids))
+"""
+COMMAND = "from zmesh.tools.start import zmesh; zmesh()"
+EPHEMERAL = 'zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="web", home="web", join=sys.argv[3]))'
 AS_NODES = (ZMESH_PUBLISHER % 'zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="shop"))', ZMESH_FUNCTION)
 AS_CLIENTS = (ZMESH_PUBLISHER % "zmesh.AsyncClient()", ZMESH_LOOP)
 
@@ -193,6 +233,28 @@ def _new_mesh(zmesh: System, stack: contextlib.ExitStack) -> System:
     directory = workplace(stack)
     (directory / "bytecode").symlink_to(zmesh.directory / "bytecode")
     return zmesh._replace(directory=directory)
+
+
+def measure_ephemeral(zmesh: System, value: str, count: int, runs: int, values: Samples) -> None:
+    """Add the rates with 100 events in flight while the group has no member, and the events that are lost."""
+    publishers = {"ephemeral node": EPHEMERAL, "client of the server": "zmesh.AsyncClient()"}
+    for ending, (name, publisher) in product([signal.SIGKILL, signal.SIGTERM] * runs, publishers.items()):
+        with contextlib.ExitStack() as stack:
+            system = _new_mesh(zmesh, stack)
+            stack.enter_context(running_node(system.start))
+            with system.running(value + GROUP_CREATOR) as process:
+                process.wait(TIMEOUT_S)
+            with system.start("-c", COMMAND, "invite", "--ephemeral", "--json") as process:
+                invitation = json.loads(process.communicate()[0])["join"]
+            with system.running(value + COMMON + TIMED_PUBLISHER % publisher, count, 100, invitation) as process:
+                values.add(
+                    "stored durable events per second", name, number_from(process, TIMEOUT_S, f"the {name} fails")
+                )
+                process.send_signal(ending)
+                process.communicate(timeout=TIMEOUT_S)
+            with system.running(value + COMMON + COUNTER, count, 1) as process:
+                lost = number_from(process, TIMEOUT_S, "the subscriber fails")
+            values.add(f"confirmed events lost after {ending.name} of their publisher", name, lost)
 
 
 def _rate(system: System, value: str, programs: tuple[str, str], count: int, in_flight: int) -> float:

@@ -19,6 +19,7 @@ from tests.client.test_programs import output_of
 from tests.support.real_meshes import PATIENCE_S, config
 from zmesh.client.connection import OpenCall
 from zmesh.serialization.mismatch import warn_once
+from zmesh.topics.local import LocalTopics
 
 POLICY = b'[everyone]\nmay.publish = ["open"]\nmay.administer = true\n'
 with_own_nodes = pytest.mark.parametrize(
@@ -489,3 +490,21 @@ def test_subscription_is_listed_under_the_name_of_its_program(api, node, monkeyp
     monkeypatch.setattr("sys.argv", ["/opt/display.py", "--all"])
     with api.topic("level").subscribe():
         assert {"name": f"display.py[{os.getpid()}]"} in [agent.metadata for agent in node.network.registry.agents()]
+
+
+@attached
+def test_durable_event_that_is_sent_again_keeps_its_id(api, node, monkeypatch):
+    publish_batch = LocalTopics.publish_batch
+
+    async def publish_twice(self, batch):
+        """The node gets the same request again, as its successor does if it dies before it answers."""
+        await publish_batch(self, batch)
+        await publish_batch(self, batch)
+
+    monkeypatch.setattr(LocalTopics, "publish_batch", publish_twice)
+    orders = api.topic("orders", int)
+    with orders.subscribe(queue="billing", durable=True) as events:
+        for number in (1, 2):
+            orders.publish(number, durable=True)
+        ids = [events.receive(PATIENCE_S).durable_id for _ in range(4)]
+    assert ids[0] == ids[1] != ids[2] == ids[3]

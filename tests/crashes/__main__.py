@@ -34,6 +34,7 @@ def parse(argv: list[str]) -> argparse.Namespace:
     durable = add_test("durable", durable_messages.__doc__)
     durable.add_argument("--seconds", type=above_zero, help="duration of the faults (default: 600, without --messages)")
     durable.add_argument("--messages", type=at_least(1), help="end the faults when this many are handled")
+    durable.add_argument("--ephemeral", action="store_true", help="send from ephemeral machines, through a server")
     queue = add_test("queue", queue_group.__doc__)
     queue.add_argument("--messages", type=at_least(1), required=True, help="the number of messages to publish")
     return parser.parse_args(argv)
@@ -48,7 +49,9 @@ def main(argv: list[str]) -> int:
     if options.test == "queue":
         return queue_group.run(options.messages, options.seed, loop)
     seconds = options.seconds or (math.inf if options.messages else 600)
-    return durable_messages.run(seconds, options.messages or math.inf, options.seed, loop)
+    return durable_messages.run(
+        seconds, options.messages or math.inf, options.seed, loop, is_ephemeral=options.ephemeral
+    )
 
 
 if __name__ == "__main__":

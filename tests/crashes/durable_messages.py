@@ -4,6 +4,9 @@ Run: ``python -m tests.crashes durable --seconds 600``. SIGTERM ends the faults 
 
 The handler commits each message to a database with ``zmesh.once``. No message may be lost, applied twice, or handled
 out of order.
+
+With ``--ephemeral``, both run on ephemeral machines, and a third node is their server, which is killed too. The sender
+is also replaced by one with an empty disk, once the server has been up for a while.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import asyncio
 import contextlib
 import os
 import random
+import shutil
 import sqlite3
 import sys
 import time
@@ -21,7 +25,7 @@ from contextlib import closing
 from pathlib import Path
 
 from harness.launcher import START_S, Channel, Job
-from harness.mesh import CONNECTING, LISTENING, announce, side
+from harness.mesh import CONNECTING, LISTENING, announce, config_of, side, side_with
 from harness.servers import node_port
 
 import zmesh
@@ -170,7 +174,21 @@ def recorder(job: Job) -> Callable[[zmesh.AgentMessage], None]:
     return note
 
 
+def _config(job: Job) -> zmesh.NetworkConfig:
+    """With an invitation in ``job.server_key``, the node is a machine of its own, whose name is in ``job.pattern``."""
+    if not job.server_key:
+        return config_of(job, f"side-{job.number}")
+    return config_of(job, job.pattern).with_changes(home=Path(job.home) / job.pattern, join=job.server_key)
+
+
 @side
+async def serve(network: zmesh.AgentNetwork, channel: Channel, _job: Job) -> None:
+    """Be the permanent machine."""
+    channel.tell(address=network.info().addresses[0], server_key=network.invite(machines=10_000, ephemeral=True))
+    await channel.wait_async()
+
+
+@side_with(_config)
 async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Record every message that arrives."""
     await network.register_agent(LISTENING, handler=recorder(job))
@@ -178,10 +196,10 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
     await channel.wait_async()
 
 
-@side
+@side_with(_config)
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     """Send durable messages until told to stop. Pause whenever the receiver is about ``AHEAD`` messages behind."""
-    agent = await network.register_agent(CONNECTING)
+    agent = await network.register_agent(CONNECTING + 1000 * job.count if job.server_key else CONNECTING)
     stop = asyncio.ensure_future(channel.wait_async())
     batches = iter(range(job.count << PROCESS_BITS, (job.count + 1) << PROCESS_BITS, BATCH_SIZE))
     sender = _Sender(agent, batches, stop, job)
@@ -239,7 +257,7 @@ class _Sender:
         return row[0] if row else 0
 
 
-RECEIVER, SENDER = 0, 1
+RECEIVER, SENDER, SERVER = 0, 1, 2
 # This maps each fault to the probability that it is chosen, in percent.
 FAULTS = {
     "SIGKILL of the receiver": 30,
@@ -248,6 +266,9 @@ FAULTS = {
     "SIGSTOP of the receiver": 10,
     "SIGSTOP of the sender": 10,
 }
+EPHEMERAL_FAULTS = {"SIGKILL of the server": 30, "SIGSTOP of the server": 10, "loss of the sender's disk": 40}
+# The sender's disk is lost only this long after another fault, when the server must have all of its messages again.
+CALM_S = 20.0
 # This is the probability that the pause before a fault is short (``SOON_S``) rather than long (``LATE_S``). Short
 # pauses let faults hit processes that are still starting.
 SOON = 0.3
@@ -273,14 +294,26 @@ class _Soak(CrashingNodes):
         self.launch(Job("tests.crashes.durable_messages.receive", loop=loop, listen=receiver, address=sender)).ask()
         self.launch(Job("tests.crashes.durable_messages.send", number=1, loop=loop, listen=sender, address=receiver))
 
+    def start_ephemeral(self, loop: str) -> None:
+        here = "tests.crashes.durable_messages"
+        self.start(Job(f"{here}.serve", loop=loop, listen=f"tcp://127.0.0.1:{node_port()}"))
+        self.launch(Job(f"{here}.receive", loop=loop, pattern="receiver")).ask()
+        self.launch(Job(f"{here}.send", loop=loop, pattern="sender"))
+        self.processes.append(self.processes.pop(0))
+
+    def replace_sender(self) -> None:
+        job = self.processes[SENDER].job
+        self.restart(SENDER, count=job.count + 1, pattern=f"sender-{job.count + 1}")
+        shutil.rmtree(self.home / job.pattern, ignore_errors=True)
+
     def journals_bytes(self) -> int:
         """Return the total size of both journal files. The files never shrink, so this is also their peak size."""
-        return sum(path.stat().st_size for path in self.home.glob("*/nodes/*/messages.sqlite"))
+        return sum(path.stat().st_size for path in self.home.glob("**/nodes/*/messages.sqlite"))
 
     def left(self) -> int:
         """Count the messages left in both journals. Call this after both processes have exited."""
         found = 0
-        for path in self.home.glob("*/nodes/*/messages.sqlite"):
+        for path in self.home.glob("**/nodes/*/messages.sqlite"):
             with closing(sqlite3.connect(path)) as connection:
                 for table in ("outbox", "inbox"):
                     found += connection.execute(f"SELECT count(*) FROM {table}").fetchone()[0]  # noqa: S608  # fixed names
@@ -296,6 +329,7 @@ class _FaultSchedule:
         self._until = time.monotonic() + seconds
         self._messages = messages
         self._told_at = self._started = time.monotonic()
+        self.weights = FAULTS | (EPHEMERAL_FAULTS if len(soak.processes) > SERVER else {})
         self.faults: Counter[str] = Counter()
         self.stopped_s = 0.0
 
@@ -304,13 +338,16 @@ class _FaultSchedule:
             gap_s = self._rng.uniform(*(SOON_S if self._rng.random() < SOON else LATE_S))
             if not self._wait(gap_s):
                 return
-            (fault,) = self._rng.choices(list(FAULTS), list(FAULTS.values()))
+            (fault,) = self._rng.choices(list(self.weights), list(self.weights.values()))
             self._inject(fault)
             self.faults[fault] += 1
 
     def _inject(self, fault: str) -> None:
-        which = RECEIVER if "receiver" in fault else SENDER
-        if "STOP" in fault:
+        which = RECEIVER if "receiver" in fault else SERVER if "server" in fault else SENDER
+        if "disk" in fault:
+            time.sleep(CALM_S)
+            self._soak.replace_sender()
+        elif "STOP" in fault:
             seconds = STOPPED_S[0] * (STOPPED_S[1] / STOPPED_S[0]) ** self._rng.random()
             self._soak.suspend([which])
             time.sleep(seconds)
@@ -349,10 +386,10 @@ class _FaultSchedule:
         )
 
 
-def run(seconds: float, messages: float, seed: int, loop: str) -> int:
+def run(seconds: float, messages: float, seed: int, loop: str, *, is_ephemeral: bool = False) -> int:
     """Inject faults, wait for the outstanding messages, and print a report. Return 1 if a guarantee was violated."""
     with _Soak() as soak:
-        soak.start_both(loop)
+        (soak.start_ephemeral if is_ephemeral else soak.start_both)(loop)
         schedule = _FaultSchedule(soak, random.Random(seed), seconds, messages)
         started = time.monotonic()
         with contextlib.suppress(KeyboardInterrupt):
@@ -381,7 +418,7 @@ def _report(soak: _Soak, schedule: _FaultSchedule, elapsed_s: float, seed: int) 
     lines = {
         "seconds, including the final wait": f"{elapsed_s:,.0f}",
         "seed": f"{seed}",
-        **{fault: f"{schedule.faults[fault]}" for fault in FAULTS},
+        **{fault: f"{schedule.faults[fault]}" for fault in schedule.weights},
         "unexpected exits": f"{soak.unexpected_exits}",
         "seconds stopped": f"{schedule.stopped_s:,.0f}",
         "sent (`send` returned)": f"{checker.accepted.count:,}",

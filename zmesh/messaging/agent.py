@@ -192,7 +192,7 @@ class Agent:
             priority: Which message goes first when several are waiting.
             ttl_ms: Drop the message after it has been queued for this long. 0 means no limit.
             message_type: A label for the receiver.
-            durable: Store the message on this machine's disk before returning. Even if nodes restart, it is then
+            durable: Store the message on a disk before returning. Even if nodes restart, it is then
                 redelivered until the handler succeeds, or until it expires or becomes a dead letter.
             sealed: Encrypt the message end to end, including on disk. Only the receiver's current node can decrypt it.
                 That node also verifies the sender. A durable message can be sealed for an offline node that the

@@ -308,6 +308,9 @@ class Node:
         return DurableMessages(
             self.plane,
             self.home.journal,
+            self.registry,
+            self.initial_sync,
+            self._environment.signer,
             link_to=self.rpc.link_to,
             limit_bytes=config.durable_limit_bytes,
             inbox_limit_bytes=config.durable_inbox_limit_bytes,
@@ -537,6 +540,7 @@ class Node:
         self.durable.stop_delivering()
         # Stop the handlers while shared state is still running, so that their last writes reach other nodes.
         await self.plane.mailboxes.stop_handlers(leaving)
+        await self.durable.hand_over(drain_s)
         await self.agent_manager.groups.leave_mesh(drain_s)
         if self._retained is not None:
             await self._retained.leave(drain_s)

@@ -53,7 +53,7 @@ class Messenger(ABC):
             timeout_s: How long to wait. The default is ``NetworkConfig.request_timeout_s``.
             priority: Which message goes first when several are waiting.
             ttl_ms: Drop the message after it has been queued for this long. 0 means no limit.
-            durable: Return once the message is on this machine's disk, and deliver it even if nodes restart.
+            durable: Return once the message is on a disk, and deliver it even if nodes restart.
                 A client needs a ``zmesh-node`` for this, and otherwise gets ``JournalError``.
             encoding: How the payload is encoded.
 

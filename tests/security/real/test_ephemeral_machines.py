@@ -339,3 +339,57 @@ async def test_a_policy_that_names_an_ephemeral_machine_later_grants_it_nothing(
             with pytest.raises(zmesh.Refused):
                 await agent.request(2, b"")
             assert not node_of(server).access.may_offer(node.node_id, "salaries")
+
+
+@in_loop
+async def test_durable_events_of_a_departed_machine_are_judged_by_its_role(tmp_path: Path) -> None:
+    policy = (
+        b'[servers]\nnodes = ["server"]\nmay.administer = true\nmay.read = [">"]\nmay.write = [">"]\n'
+        b'[web]\nroles = ["web"]\nmay.publish-to = ["orders"]\n'
+        b'[billing]\nroles = ["billing"]\nmay.subscribe-to = ["orders"]\n'
+    )
+    async with site_in(tmp_path) as (site, server):
+        await server.apply_policy(policy)
+        join = server.invite(roles=["billing"], ephemeral=True)
+        first = await site.start("first", "first", join)
+        async with first.topic("orders", int).subscribe(queue="billing", durable=True):
+            web = await site.start("web", "web", server.invite(roles=["web"], ephemeral=True))
+            await until(lambda: sees(web, "first"), "the publisher sees the subscriber")
+        await first.leave_network()
+        await until(lambda: not sees(web, "first"), "the subscriber has left")
+        await web.topic("orders", int).publish(1, durable=True)
+        await web.leave_network()
+        # The server forgets the publisher, so that the next subscriber never learns of it.
+        await server.leave_network()
+        server = await site.start("server", "server")
+        second = await site.start("second", "second", server.invite(roles=["billing"], ephemeral=True))
+        async with second.topic("orders", int).subscribe(queue="billing", durable=True) as events:
+            event = await events.receive(PATIENCE_S)
+        assert (event.value, event.publisher) == (1, "web")
+
+
+@in_loop
+async def test_restarted_machine_hands_over_the_durable_messages_in_its_journal(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        web = await site.start("web", "web", server.invite(ephemeral=True))
+        await until(lambda: sees(web, "server"), "the machine sees the server")
+        await server.leave_network()
+        await until(lambda: not sees(web, "server"), "the server has left")
+        await web.send(7, b"waiting", durable=True)
+        await web.leave_network()
+        server = await site.start("server", "server")
+        await site.start("web", "web", bootstrap=server.info().addresses)
+        await until(lambda: server.statistics().durable_outbox_bytes > 0, "the server has the message")
+
+
+@in_loop
+async def test_sealed_durable_message_can_be_opened_after_a_server_has_forwarded_it(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        join = server.invite(machines=2, ephemeral=True)
+        worker, web = [await site.start(name, name, join) for name in ("worker", "web")]
+        got: list[zmesh.AgentMessage] = []
+        await worker.register_agent(7, handler=got.append)
+        await web.registry.wait_for_agent(7, PATIENCE_S)
+        sender = await web.register_agent()
+        await (await sender.send(7, b"secret", durable=True, sealed=True)).handled(PATIENCE_S)
+        assert (got[0].payload, got[0].sender_node, server.statistics().durable_stored) == (b"secret", "web", 1)

@@ -70,4 +70,5 @@ def topic_frame_as_sent(frame: TopicFrame) -> TopicFrame:
 
 
 def batch_as_sent(batch: DurableBatch) -> DurableBatch:
-    return DurableBatch(*astuple(replace(batch, messages=[_plain(message) for message in batch.messages])))
+    plain = replace(batch, messages=[_plain(message) for message in batch.messages])
+    return DurableBatch(*astuple(plain)[: len(DurableBatch.__struct_fields__)])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import AsyncIterator
 from functools import partial
 from typing import Final, cast
 
@@ -204,6 +205,22 @@ class QueueBacklogs:
             await wait_for_callback(partial(self._table.delete, rows))
         for stored in rows:
             self._shipper.end_unwanted(sent_span(stored), stored, ending)
+            self.remove(backlog, stored)
+
+    async def rows(self, backlog: QueueBacklog) -> AsyncIterator[StoredSpan]:
+        """Yield all rows of a backlog, without payloads."""
+        after = 0
+        while page := await self.heads(backlog, after, PAGE_ROWS):
+            after = page[-1].last
+            for stored in page:
+                yield stored
+
+    async def delete(self, rows: list[tuple[QueueBacklog, StoredSpan]]) -> None:
+        """Delete rows that another node delivers now. No assignment may run meanwhile."""
+        if rows:
+            await wait_for_callback(partial(self._table.delete, [stored for _, stored in rows]))
+        for backlog, stored in rows:
+            backlog.cursors.clear()
             self.remove(backlog, stored)
 
     def remove(self, backlog: QueueBacklog, stored: StoredSpan) -> None:

@@ -14,6 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from zmesh.messaging.durable.proofs import PROOF_HEADER, has_proof
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.tables import StoredSpan, consecutive_ids, part_of
 from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES
@@ -82,7 +83,7 @@ def spans_of(
     changes = {each.at: each for each in batch.options}
     for at, span in enumerate(batch.spans):
         options = changes.get(at, options)
-        stored = _stored_span(batch, span, options, node_id, wall_ms, is_own=is_own)
+        stored = stored_span(batch, span, options, node_id, wall_ms, is_own=is_own)
         if stored.first == stored.last or _may_share_row(stored, may_send):
             yield stored, span.after
         else:
@@ -90,12 +91,12 @@ def spans_of(
             yield from _join_records(as_records(alone), node_id, wall_ms, may_send, is_own=is_own)
 
 
-def _stored_span(
+def stored_span(
     batch: DurableBatch, span: DurableSpan, options: DurableBatchOptions, node_id: str, wall_ms: int, *, is_own: bool
 ) -> StoredSpan:
     origin = options.origin
-    if origin and not is_own:
-        origin = node_id  # A peer may not claim to send on behalf of another node.
+    if origin and not is_own and PROOF_HEADER not in (span.trace or ()):
+        origin = node_id  # A peer needs a proof to send on behalf of another node. The caller checks that proof.
     return StoredSpan(
         span.to_agent,
         span.priority,
@@ -127,7 +128,7 @@ def _stored_span(
 
 def _may_share_row(span: StoredSpan, may_send: MaySend) -> bool:
     """Whether ``_join_records`` would keep these messages together."""
-    if span.trace is not None or span.earlier_attempts:
+    if (span.trace is not None and not has_proof(span)) or span.earlier_attempts:
         return False
     if span.payload_bytes + RECORD_BYTES * (span.last - span.first) > SPAN_BYTES:
         return False
@@ -191,7 +192,7 @@ def _join_records(
             ids = []
             is_sealed = message.message_type >= SEALED
             options = changes.get(at, options)
-            span = _stored_span(batch, _as_span(message), options, node_id, wall_ms, is_own=is_own)
+            span = stored_span(batch, _as_span(message), options, node_id, wall_ms, is_own=is_own)
             is_refused = may_send(span.sender_node, message.from_agent, span.to_agent, span.group, is_sealed) is False
         sender = message.from_agent
         ids.append(message.message_id)

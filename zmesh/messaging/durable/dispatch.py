@@ -14,6 +14,7 @@ from typing import Final, Protocol, cast
 from msgspec import Struct
 
 from zmesh.errors import NetworkError, ProtocolViolation
+from zmesh.messaging.durable.proofs import headers_for_handler
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S
@@ -74,6 +75,7 @@ class DispatchedSpan(Struct, eq=False):
         skipped = span.first - stored.first
         ids = stored.ids_from(span.first)
         senders = stored.senders
+        headers = stored.trace and headers_for_handler(stored)
         payloads = self.opened or stored.payloads or []
         for at in range(skipped, skipped + 1 + self.last - span.first):
             if self.is_busy or self.is_over or self.error is not None:
@@ -94,7 +96,7 @@ class DispatchedSpan(Struct, eq=False):
                 stored.encoding,
                 origin,
                 delivery_id,
-                _trace=stored.trace,
+                _trace=headers,
             )
 
 
@@ -138,8 +140,8 @@ class InboxDispatcher:
 
     def _deliver(self, dispatched: DispatchedSpan) -> None:
         stored = dispatched.stored
-        if stored.trace is not None:
-            self._runtime.tracing.follow(stored.trace)
+        if stored.trace is not None and (headers := headers_for_handler(stored)) is not None:
+            self._runtime.tracing.follow(headers)
         mailbox = self._mailboxes.get(stored.to_agent)
         if mailbox is None:
             dispatched.error = "the agent was closed before it handled the message"

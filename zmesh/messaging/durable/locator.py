@@ -132,6 +132,12 @@ class AgentLocator(Protocol):
     def may_forward(self, work: StoredSpan, to_agent: int) -> bool:
         """Whether the policy lets this node give another node's work items to that agent."""
 
+    def prepare_delivery(self) -> None:
+        """Learn the durable groups, because the outbox has got events that another node has published."""
+
+    def is_member(self, agent_id: int, group: str) -> bool:
+        """Whether an agent of this node is in a group, or in one of its queues."""
+
     def may_hear(self, agent_id: int, group: str, queue: str) -> bool:
         """Whether the policy still lets a member receive a group's messages, in a ``queue`` unless that is ""."""
 

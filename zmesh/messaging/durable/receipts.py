@@ -7,7 +7,7 @@ Receipts exist only in the process that called ``send``. The receipts of a span 
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_right
+from bisect import bisect_right, insort
 from collections.abc import Callable, Iterator
 from operator import attrgetter
 from typing import Final
@@ -21,6 +21,10 @@ SPARE: Final = 512  # This many unused entries (spans or agents) may accumulate 
 # After this many spans without a call of ``Receipt.handled``, receivers may defer outcomes.
 UNAWAITED_SPANS: Final = 16
 HANDLED: Final = "handled"
+# With these outcomes, a node reports on the messages that it was asked to deliver for another (``forwarding.py``).
+STORED: Final = "stored"
+DECLINED: Final = "declined"
+DELIVERED: Final = "delivered"
 SENT, ACKED, ENDED = range(3)  # the stages that a receipt can wait for
 
 
@@ -30,17 +34,32 @@ class SpanProgress:
     They are sent and acknowledged together, and end one after the other.
     """
 
-    __slots__ = ("__weakref__", "_outcomes", "_receipts", "_waiting", "is_acked", "numbers", "receipt_prefix", "span")
+    __slots__ = (
+        "__weakref__",
+        "_outcomes",
+        "_receipts",
+        "_waiting",
+        "is_acked",
+        "numbers",
+        "on_outcome",
+        "receipt_prefix",
+        "span",
+    )
 
     def __init__(self, receipts: DurableReceipts, span: SentSpan, receipt_prefix: str) -> None:
         self.receipt_prefix = receipt_prefix
         self.span = span  # the messages' current position in the outbox
         self.numbers = range(span.first, span.last + 1)  # the original numbers, which the receipts use
         self.is_acked = False  # whether the receiving node has stored the span
+        self.on_outcome: OnSpanOutcome | None = None
         self._receipts = receipts
         self._outcomes: dict[int, NetworkError | str] = {}  # "handled" or an error, by message number
         # For each stage, this maps the waiting futures to their message numbers.
         self._waiting: list[dict[asyncio.Future[None], int]] = [{}, {}, {}]
+
+    @property
+    def has_ended(self) -> bool:
+        return len(self._outcomes) == len(self.numbers)
 
     def give_receipts(self, futures: list[asyncio.Future[Receipt]]) -> None:
         """Wake the senders of the messages."""
@@ -94,6 +113,8 @@ class SpanProgress:
             return  # Once the span is acknowledged, nobody waits for these stages.
         if stage == ACKED:
             self.is_acked = True
+            if self.on_outcome is not None:
+                self.on_outcome(self, self.numbers[0], self.numbers[-1], DELIVERED, "")
         for its_stage in range(stage + 1):
             waiting = self._waiting[its_stage]
             self._waiting[its_stage] = {}
@@ -110,6 +131,8 @@ class SpanProgress:
             for number in range(first, last + 1):
                 self._outcomes[number] = message_failure(f"{self.receipt_prefix}{number:x}", cause, error)
         self._settle_waiters()
+        if self.on_outcome is not None:
+            self.on_outcome(self, first, last, cause, error)
 
     def stop(self, error: NetworkError) -> None:
         """End the receipts, because the node leaves and gets no more answers."""
@@ -124,6 +147,9 @@ class SpanProgress:
                 for future, number in waiting.items():
                     if number in self._outcomes:
                         _settle(future, self._outcomes[number])
+
+
+OnSpanOutcome = Callable[[SpanProgress, int, int, str, str], None]  # first and last number, outcome, error
 
 
 def _settle(future: asyncio.Future[None], outcome: NetworkError | str) -> None:
@@ -183,7 +209,7 @@ class DurableReceipts:
         return progress
 
     def _track(self, span: SentSpan, moved_by: int, progress: SpanProgress) -> None:
-        self._tracked.setdefault(span.sequence, []).append(TrackedRange(span, moved_by, progress))
+        insort(self._tracked.setdefault(span.sequence, []), TrackedRange(span, moved_by, progress), key=_FIRST)
         self._count += 1
         if self._count > self._prune_at:
             in_use = {
@@ -203,6 +229,10 @@ class DurableReceipts:
             progress = tracked.progress()
             if tracked.last >= span.first and progress is not None:
                 yield tracked, progress
+
+    def is_tracked(self, span: SentSpan) -> bool:
+        """Whether a receipt of these messages is still in use."""
+        return any(self._find(span))
 
     def move(self, before: SentSpan, span: SentSpan) -> None:
         """Track messages under their new numbers. ``before`` may be only a part of the original span."""
@@ -229,7 +259,9 @@ class DurableReceipts:
 
     def ended(self, span: SentSpan, cause: str, error: str) -> None:
         """Report that messages were handled, or never will be. They may be parts of several spans that were stored."""
-        for tracked, progress in self._find(span):
+        if cause == DELIVERED:
+            self.acked(span)
+        for tracked, progress in () if cause in (STORED, DECLINED, DELIVERED) else self._find(span):
             first = max(span.first, tracked.first)
             last = min(span.last, tracked.last)
             progress.ended(first - tracked.moved_by, last - tracked.moved_by, cause, error)

@@ -20,6 +20,7 @@ from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.locator import AgentLocator, address_of
+from zmesh.messaging.durable.proofs import certificate_of, check_origin, has_proof, ticket_of
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates, expiry_of
 from zmesh.messaging.durable.tables import DeadLetter, FailedAttempts, InboxTable, MessageJournal, StoredSpan
@@ -44,6 +45,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.policy.enforcer import NOBODY
+from zmesh.transport.interfaces import BroadcastSigning
 
 SLOTS: Final = 256  # One agent may handle this many sequences at once.
 MAX_OUTCOMES: Final = 10_000  # The outcomes of this many reassigned or replayed messages are remembered.
@@ -155,6 +157,7 @@ class DurableInbox:
         silence_s: float,
         *,
         locator: AgentLocator,
+        signer: BroadcastSigning,
         on_room: Callable[[], object],
         take_over: Callable[[StoredSpan, int], Awaitable[object]],
     ) -> None:
@@ -165,6 +168,9 @@ class DurableInbox:
         self._incidents = runtime.incidents
         self._on_room = on_room
         self._take_over = take_over
+        self._signer = signer
+        self._overtaking: dict[SequenceKey, int] = {}  # the rows that wait for earlier messages on another path
+        self._span_ended = asyncio.Event()
         self._attempts = attempts
         self.table = InboxTable(journal)
         # The seed differs for each start of a node, but is the same when a simulation is repeated.
@@ -236,6 +242,9 @@ class DurableInbox:
         """Store a batch, then acknowledge it. ``release`` is called when it is stored, or will not be."""
         self._acks.senders[batch.journal_id] = node_id
         checked, fresh = self._deduplicator.check(node_id, batch)
+        for stored in fresh:
+            if stored.origin and node_id != self._runtime.node_id and has_proof(stored):
+                check_origin(stored, self._signer)
         size = sum(stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first) for stored in fresh)
         self.held_bytes += size
         self._storing += 1
@@ -347,6 +356,8 @@ class DurableInbox:
             self._runtime.tasks.spawn(self._return_to_queue(effect.span))
         elif not may_send:  # the policy may have changed while the messages waited
             self._runtime.loop.call_soon(self._not_admitted, effect.span, part, may_send)
+        elif self.spans.overtaken_by(stored):
+            self._runtime.tasks.spawn(self._deliver_in_order(effect, part, stored))
         elif effect.must_count_first or stored.payloads is None or self._updates.uncommitted >= MAX_UNCOMMITTED:
             self._runtime.tasks.spawn(self._count_and_deliver(effect, part, stored))
         else:
@@ -364,6 +375,20 @@ class DurableInbox:
             self._apply(self.machine.failed(self._runtime.clock(), span, str(error)))
         else:
             self._apply(self.machine.handled(self._runtime.clock(), span, span.last, cause=RemovalCause.MOVED))
+
+    async def _deliver_in_order(self, effect: DeliverSpan, counted: ReceivedSpan, stored: StoredSpan) -> None:
+        """Wait for the sender's earlier messages, unless they wait behind others' messages, which could be a cycle."""
+        sequence = effect.span.sequence
+        self._overtaking[sequence] = stored.row
+        while any(
+            self._overtaking.get(sequence._replace(journal_id=each.journal_id), each.row) == each.row
+            for each in self.spans.overtaken_by(stored)
+        ):
+            self._span_ended.clear()
+            await self._span_ended.wait()
+        del self._overtaking[sequence]
+        if not self._is_leaving:
+            await self._count_and_deliver(effect, counted, stored)
 
     async def _count_and_deliver(self, effect: DeliverSpan, counted: ReceivedSpan, stored: StoredSpan) -> None:
         """The slow path: commit the attempt and read the payloads before the handler starts."""
@@ -389,7 +414,7 @@ class DurableInbox:
         """Give messages to their agent. A sealed span has a single sender, and stays encrypted in the journal."""
         stored = dispatched.stored
         if stored.message_type >= SEALED:
-            node_id = stored.from_node or self._runtime.node_id
+            node_id = stored.sender_node or self._runtime.node_id
             try:
                 purpose = purpose_of_message(stored.senders[0], stored.to_agent)
                 dispatched.opened = unsealed(self._runtime, node_id, stored.payloads or (), purpose)
@@ -432,11 +457,21 @@ class DurableInbox:
             sender: self._locator.may_send(node_id, sender, stored.to_agent, stored.group, is_sealed)
             for sender in dict.fromkeys(senders)
         }
+        if stored.origin and self._runtime.access.enforced is not None and has_proof(stored):
+            decisions = {sender: self._decide_by_proof(stored, verdict) for sender, verdict in decisions.items()}
         first = decisions[senders[0]]
         if all(each is first for each in decisions.values()):
             return span, first
         differs = next(at for at, sender in enumerate(senders) if decisions[sender] is not first)
         return span._replace(last=span.first + differs - 1), first
+
+    def _decide_by_proof(self, stored: StoredSpan, verdict: bool | None) -> bool | None:
+        """An ephemeral sender may be gone, so its certificate counts. An invalid proof gets no server's rights."""
+        if not ticket_of(stored):
+            return False
+        if verdict is not None or (stored.group and not self._locator.is_member(stored.to_agent, stored.group)):
+            return verdict
+        return self._runtime.access.may_certified(stored.origin, certificate_of(stored), stored.to_agent, stored.group)
 
     def _not_admitted(self, span: ReceivedSpan, part: ReceivedSpan, may_send: bool | None) -> None:
         """End messages that are forbidden. If their sender is not known now, try again later."""
@@ -500,6 +535,8 @@ class DurableInbox:
         self.held_bytes -= MESSAGE_BYTES * span.length
         if is_over:
             self.spans.remove(stored)
+            if self._overtaking:
+                self._span_ended.set()
             self.held_bytes -= stored.payload_bytes
             self._on_room()
         self._updates.ended(stored, span, failure, is_over=is_over)
@@ -522,7 +559,7 @@ class DurableInbox:
                 message_id,
                 from_agent=from_agent,
                 to_agent=stored.to_agent,
-                from_node=stored.from_node,
+                from_node=stored.sender_node,
                 detail=detail,
             )
 

@@ -34,6 +34,7 @@ from zmesh.messaging.durable.locator import (
     heir_of,
     is_queue,
 )
+from zmesh.messaging.durable.proofs import has_proof
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
 from zmesh.messaging.durable.tables import StoredGroupMember, StoredSpan
 from zmesh.messaging.groups.publisher import GROUP_TIMEOUT_S, Groups, check_sealable
@@ -113,6 +114,7 @@ class Recipients:
         # Maps each member that the registry does not list yet to its node, and the deadline for it to appear.
         self._unlisted: dict[int, tuple[str, float]] = {}
         self._is_loaded = False
+        self._is_preparing = False
         self._plans: dict[tuple[int, str], PublishPlan] = {}  # by publishing agent and topic
         # Maps each typed subscriber of this node to its only membership.
         self._typed: dict[int, ReportedMember] = {}
@@ -137,6 +139,17 @@ class Recipients:
                 await self._directory.load()
             if self._durable.work_of(HELD):
                 self._held.release_later()
+
+    def prepare_delivery(self) -> None:
+        if not self._is_preparing:
+            self._is_preparing = True
+            self._runtime.tasks.supervise("learning the durable groups", self._learn_groups)
+        if self._durable.work_of(HELD):
+            self._held.release_later()
+
+    async def _learn_groups(self) -> None:
+        await self._load()
+        await self._directory.learn()
 
     # -- the mesh, for durable messages --------------------------------------------------------------------------------
 
@@ -169,6 +182,8 @@ class Recipients:
         node_id = self.home_of(to_agent)
         if node_id is None or node_id == own:
             return node_id == own
+        if has_proof(work) and self._registry.table.nodes[node_id].record.is_revision_8:
+            return True  # That node sees the real sender.
         senders = [(own, NOBODY), *((work.sender_node, sender) for sender in dict.fromkeys(work.senders))]
         return all(self._runtime.access.would_admit(*sender, node_id, to_agent, work.group) for sender in senders)
 
@@ -233,7 +248,7 @@ class Recipients:
         access = self._runtime.access
         if not group:
             return access.may_send(node_id, from_agent, to_agent)
-        if access.enforced is not None and not self._is_member(to_agent, group):
+        if access.enforced is not None and not self.is_member(to_agent, group):
             # Allowing this would let a publisher send to any agent. The answer is open, because the agent may join
             # soon.
             return None
@@ -244,7 +259,7 @@ class Recipients:
             return False
         return access.may_publish(node_id, group, from_agent)
 
-    def _is_member(self, agent_id: int, group: str) -> bool:
+    def is_member(self, agent_id: int, group: str) -> bool:
         agent = self._agents.get(agent_id)
         is_queued = agent is not None and any(matches(pattern, group) for pattern in agent.queues)
         return is_queued or self._groups.is_member(agent_id, group)

@@ -7,7 +7,8 @@ and then ``shipping.py``. The receiver's answers come back through ``DurableOutb
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -24,7 +25,7 @@ from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageErr
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.backlogs import PAGE_ROWS, QueueBacklog, QueueBacklogs
 from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of, is_in_backlog, is_queue
-from zmesh.messaging.durable.receipts import SpanProgress
+from zmesh.messaging.durable.receipts import STORED, OnSpanOutcome, SpanProgress
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.shipping import Shipper
 from zmesh.messaging.durable.spans import RETRY_S, OutboxSpans, expiry_of, read_payloads, sent_span
@@ -33,11 +34,19 @@ from zmesh.messaging.durable.work_queue import MAX_QUEUE_SPAN, MOVED_AT_ONCE, Re
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES, OutboxKey, SentSpan
-from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck, DurableOutcome, GroupState
+from zmesh.messaging.protocol.frames import (
+    SEALED,
+    DurableBatch,
+    DurableBatchAck,
+    DurableOutcome,
+    ForwardedBatch,
+    GroupState,
+)
 from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import EventId, SendOptions
 
+ARRIVAL_S: Final = 2.0  # how long a hand-over waits for the acks of messages that were sent directly
 MAX_CONFLICT: Final = MAX_NUMBER - (1 << 40)  # A conflict at a higher number would leave a sequence too few numbers.
 # New events wait at most this long for a short backlog to be assigned. A busy publisher's backlog would otherwise never
 # end, and each event would be written twice.
@@ -53,7 +62,7 @@ def new_producer_id() -> int:
 class SubmittedSpan:
     """Messages that will share a row, and the futures of their receipts, until the row is committed."""
 
-    __slots__ = ("futures", "options", "part", "prefix", "replaces", "room", "stored")
+    __slots__ = ("futures", "is_adopted", "on_outcome", "options", "part", "prefix", "replaces", "room", "stored")
 
     def __init__(
         self, stored: StoredSpan, options: SendOptions | None = None, replaces: SentSpan | None = None
@@ -66,6 +75,8 @@ class SubmittedSpan:
         self.futures: list[asyncio.Future[Receipt]] = []
         self.room = SPAN_BYTES
         self.prefix = ""  # the common prefix of the messages' ids
+        self.is_adopted = False
+        self.on_outcome: OnSpanOutcome | None = None
 
 
 class DurableOutbox:
@@ -106,7 +117,11 @@ class DurableOutbox:
         self._shipper = Shipper(runtime, self._spans, locator, self._producer_id, link_to, loopback)
         self.machine = self._shipper.machine
         self._backlog = self._shipper.backlog
-        self._receipts = self._shipper.receipts
+        self._receipts = self.receipts = self._shipper.receipts
+        self.acks = acks
+        # On an ephemeral machine, this is offered each new span, and returns whether it will store the span elsewhere.
+        self.divert: Callable[[SubmittedSpan], bool] | None = None
+        self._removal = asyncio.Lock()  # While it is held, no work is assigned.
         self._work = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self._producer_id)
         self._submitted: list[SubmittedSpan] = []  # the spans that were submitted in this tick
@@ -263,6 +278,10 @@ class DurableOutbox:
                 f"{self._limit_bytes}): start the receiving agents, give messages a TTL, or raise the limit"
             )
 
+    def has_spare_room(self, size: int, share: int) -> bool:
+        """Whether the outbox, with ``size`` more bytes, stays below the fraction 1 / ``share`` of its limit."""
+        return (self.held_bytes + size) * share <= self._limit_bytes
+
     def resend_dead_letter(self, letter: StoredSpan, to_agent: int, target: str) -> asyncio.Future[Receipt]:
         """Store a dead letter for another agent, as a message from the agent that has failed. It keeps its id."""
         return self._submit_whole(resent_span(letter, to_agent, self._runtime.wall_ms(), target))
@@ -278,8 +297,22 @@ class DurableOutbox:
         )
         return self._submit_whole(stored)
 
-    def _submit_whole(self, stored: StoredSpan) -> asyncio.Future[Receipt]:
-        future = self._submit_complete(SubmittedSpan(stored))
+    def adopt(
+        self, span: StoredSpan, *, has_receipts: bool = False, on_outcome: OnSpanOutcome | None = None
+    ) -> asyncio.Future[Receipt]:
+        """Store messages that were numbered earlier, or elsewhere (``forwarding.py``). They keep their ids."""
+        stored = msgspec.structs.replace(span, from_node="", is_reassignable=False)
+        if is_queue(stored.target) and stored.to_agent != HELD:
+            members = self._locator.allowed(stored, self._locator.workers(stored))
+            stored.to_agent = min(members, key=self.work_of, default=address_of(stored.target))
+        submitted = SubmittedSpan(stored, SendOptions())
+        submitted.is_adopted = True
+        submitted.on_outcome = on_outcome
+        submitted.part = sent_span(span) if has_receipts else None
+        return self._submit_whole(stored, submitted)
+
+    def _submit_whole(self, stored: StoredSpan, submitted: SubmittedSpan | None = None) -> asyncio.Future[Receipt]:
+        future = self._submit_complete(submitted or SubmittedSpan(stored))
         if stored.target:
             self._backlog.reserve(stored.to_agent, len(stored.senders))
         return future
@@ -312,6 +345,13 @@ class DurableOutbox:
         self._open.clear()
         self._extendable.clear()
         self._published_ms = 0
+        if (divert := self.divert) is not None:
+            submitted = [each for each in submitted if each.is_adopted or each.replaces or not divert(each)]
+        if submitted:
+            self._commit(submitted)
+
+    def _commit(self, submitted: list[SubmittedSpan]) -> None:
+        events = [each.stored for each in submitted if each.options and is_queue(each.stored.target)]
         for stored in events:
             self._backlog.unreserve(stored.to_agent, len(stored.senders))
         for stored in events:
@@ -376,8 +416,16 @@ class DurableOutbox:
         for each in committed:
             stored = each.stored
             span = sent_span(stored)
-            if each.replaces is None or each.part is None:
-                accepted.append((each, self._receipts.add(span, each.prefix)))
+            if each.part is None:
+                progress = self._receipts.add(span, each.prefix)
+                accepted.append((each, progress))
+                if each.on_outcome is not None:
+                    progress.on_outcome = each.on_outcome
+                    each.on_outcome(progress, span.first, span.last, STORED, "")
+            elif each.replaces is None:
+                self._receipts.move(each.part, span)
+                self._receipts.forget(each.part)
+                each.futures[0].set_result(Receipt(SpanProgress(self._receipts, span, each.prefix), span.first))
             else:
                 each.futures[0].cancel()  # nobody waits for a receipt
                 if each.replaces not in self._spans.stored:  # the work has ended meanwhile
@@ -403,6 +451,58 @@ class DurableOutbox:
                 if not future.done():
                     future.set_exception(type(error)(*error.args))
 
+    # -- messages that another node delivers (``forwarding.py``) -------------------------------------------------------
+
+    def hand_out(self, submitted: SubmittedSpan) -> SpanProgress:
+        """Give a diverted span its numbers and ids. Its payloads count against the limit until ``count_bytes``."""
+        stored = submitted.stored
+        if stored.target:
+            self._backlog.unreserve(stored.to_agent, len(stored.senders))
+        prefix = self._number(stored)
+        return self._receipts.add(sent_span(stored), prefix)
+
+    def count_bytes(self, change: int) -> None:
+        self._spans.held_bytes += change
+
+    def forwarded_batch(self, recalled: list[str]) -> ForwardedBatch:
+        return ForwardedBatch(self._journal_id, [], self._producer_id, [], [], False, recalled)
+
+    @asynccontextmanager
+    async def removing(self, is_wanted: Callable[[StoredSpan], bool]) -> AsyncIterator[list[StoredSpan]]:
+        """Yield the wanted rows that no present agent is getting, oldest first. Delete them unless the block raises."""
+        async with self._removal:
+            try:
+                await read_payloads(self.table, [])  # After this barrier, every message with a number is committed.
+                await self._wait_for_present_agents()
+                spans = [
+                    span
+                    for span, stored in self._spans.stored.items()
+                    if self._is_away(span.to_agent) and is_wanted(stored)
+                ]
+                waiting = [
+                    (backlog, row)
+                    for backlog in list(self.backlogs.all.values())
+                    async for row in self.backlogs.rows(backlog)
+                    if is_wanted(row)
+                ]
+                yield [*filter(None, map(self._spans.stored.get, spans)), *(row for _, row in waiting)]
+                for span in spans:
+                    self._work.remove(span)
+                await self.backlogs.delete(waiting)
+            finally:
+                self._runtime.loop.call_soon(self._assign_soon)
+
+    async def _wait_for_present_agents(self) -> None:
+        """Messages that are on their way must arrive before later ones that take another path."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._runtime.with_min_wait(ARRIVAL_S)):
+                while not all(self._is_away(each) or self.machine.is_all_acked(each) for each in self.machine.agents):
+                    self._ack_arrived.clear()
+                    await self._ack_arrived.wait()
+        while self._is_assigning:
+            self._ack_arrived.clear()
+            await self._ack_arrived.wait()
+
     # -- storing work items again, for other agents --------------------------------------------------------------------
 
     def _assign_soon(self) -> None:
@@ -414,7 +514,7 @@ class DurableOutbox:
     async def _assign(self) -> None:
         """Give agents the work of lost agents, and then that of backlogs, in steps of limited size."""
         try:
-            while self._is_assignment_due and not self._is_closed:
+            while self._is_assignment_due and not (self._is_closed or self._removal.locked()):
                 self._backlog.awaited.clear()
                 count = len(self._spans.stored)
                 plan = self._work.plan_for_lost_agents()
@@ -604,6 +704,15 @@ class DurableOutbox:
             if is_queue(target):
                 count = sum(part.length for span in spans for part in self._work.unfinished_parts(span))
                 yield target, count, min(self._spans.stored[span].timestamp_ms for span in spans)
+
+    def count_unstored(self) -> int:
+        """How many messages no other node that is up has stored."""
+        spans = (span for span in self._spans.stored if span.to_agent != HELD)
+        alone = (span for span in spans if span not in self._backlog.assigned or not self._is_elsewhere(span.to_agent))
+        return sum(span.length for span in alone) + sum(backlog.count for backlog in self.backlogs.all.values())
+
+    def _is_elsewhere(self, agent_id: int) -> bool:
+        return not self._is_away(agent_id) and self._locator.home_of(agent_id) != self._runtime.node_id
 
     def absent_receivers(self) -> list[int]:
         """The agents that are not present, and for which messages wait, and the addresses of stalled backlogs."""

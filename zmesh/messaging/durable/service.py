@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import sqlite3
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Mapping
@@ -35,6 +36,7 @@ from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.batches import size_of
+from zmesh.messaging.durable.forwarding import Forwarder, ForwardingServer
 from zmesh.messaging.durable.locator import AgentLocator, encode_target
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.sender import DurableOutbox, new_producer_id, resent_span, unsent_span
@@ -61,6 +63,7 @@ from zmesh.messaging.protocol.frames import (
     DurableBatch,
     DurableBatchAck,
     DurableGroup,
+    ForwardedBatch,
     Kind,
     MessageReport,
     RecordGroup,
@@ -69,8 +72,14 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.validation import SendOptions, check_agent_id, check_destination, checked_letters
+from zmesh.registry.initial_sync import InitialSync
+from zmesh.registry.registry import Registry
 from zmesh.security.auditing.log import AuditEvent, record_file_change
+from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.rules import subscription_act
+from zmesh.transport.interfaces import BroadcastSigning
+
+logger = logging.getLogger("zmesh.topics")
 
 INBOX_FULL: Final = "the durable inbox is full (durable_inbox_limit_bytes)"
 RETRY_S: Final = 5.0  # the interval between attempts to open the journal
@@ -100,6 +109,9 @@ class DurableMessages:
         self,
         plane: DataPlane,
         storage: MessageStorage | None,
+        registry: Registry,
+        peers: InitialSync,
+        signer: BroadcastSigning,
         *,
         link_to: Callable[[str], Outbox],
         limit_bytes: int,
@@ -117,6 +129,11 @@ class DurableMessages:
         self._dispatcher = plane.dispatcher
         self._mailboxes = plane.mailboxes
         self._storage = storage
+        self._registry = registry
+        self._peers = peers
+        self._signer = signer
+        self._forwarder: Forwarder | None = None  # Only an ephemeral machine has one.
+        self._server: ForwardingServer | None = None
         self._silence_s = silence_s
         self._takeover_s = takeover_s
         self._link_to = link_to
@@ -184,6 +201,10 @@ class DurableMessages:
         for agent_id in self._agents:
             inbox.serve(agent_id, is_present=True)
         outbox.start()
+        if is_ephemeral(self._registry.certificate_of(self._runtime.node_id)):
+            parts = self._runtime, self._registry, self._peers, self._signer
+            self._forwarder = Forwarder(*parts, outbox, self.locator, self._link_to)
+            outbox.divert = self._forwarder.take
         self._take_pending()
         return outbox, inbox
 
@@ -209,6 +230,7 @@ class DurableMessages:
                 self._attempts,
                 self._silence_s,
                 locator=self.locator,
+                signer=self._signer,
                 on_room=self._room_made,
                 take_over=outbox.take_over,
             )
@@ -237,6 +259,25 @@ class DurableMessages:
                 async with asyncio.timeout(timeout_s):
                     await self.outbox.drain_and_transfer()
 
+    async def hand_over(self, timeout_s: float) -> None:
+        """Before an ephemeral node leaves, give a permanent machine the messages that wait. Log those that remain."""
+        if self._forwarder is None or self.outbox is None or self.inbox is None:
+            return
+        await self._forwarder.finish(timeout_s)
+        unsent = self.outbox.count_unstored()
+        # The senders of reassignable messages have copies of them.
+        received = (span for span in self.inbox.spans.by_row.values() if not span.is_reassignable)
+        unhandled = sum(len(span.senders) - span.ended_behind for span in received)
+        if unsent or unhandled:
+            logger.warning(
+                "this ephemeral machine's node stops with %d undelivered durable messages, and %d that its agents have "
+                "not handled. They exist only in %s, and are lost with it: start the node again while a permanent "
+                "machine with zmesh 0.8 or later is up",
+                unsent,
+                unhandled,
+                self._storage,
+            )
+
     def stop_delivering(self) -> None:
         """Stop delivering before the handlers are cancelled, so that their interrupted attempts do not count."""
         if self.inbox is not None:
@@ -246,6 +287,8 @@ class DurableMessages:
         """Receive, send and deliver nothing more, because the node leaves. What handlers have done still counts."""
         self._is_closed = True
         self._dispatcher.unregister(Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
+        if self._forwarder is not None:
+            self._forwarder.close(error)
         if self.outbox is not None and self.inbox is not None:
             self.outbox.close(error)
             self.inbox.leave()
@@ -276,7 +319,7 @@ class DurableMessages:
 
     def has_spare_room(self, size: int, share: int) -> bool:
         """Whether the outbox, with ``size`` more bytes, stays below the fraction 1 / ``share`` of its limit."""
-        return self.outbox is not None and (self.outbox.held_bytes + size) * share <= self._limit_bytes
+        return self.outbox is not None and self.outbox.has_spare_room(size, share)
 
     def publish(
         self, from_agent: int, group: str, options: SendOptions, copy: MemberCopy, payload: bytes
@@ -360,6 +403,8 @@ class DurableMessages:
         if self.outbox is not None and self.inbox is not None and not self._is_closed:
             self.outbox.mesh_changed()
             self.inbox.work.mesh_changed()
+            if self._forwarder is not None:
+                self._forwarder.mesh_changed()
 
     def _tick(self, now: float) -> float:
         if self.outbox is None or self.inbox is None or self._is_closed:
@@ -383,8 +428,20 @@ class DurableMessages:
         batches = [decode_durable_batch(payload) for payload in record_group.payloads]
         for batch in batches:
             release = partial(credit_window.release, credit_bytes)
-            self._receive_batch(PendingBatch(node_id, batch, release, credit_window))
+            if batch.recalled is not None:
+                self._runtime.tasks.spawn(self._store_forwarded(outbox, batch, release))
+            else:
+                self._receive_batch(PendingBatch(node_id, batch, release, credit_window))
         return len(batches)
+
+    async def _store_forwarded(self, link: Outbox, batch: ForwardedBatch, release: Callable[[], None]) -> None:
+        with suppress(JournalError, NotJoined):  # The batch is declined.
+            await self._open()
+        self._server = self._server or ForwardingServer(self._runtime, self._signer, self.locator)
+        try:
+            await self._server.store(link, batch, None if self._is_closed or self._forwarder else self.outbox)
+        finally:
+            release()
 
     def _receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process an ack about messages of this node's journal, or from a node that has sent messages here."""
@@ -393,6 +450,8 @@ class DurableMessages:
                 self._runtime.tasks.spawn(self._open_and_answer(node_id, ack))
             return
         if ack.journal_id == self._journal.journal_id:
+            if self._forwarder is not None:
+                self._forwarder.receive_outcomes(node_id, ack.handled)
             self.outbox.receive_ack(node_id, ack)
         else:
             self.inbox.receive_ack(node_id, ack)

@@ -16,6 +16,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.acks import WorkProgress
+from zmesh.messaging.durable.proofs import has_proof
 from zmesh.messaging.durable.tables import FailedAttempts, InboxTable, NewDeadLetter, OutboxTable, SpanTable, StoredSpan
 from zmesh.messaging.protocol.durable import COUNTED_AT_START, ENDED, DurableReceiver, ReceivedSpan, SentSpan
 
@@ -166,11 +167,15 @@ class InboxSpans:
         self.table = table
         self._machine = machine
         self.by_row: dict[int, StoredSpan] = {}
+        # For each sending node, agent and priority, this has the spans that each journal has delivered, by row.
+        self._paths: dict[tuple[str, int, int], dict[bytes, dict[int, StoredSpan]]] = {}
         self._cached_bytes = 0
 
     def add(self, stored: StoredSpan) -> None:
         """Keep a span in memory, and its payloads if it has them and there is room."""
         self.by_row[stored.row] = stored
+        paths = self._paths.setdefault((stored.origin or stored.from_node, stored.to_agent, stored.priority), {})
+        paths.setdefault(stored.journal_id, {})[stored.row] = stored
         if stored.payloads is not None and self._cached_bytes + stored.payload_bytes <= CACHED_BYTES:
             self._cached_bytes += stored.payload_bytes
         else:
@@ -180,6 +185,22 @@ class InboxSpans:
         del self.by_row[stored.row]
         if stored.payloads is not None:
             self._cached_bytes -= stored.payload_bytes
+        key = stored.origin or stored.from_node, stored.to_agent, stored.priority
+        paths = self._paths[key]
+        del paths[stored.journal_id][stored.row]
+        if not paths[stored.journal_id]:
+            del paths[stored.journal_id]
+            if not paths:
+                del self._paths[key]
+
+    def overtaken_by(self, stored: StoredSpan) -> list[StoredSpan]:
+        """The oldest span on each other path from the same ephemeral node, if it was sent before this span."""
+        paths = self._paths.get((stored.origin or stored.from_node, stored.to_agent, stored.priority), {})
+        if len(paths) < 2:
+            return []
+        oldest = (next(iter(rows.values())) for journal_id, rows in paths.items() if journal_id != stored.journal_id)
+        earlier = (each for each in oldest if each.timestamp_ms < stored.timestamp_ms)
+        return [each for each in earlier if has_proof(each) or has_proof(stored)]
 
     def ids_of(self, span: ReceivedSpan) -> list[str]:
         stored = self.by_row[span.row]

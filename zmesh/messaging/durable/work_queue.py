@@ -294,6 +294,11 @@ class WorkQueue:
                 # again.
                 del self._moved_away[next(iter(self._moved_away))]
 
+    def remove(self, span: SentSpan) -> None:
+        """Delete a span that another node delivers now. Its receipts stay in use."""
+        if span in self._spans.stored:
+            self._end_parts(span, [(span.first, span.last)])
+
     def end_reassignment(self, plan: Reassignment) -> None:
         """Call this when a plan has been carried out, or has failed."""
         for span, new_agent in plan.moves:

@@ -1306,7 +1306,14 @@ class DurableBatch(msgspec.Struct, array_like=True, frozen=True, gc=False):
     may_defer_outcomes: bool = False
 
 
-class _ReceivedDurableBatch(DurableBatch, frozen=True):
+class ForwardedBatch(DurableBatch, frozen=True):
+    """Spans that the receiving node is to deliver for their sender, each with its own ``options``."""
+
+    # The node deletes the spans whose proofs have these tickets. A batch that arrives with None is an ordinary one.
+    recalled: Annotated[list[str], Meta(max_length=MAX_DURABLE_BATCH)] | None = None
+
+
+class _ReceivedDurableBatch(ForwardedBatch, frozen=True):
     messages: Annotated[list[TracedDurableRecord], Meta(max_length=MAX_DURABLE_BATCH)]  # type: ignore[assignment]  # as in ``ReceivedFrame``
 
 
@@ -1405,13 +1412,16 @@ def encode_durable(post: DurableBatch | DurableBatchAck) -> bytes:
     return encode(post)
 
 
-def decode_durable_batch(data: bytes) -> DurableBatch:
+def decode_durable_batch(data: bytes) -> ForwardedBatch:
     """Decode the payload of a DURABLE_BATCH record. Raises only ``ProtocolViolation``."""
     try:
         batch = _batch_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_post", str(error)) from None
-    if bool(batch.messages) == bool(batch.spans):
+    if batch.recalled is not None:
+        if batch.messages or len(batch.options) != len(batch.spans):
+            raise ProtocolViolation("malformed_post", "a forwarded batch must have spans, each with its own options")
+    elif bool(batch.messages) == bool(batch.spans):
         raise ProtocolViolation("malformed_post", "a batch must have either messages or spans")
     if sum(map(_checked_length, batch.spans)) > MAX_DURABLE_BATCH:
         raise ProtocolViolation("malformed_post", f"a batch has more than {MAX_DURABLE_BATCH} messages")

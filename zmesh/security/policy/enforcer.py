@@ -271,6 +271,19 @@ class AccessControl:
             call(node_id, from_agent)
         return True
 
+    def may_certified(self, node_id: str, certificate: bytes, to_agent: int, group: str) -> bool | None:
+        """Like ``may_send``, or ``may_publish`` for a ``group``, for a node that need not be running."""
+        if self.is_suspended or self._while_reading is not None:
+            return None
+
+        def rule(policy: Policy) -> object:
+            sender = self.certified_actor(policy, node_id, certificate)
+            if group:
+                return policy.find(sender, Act.PUBLISH, group)
+            return policy.find_for_message(sender, self._actor(policy, self._own, to_agent))
+
+        return self._evaluate(node_id, _words(Act.PUBLISH, group) if group else _words(*self._what_is(to_agent)), rule)
+
     def would_admit(self, node_id: str, from_agent: int, to_node: str, to_agent: int, group: str) -> bool:
         """Whether another node would accept such a message, or one to ``group``. Nothing is counted."""
         if (policy := self.enforced) is None:

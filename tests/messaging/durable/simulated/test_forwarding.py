@@ -1,0 +1,261 @@
+"""The durable messages of an ephemeral machine wait on a permanent one."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass
+
+import pytest
+from msgspec.structs import replace
+
+import zmesh
+from tests.support.directed import directed
+from tests.support.real_meshes import node_of
+from zmesh.messaging.durable.proofs import check_origin, signed_headers
+from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.security.crypto.certificates import encode_chain, sign
+from zmesh.security.protocol.chains import EPHEMERAL_MARK, Certificate
+
+MARKED = encode_chain(
+    [sign(Certificate("0" * 16, "web", 1, bytes(32), bytes(32), "", 0, 1, (EPHEMERAL_MARK,)), bytes(32))]
+)
+
+
+async def ephemeral(mesh, name="web", **settings):
+    """The simulator has no certificates, so the node announces one that only has the mark."""
+    node = await mesh.node(name, **settings)
+    await node.call(node_of(node.network).own_record.change, certificate=MARKED)
+    await asyncio.sleep(1)
+    return node
+
+
+async def subscribe(node, got, handling_s=0):
+    @zmesh.subscriber("orders", queue="billing", durable=True)
+    async def bill(event: zmesh.Event[int]) -> None:
+        await asyncio.sleep(handling_s)
+        got.append(event)
+
+    return await node.call(node.network.serve, bill)
+
+
+async def create_group(node):
+    await node.call((await subscribe(node, [])).close)
+    await asyncio.sleep(1)
+
+
+async def publish(node, values):
+    for value in values:
+        await node.call(node.network.topic("orders", int).publish, value, durable=True)
+
+
+def values(events):
+    return [event.value for event in events]
+
+
+def waiting(node):
+    outbox = node_of(node.network).durable.outbox
+    return outbox.count_unstored() if outbox else 0
+
+
+@pytest.mark.parametrize("place", ["server", "worker"])
+@directed
+async def test_confirmed_events_outlast_their_publisher(mesh, place):
+    server = await mesh.node("server")
+    worker = await ephemeral(mesh, "worker")
+    web = await ephemeral(mesh)
+    await create_group(server)
+    await publish(web, range(20))
+    await web.call(
+        lambda: asyncio.gather(*(web.network.topic("orders").publish(n, durable=True) for n in range(20, 99)))
+    )
+    mesh.power_off("web")
+    await subscribe(server if place == "server" else worker, got := [])
+    await mesh.until(lambda: len(got) == 99, 10)
+    assert values(got) == list(range(99))
+    assert {event.publisher for event in got} == {"web"}
+
+
+@pytest.mark.parametrize("to", [7, zmesh.Capability("print")])
+@directed
+async def test_sent_message_outlasts_its_sender_with_its_id(mesh, to):
+    await mesh.node("server")
+    worker = await ephemeral(mesh, "worker")
+    web = await ephemeral(mesh)
+    sender = await web.agent(5)
+    await worker.agent(7, capabilities=["print"])
+    await asyncio.sleep(1)
+    mesh.power_off("worker")
+    receipt = await web.call(sender.send, to, b"page", durable=True)
+    assert not receipt.is_delivered
+    mesh.power_off("web")
+    await worker.start()
+    await worker.agent(7, capabilities=["print"], handler=(got := []).append)
+    await mesh.until(lambda: got, 20)
+    assert [(each.message_id, each.sender_node, each.from_agent) for each in got] == [(receipt.message_id, "web", 5)]
+
+
+@directed
+async def test_receipts_follow_forwarded_messages(mesh):
+    await mesh.node("server")
+    worker = await ephemeral(mesh, "worker", durable_attempts=1)
+    web = await ephemeral(mesh)
+    sender = await web.agent()
+    sends = [(b"1", 0), (b"0", 0), (b"2", 100)]
+    good, bad, late = [await web.call(sender.send, 7, data, durable=True, ttl_ms=ttl_ms) for data, ttl_ms in sends]
+    with pytest.raises(zmesh.MessageFailed, match="expired"):
+        await web.call(late.handled, 1)
+    assert good.state is zmesh.MessageState.QUEUED
+    await worker.agent(7, handler=lambda message: 1 / int(message.payload) and None)
+    await web.call(good.delivered, 2)
+    await web.call(good.handled, 2)
+    with pytest.raises(zmesh.MessageFailed, match="ZeroDivisionError"):
+        await web.call(bad.handled, 2)
+    (letter,) = await worker.call(worker.network.dead_letters)
+    assert (letter.message_id, letter.from_node) == (bad.message_id, "web")
+    assert web.statistics.durable_outbox_bytes == 0
+
+
+@directed
+async def test_forwarded_messages_count_against_the_senders_limit(mesh):
+    await mesh.node("server")
+    web = await ephemeral(mesh, durable_limit_bytes=2**20)
+    sender = await web.agent()
+    await web.call(sender.send, 7, bytes(600_000), durable=True)
+    with pytest.raises(zmesh.JournalError, match="outbox is full"):
+        await web.call(sender.send, 7, bytes(600_000), durable=True)
+
+
+@directed
+async def test_full_server_leaves_the_messages_with_their_sender(mesh):
+    server = await mesh.node("server", durable_limit_bytes=2**20)
+    web = await ephemeral(mesh)
+    sender = await web.agent()
+    receipts = [await web.call(sender.send, 7, bytes([n]) * 200_000, durable=True) for n in range(4)]
+    assert server.statistics.durable_outbox_bytes < 2**19
+    await server.agent(7, handler=lambda message: got.append(message.payload[0]))
+    got = []
+    await web.call(receipts[-1].handled, 5)
+    assert list(dict.fromkeys(got)) == [0, 1, 2, 3]
+
+
+@directed
+async def test_events_of_an_outage_follow_the_earlier_ones_to_the_server(mesh):
+    server = await mesh.node("server")
+    web = await ephemeral(mesh)
+    await create_group(server)
+    await publish(web, range(10))
+    mesh.power_off("server")
+    await publish(web, range(10, 20))
+    await server.start()
+    await mesh.until(lambda: not waiting(web), 10)
+    await publish(web, range(20, 30))
+    mesh.power_off("web")
+    await subscribe(server, got := [])
+    await asyncio.sleep(10)
+    assert values(got) == list(range(30))
+
+
+@directed
+async def test_order_survives_a_change_of_the_server_and_the_first_one_repeats_nothing(mesh):
+    servers = [await mesh.node(name) for name in "abc"]
+    web = await ephemeral(mesh)
+    await create_group(servers[0])
+    await publish(web, range(10))
+    (first,) = filter(waiting, servers)
+    mesh.power_off(first.name)
+    await publish(web, range(10, 20))
+    await first.start()
+    await mesh.until(lambda: sorted(map(waiting, servers)) == [0, 0, 20], 10)
+    mesh.power_off("web")
+    await subscribe(first, got := [])
+    await asyncio.sleep(10)
+    assert values(got) == list(range(20))
+
+
+@directed
+async def test_slow_receiver_gets_messages_in_order_across_all_paths(mesh):
+    server = await mesh.node("server")
+    worker = await ephemeral(mesh, "worker")
+    web = await ephemeral(mesh)
+    got = []
+
+    async def handle(message):
+        await asyncio.sleep(1)
+        got.append(message.payload[0])
+
+    await worker.agent(7, handler=handle)
+    sender = await web.agent()
+
+    async def send(numbers):
+        for number in numbers:
+            await web.call((await web.call(sender.send, 7, bytes([number]), durable=True)).delivered)
+
+    await send(range(15))
+    await server.leave()
+    await send(range(15, 20))
+    await server.start()
+    await asyncio.sleep(3)
+    await send(range(20, 25))
+    await mesh.until(lambda: len(got) == 25, 30)
+    assert got == list(range(25))
+
+
+@directed
+async def test_node_that_stops_hands_over_what_waits_for_an_earlier_version(mesh, caplog):
+    server = await mesh.node("server")
+    old = await mesh.node("old")
+    await old.call(node_of(old.network).own_record.change, protocol_revision=7)
+    await old.agent(7, handler=(got := []).append)
+    web = await ephemeral(mesh)
+    sender = await web.agent()
+    await web.call((await web.call(sender.send, 7, b"", durable=True)).handled, 1)
+    assert (got[0].sender_node, server.statistics.durable_stored) == ("web", 0)
+    await old.leave()
+    await asyncio.sleep(1)
+    await web.call(sender.send, 7, b"", durable=True)
+    assert waiting(server) == 0
+    await web.leave()
+    assert waiting(server) == 1
+    assert "undelivered" not in caplog.text
+
+
+@directed
+async def test_node_that_stops_without_a_server_says_how_many_events_it_has(mesh, caplog):
+    server = await mesh.node("server")
+    web = await ephemeral(mesh)
+    await create_group(server)
+    await server.leave()
+    await publish(web, range(7))
+    await web.leave()
+    assert "stops with 7 undelivered durable messages" in caplog.text
+
+
+@dataclass
+class Signer:
+    name: str
+
+    def sign(self, data):
+        return self.name.encode() + data
+
+    def is_genuine(self, name, certificate, data, signature):
+        return signature == name.encode() + data
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {},
+        {"origin": "other"},
+        {"payloads": [b"changed"]},
+        {"group": "other"},
+        {"senders": [6]},
+        {"message_id": "a:7:1:3"},
+        {"trace": {"zmesh-sender": "junk"}},
+    ],
+)
+def test_proof_holds_only_for_what_its_sender_has_signed(change):
+    span = StoredSpan(7, 1, 1, 2, [5, 5], 0, "a:7:1:1", 9, 0, [b"one", b"two"], 6, "server", group="g", origin="web")
+    span.trace = signed_headers(span, "ticket", b"", Signer("web"))
+    part = replace(span.part(2, 2, span.payloads), **change)
+    assert check_origin(part, Signer("worker")) == (not change)
+    assert part.sender_node == ("server" if change else "web")

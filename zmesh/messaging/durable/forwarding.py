@@ -1,0 +1,466 @@
+"""An ephemeral machine's durable messages wait on a permanent machine (docs/spec/07-durable.md, section 7).
+
+``Forwarder`` runs on the ephemeral machine, and ``ForwardingServer`` on the permanent one, the *server*.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from functools import partial
+from itertools import count, islice
+from typing import Final
+from zlib import crc32
+
+from msgspec import DecodeError, Struct
+
+from zmesh.base.limits import INLINE_BYTES
+from zmesh.base.records import NodeRecord
+from zmesh.errors import JournalError, NetworkError, PeerLost
+from zmesh.messaging.durable.batches import size_of, stored_span
+from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
+from zmesh.messaging.durable.proofs import check_origin, signed_headers, ticket_of
+from zmesh.messaging.durable.receipts import DECLINED, STORED, SpanProgress
+from zmesh.messaging.durable.sender import DurableOutbox, SubmittedSpan
+from zmesh.messaging.durable.spans import RETRY_S, read_payloads, sent_span
+from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE
+from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.protocol.durable import BATCH_BYTES, RECORD_BYTES, ReceivedSpan, SequenceKey
+from zmesh.messaging.protocol.frames import (
+    MAX_DURABLE_BATCH,
+    MAX_TARGET_CHARS,
+    SEALED,
+    DurableBatchAck,
+    DurableBatchOptions,
+    DurableOutcome,
+    DurableSpan,
+    ForwardedBatch,
+    Kind,
+    encode_durable,
+)
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.registry.initial_sync import InitialSync
+from zmesh.registry.registry import Registry
+from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.security.policy.rules import Act
+from zmesh.transport.interfaces import BroadcastSigning
+
+ANSWER_S: Final = 10.0  # A server that confirms nothing for this long is given up, although it is not presumed dead.
+AVOID_S: Final = 30.0  # A server that has declined or not answered is not used for this long.
+SPAN_COST_BYTES: Final = 1024  # about the size of a proof, and of a span's objects
+WINDOW_BYTES: Final = 32 * 1024 * 1024  # the most that is kept in memory of what the server has stored
+MAX_WATCHED: Final = WINDOW_BYTES // SPAN_COST_BYTES  # A server reports on this many spans of one sender.
+SERVER_SHARE: Final = 2  # Forwarded messages leave the server's own programs half of ``durable_limit_bytes``.
+
+
+class ForwardedSpan(Struct, eq=False):
+    """A span, with its payloads, from its submission until its receiver's node has it."""
+
+    stored: StoredSpan
+    futures: list[asyncio.Future[Receipt]] = []
+    progress: SpanProgress | None = None  # It is set until the senders have their receipts.
+    is_in_journal: bool = False
+    ticket: str = ""
+
+    @property
+    def key(self) -> tuple[int, int, int]:
+        return self.stored.to_agent, self.stored.priority, self.stored.first
+
+    @property
+    def cost_bytes(self) -> int:
+        return self.stored.payload_bytes + RECORD_BYTES * len(self.stored.senders) + SPAN_COST_BYTES
+
+
+class Forwarder:
+    """Stores this node's new messages in a server's outbox instead of its own.
+
+    The node still chooses the receivers and the ids, and the server reports the progress for the receipts. Without a
+    server, the node's own outbox takes the messages, and those that still wait there go to the next server first.
+
+    Later messages must not overtake those that a lost server has. So the undelivered ones stay in memory, and take the
+    new path again, ahead of the later ones. When that server returns, its copies are *recalled*.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        registry: Registry,
+        peers: InitialSync,
+        signer: BroadcastSigning,
+        outbox: DurableOutbox,
+        locator: AgentLocator,
+        link_to: Callable[[str], Outbox],
+    ) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self._peers = peers
+        self._signer = signer
+        self._outbox = outbox
+        self._locator = locator
+        self._link_to = link_to
+        self._tickets = count()
+        self._link: Outbox | None = None  # to the server
+        self._server = ""
+        self._times_forgotten = 0  # of that link, when it was chosen
+        self._avoided: dict[str, float] = {}  # until when each server is not used
+        self._overdue = ""  # This server is used again as soon as it answers.
+        self._has_earlier_nodes = False
+        self._has_mesh_changed = True
+        self._queue: deque[ForwardedSpan] = deque()  # These spans are not sent yet.
+        self._unconfirmed: dict[tuple[int, int, int], ForwardedSpan] = {}
+        self._undelivered: dict[tuple[int, int, int], ForwardedSpan] = {}
+        self._undelivered_bytes = 0
+        self._answer_by = 0.0
+        # For each former server, the tickets of its copies. A confirmed copy has the key ``_identity``.
+        self._recalls: dict[str, dict[tuple[str, int], str]] = {}
+        self._is_leaving = False
+        self._wakeup = asyncio.Event()
+        self._is_idle = asyncio.Event()
+        self._task = runtime.tasks.supervise("forwarding durable messages", self._run)
+
+    def mesh_changed(self) -> None:
+        self._has_mesh_changed = True
+        self._wake()
+
+    def _wake(self) -> None:
+        self._is_idle.clear()
+        self._wakeup.set()
+
+    def take(self, submitted: SubmittedSpan) -> bool:
+        """Take a new span away from the outbox, unless it can be stored there at once."""
+        is_decided = self._is_idle.is_set() or self._task.done()
+        if (is_decided and self._link is None) or not self._can_forward(submitted.stored):
+            return False
+        self._queue.append(ForwardedSpan(submitted.stored, submitted.futures, self._outbox.hand_out(submitted)))
+        self._wake()
+        return True
+
+    def _can_forward(self, stored: StoredSpan) -> bool:
+        """A receiver would take the server for the sender of others' work, and so would one of an earlier version."""
+        if len(stored.target) > MAX_TARGET_CHARS:
+            return False
+        if not (stored.origin or self._has_earlier_nodes):
+            return True
+        if self._is_leaving and stored.message_type < SEALED and self._runtime.access.enforced is None:
+            return True  # The wrong sender is better than a loss, unless the receiver would refuse the message.
+        table = self._registry.table
+        agents = self._locator.workers(stored) if stored.target else [stored.to_agent]
+        homes = (self._locator.home_of(agent_id) or table.last_home_of(agent_id) for agent_id in agents)
+        return not stored.origin and all(table.nodes[home].record.is_revision_8 for home in homes if home)
+
+    async def finish(self, timeout_s: float) -> None:
+        """Hand over everything that waits, because the node leaves. Gives up after ``timeout_s`` without progress."""
+        self._is_leaving = True
+        self._avoided.clear()
+        self.mesh_changed()
+        while not self._is_idle.is_set():
+            answer_by = self._answer_by
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self._is_idle.wait(), timeout_s)
+            if self._answer_by == answer_by:
+                return
+
+    def close(self, error: NetworkError) -> None:
+        self._task.cancel()
+        self._link = None
+        self._fail((*self._unconfirmed.values(), *self._queue), error)
+
+    # -- the only task that sends --------------------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        await self._peers.wait_until_complete()
+        while True:
+            self._wakeup.clear()
+            self._is_idle.clear()
+            try:
+                await self._step()
+            except PeerLost:
+                self._give_up_server()
+                continue
+            except JournalError as error:
+                self._fail(self._queue, error)
+                self._queue = deque(each for each in self._queue if each.progress is None)
+                self._has_mesh_changed = True
+                await asyncio.sleep(RETRY_S)
+                continue
+            if not (self._wakeup.is_set() or self._unconfirmed):
+                self._is_idle.set()
+            await self._wait(bool(self._unconfirmed or self._undelivered or self._avoided))
+
+    async def _wait(self, has_deadline: bool) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CHECK_S if has_deadline else None):
+                await self._wakeup.wait()
+
+    async def _step(self) -> None:
+        self._check_server()
+        if self._link is None and self._avoided and min(self._avoided.values()) <= self._runtime.clock():
+            self._avoided = {name: until for name, until in self._avoided.items() if until > self._runtime.clock()}
+            self._has_mesh_changed = True
+        if self._has_mesh_changed:
+            self._has_mesh_changed = False
+            is_new = self._link is None
+            self._connect()
+            # A backlog for an earlier version stays here, and is not searched again at each change.
+            if self._link is not None and (is_new or self._is_leaving or not self._has_earlier_nodes):
+                await self._hand_over()
+        while self._queue:
+            await (self._store_here() if self._link is None else self._send(self._queue))
+        if self._link is not None and not self._unconfirmed:
+            for server in list(filter(self._locator.is_up, self._recalls)):
+                await self._recall(server)
+
+    def _connect(self) -> None:
+        """Choose a server if there is none. All nodes of a machine prefer the same ones, also after a restart."""
+        records = [node.record for node in self._registry.table.nodes.values() if not node.record.client]
+        self._has_earlier_nodes = not all(record.is_revision_8 for record in records)
+        machine = self._runtime.node_id.partition("/")[0]
+
+        def rank(record: NodeRecord) -> tuple[bool, int]:
+            # The node with the machine's name is the most likely to keep running.
+            return "/" in record.node_id, crc32(f"{machine} {record.node_id}".encode())
+
+        if self._link is None and (best := min(filter(self._can_serve, records), key=rank, default=None)):
+            self._server = best.node_id
+            self._link = self._link_to(best.node_id)
+            self._times_forgotten = self._link.times_forgotten
+
+    def _can_serve(self, record: NodeRecord) -> bool:
+        is_trusted = self._runtime.access.may_replicate_state(record.node_id) and not is_ephemeral(record.certificate)
+        is_usable = self._locator.is_up(record.node_id) and record.node_id not in self._avoided
+        return record.is_revision_8 and is_trusted and is_usable
+
+    def _check_server(self) -> None:
+        """Raises ``PeerLost`` if the server cannot be used any more."""
+        link = self._link
+        if link is None:
+            return
+        if self._unconfirmed and self._runtime.clock() > self._answer_by:
+            self._avoided[self._server] = self._runtime.clock() + AVOID_S
+            self._overdue = self._server
+        is_open = link.closed is None and link.times_forgotten == self._times_forgotten
+        node = self._registry.table.nodes.get(self._server)
+        if not (is_open and node is not None and self._can_serve(node.record)):
+            raise PeerLost(f"node {self._server} stores no more durable messages for this node")
+
+    def _give_up_server(self) -> None:
+        recalls = self._recalls.setdefault(self._server, {})
+        recalls |= {_identity(each.stored): each.ticket for each in self._undelivered.values()}
+        recalls |= {(each.ticket, 0): each.ticket for each in self._unconfirmed.values()}
+        sent = [*self._undelivered.values(), *self._unconfirmed.values()]
+        self._queue.extendleft(each for each in reversed(sent) if not each.is_in_journal)
+        self._undelivered = {}
+        self._unconfirmed = {}
+        self._undelivered_bytes = 0
+        self._link = None
+        self._has_mesh_changed = True
+
+    async def _hand_over(self) -> None:
+        """Move what waits in this node's journal to the server. Until all of it is confirmed, none is deleted."""
+        async with self._outbox.removing(self._can_forward) as rows:
+            for start in range(0, len(rows), MOVED_AT_ONCE):
+                some = rows[start : start + MOVED_AT_ONCE]
+                payloads = await read_payloads(self._outbox.table, [each.row for each in some])
+                spans = (each.part(each.first, each.last, payloads[each.row]) for each in some if each.row in payloads)
+                queue = deque(ForwardedSpan(stored, is_in_journal=True) for stored in spans)
+                while queue:
+                    await self._send(queue)
+            while rows and self._unconfirmed:
+                self._wakeup.clear()
+                await self._wait(has_deadline=True)
+                self._check_server()
+        for each in self._undelivered.values() if rows else ():
+            if each.is_in_journal:
+                each.is_in_journal = False
+                self._outbox.count_bytes(each.stored.payload_bytes)
+
+    async def _send(self, queue: deque[ForwardedSpan]) -> None:
+        """Send the first spans of a queue in one batch. Raises ``PeerLost``."""
+        self._check_server()
+        batch = self._outbox.forwarded_batch([])
+        certificate = self._registry.certificate_of(self._runtime.node_id) or b""
+        recalls = self._recalls.get(self._server, {})
+        if not self._unconfirmed:
+            self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
+        room = BATCH_BYTES
+        while queue and (queue[0].cost_bytes <= room or not batch.spans):
+            each = queue.popleft()
+            stored = each.stored
+            # A server that has returned still has what it had confirmed, but it has forgotten the receipts.
+            if _identity(stored) in recalls and not self._outbox.receipts.is_tracked(sent_span(stored)):
+                del recalls[_identity(stored)]
+                self._release(each)
+                continue
+            room -= each.cost_bytes
+            each.ticket = f"{batch.producer_id:x}:{next(self._tickets):x}"
+            self._unconfirmed[each.key] = each
+            work = stored.target, stored.earlier_attempts, stored.is_poison_candidate, self._runtime.node_id
+            batch.options.append(DurableBatchOptions(len(batch.spans), batch.producer_id, 0, *work, stored.encoding))
+            headers = signed_headers(stored, each.ticket, certificate, self._signer)
+            batch.spans.append(_on_wire(stored, self._runtime.wall_ms(), headers))
+        if batch.spans and self._link is not None:
+            await self._transmit(self._link, batch)
+
+    async def _transmit(self, link: Outbox, batch: ForwardedBatch) -> None:
+        route = Route(link, Kind.DURABLE_BATCH, 0, 0, 0, 0, 0)
+        payload = encode_durable(batch)
+        with suppress(TimeoutError):  # The server's answer is then overdue.
+            async with asyncio.timeout(self._runtime.with_min_wait(ANSWER_S)):
+                if len(payload) > INLINE_BYTES:
+                    await link.send_large(route, payload)
+                else:
+                    await link.wait_for_room(len(payload))
+                    link.append(route, payload)
+                link.flush_soonest()
+
+    async def _recall(self, server: str) -> None:
+        tickets = list(self._recalls.pop(server).values())
+        with suppress(PeerLost):  # The server then delivers duplicates, which have the same ids.
+            for start in range(0, len(tickets), MAX_DURABLE_BATCH):
+                batch = self._outbox.forwarded_batch(tickets[start : start + MAX_DURABLE_BATCH])
+                await self._transmit(self._link_to(server), batch)
+
+    async def _store_here(self) -> None:
+        """Store the first spans in this node's outbox, all or none. Raises ``JournalError``."""
+        spans = list(islice(self._queue, MAX_DURABLE_BATCH))
+        await asyncio.gather(*(self._outbox.adopt(each.stored, has_receipts=True) for each in spans))
+        for each in spans:
+            self._queue.popleft()
+            self._release(each)
+            _confirm(each)
+
+    # -- the server's reports ------------------------------------------------------------------------------------------
+
+    def receive_outcomes(self, node_id: str, outcomes: Iterable[DurableOutcome]) -> None:
+        """Process a server's reports. The outbox passes on those about messages that have ended to their receipts."""
+        if node_id == self._overdue:
+            self._overdue = ""
+            self._avoided.pop(node_id, None)
+            self.mesh_changed()
+        for report in outcomes if node_id == self._server and self._link is not None else ():
+            key = report.to_agent, report.priority, report.number
+            if report.outcome == DECLINED:
+                self._avoided[node_id] = self._runtime.clock() + AVOID_S
+                self._wake()
+            elif report.outcome != STORED:
+                self._forget(key)
+            elif node_id not in self._avoided and (each := self._unconfirmed.pop(key, None)) is not None:
+                _confirm(each)
+                self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
+                self._undelivered[key] = each
+                self._undelivered_bytes += each.cost_bytes
+                if report.to_agent == HELD:
+                    self._forget(key)
+                if not self._unconfirmed:
+                    self._wakeup.set()
+        while self._undelivered_bytes > WINDOW_BYTES:
+            self._forget(next(iter(self._undelivered)))
+
+    def _forget(self, key: tuple[int, int, int]) -> None:
+        if (each := self._undelivered.pop(key, None)) is not None:
+            self._undelivered_bytes -= each.cost_bytes
+            self._release(each)
+
+    def _release(self, each: ForwardedSpan) -> None:
+        if not each.is_in_journal:
+            self._outbox.count_bytes(-each.stored.payload_bytes)
+
+    def _fail(self, spans: Iterable[ForwardedSpan], error: NetworkError) -> None:
+        """Fail the spans whose senders still wait."""
+        for each in spans:
+            if each.progress is not None:
+                self._release(each)
+                for future in each.futures:
+                    if not future.done():
+                        future.set_exception(type(error)(*error.args))
+
+
+def _identity(stored: StoredSpan) -> tuple[str, int]:
+    return stored.message_id, len(stored.senders)
+
+
+def _confirm(each: ForwardedSpan) -> None:
+    if each.progress is not None:
+        each.progress.give_receipts(each.futures)
+    each.progress = None
+    each.futures = []
+
+
+def _on_wire(stored: StoredSpan, wall_ms: int, headers: dict[str, str]) -> DurableSpan:
+    ttl_ms = max(1, stored.expires_ms - wall_ms) if stored.expires_ms else 0
+    place = stored.to_agent, stored.priority, stored.first, 0, stored.senders
+    message = stored.message_type, stored.timestamp_ms, ttl_ms, stored.message_id, stored.payloads or []
+    return DurableSpan(*place, *message, stored.group, trace=headers)
+
+
+class ForwardingServer:
+    """Stores the messages of ephemeral machines in this node's outbox, and reports their progress to the senders."""
+
+    def __init__(self, runtime: NodeRuntime, signer: BroadcastSigning, locator: AgentLocator) -> None:
+        self._runtime = runtime
+        self._signer = signer
+        self._locator = locator
+        # For the link of each sender, this keeps alive the progress of the spans that have not ended.
+        self._watched: dict[Outbox, dict[SpanProgress, None]] = {}
+
+    async def store(self, link: Outbox, batch: ForwardedBatch, outbox: DurableOutbox | None) -> None:
+        """Store a batch, and answer it. ``outbox`` is None if the journal cannot be opened."""
+        node_id = link.origin.node_id
+        wall_ms = self._runtime.wall_ms()
+        pairs = zip(batch.spans, batch.options, strict=True)
+        spans = [stored_span(batch, span, options, node_id, wall_ms, is_own=False) for span, options in pairs]
+        outcome = DECLINED
+        if outbox is not None and outbox.has_spare_room(size_of(batch), SERVER_SHARE):
+            with suppress(JournalError, DecodeError):
+                if all(map(self._is_acceptable, spans)):
+                    await self._commit(link, batch, outbox, spans)
+                    outcome = STORED
+        reports = [DurableOutcome(each.to_agent, each.priority, each.first, outcome) for each in spans]
+        if reports and link.closed is None:
+            answer = encode_durable(DurableBatchAck(batch.journal_id, handled=reports))
+            link.append(Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0), answer)
+            link.flush_soonest()
+        if batch.recalled and outbox is not None:
+            await self._recall(outbox, node_id, set(batch.recalled))
+
+    def _is_acceptable(self, span: StoredSpan) -> bool:
+        """The receiver applies the policy. This check only keeps out nodes that may send nothing at all."""
+        if span.target:
+            decode_target(span.target)
+        acts = (Act.PUBLISH,) if span.group else (Act.SEND, Act.ASK)
+        may_send = any(self._runtime.access.may_some(span.from_node, act) for act in acts)
+        return may_send and span.origin == span.from_node and check_origin(span, self._signer)
+
+    async def _commit(
+        self, link: Outbox, batch: ForwardedBatch, outbox: DurableOutbox, spans: list[StoredSpan]
+    ) -> None:
+        if link not in self._watched:
+            self._watched = {each: spans for each, spans in self._watched.items() if each.closed is None} | {link: {}}
+        watched = self._watched[link]
+        outbox.acks.senders[batch.journal_id] = link.origin.node_id
+
+        def report(span: ReceivedSpan, progress: SpanProgress, first: int, last: int, outcome: str, error: str) -> None:
+            shift = span.first - progress.numbers.start
+            if outcome == STORED:
+                if span.sequence.to_agent != HELD and len(watched) < MAX_WATCHED:
+                    watched[progress] = None
+            elif link.closed is None:
+                part = span._replace(first=first + shift, last=last + shift)
+                outbox.acks.add_outcome(part, outcome, error, batch.producer_id, may_wait=True)
+            if progress.has_ended:
+                watched.pop(progress, None)
+
+        sequences = (SequenceKey(batch.journal_id, each.to_agent, each.priority) for each in spans)
+        places = [ReceivedSpan(key, each.first, each.last) for key, each in zip(sequences, spans, strict=True)]
+        commits = [outbox.adopt(each, on_outcome=partial(report, at)) for each, at in zip(spans, places, strict=True)]
+        await asyncio.gather(*commits)
+        self._locator.prepare_delivery()
+
+    async def _recall(self, outbox: DurableOutbox, node_id: str, tickets: set[str]) -> None:
+        with suppress(JournalError):
+            async with outbox.removing(lambda span: span.origin == node_id and ticket_of(span) in tickets):
+                pass
