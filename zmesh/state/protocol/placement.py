@@ -297,6 +297,7 @@ class Placement:
         return tuple(ranking[: self._replica_count])
 
 
+@lru_cache(maxsize=2048)
 def _scores_of(node: str) -> Sequence[int]:
     """Return a node's rendezvous hash for each shard. Each BLAKE2 digest is split into eight of these hashes."""
     name = node.encode()
@@ -304,10 +305,20 @@ def _scores_of(node: str) -> Sequence[int]:
     return array("Q", struct.unpack(f">{SHARDS}Q", digests))  # A tuple would need five times the memory.
 
 
-@lru_cache(maxsize=8)  # The planner asks about the same few lists twice per second.
+# Successive lists differ little, so each placement is derived from the last. A thread takes it out while it works.
+_last_placement: Final[dict[None, Placement]] = {}
+
+
+@lru_cache(maxsize=8)  # The planner and the shard map ask about the same few lists.
 def replicas_in(candidates: tuple[PlacementCandidate, ...]) -> tuple[tuple[str, ...], ...]:
     """Return, for each shard, the nodes among ``candidates`` that would store it."""
-    return tuple(Placement(candidates).all_replicas())
+    if not candidates:
+        return ((),) * SHARDS
+    placement = _last_placement.pop(None, None) or Placement()
+    placement.move_to(candidates)
+    replicas = tuple(placement.all_replicas())
+    _last_placement[None] = placement
+    return replicas
 
 
 def with_shards(candidates: tuple[PlacementCandidate, ...]) -> tuple[PlacementCandidate, ...]:

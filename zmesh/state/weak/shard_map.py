@@ -19,10 +19,10 @@ from zmesh.state.protocol.placement import (
     MIN_NODES,
     Epoch,
     MachineIds,
-    Placement,
     PlacementCandidate,
     majority,
     one_per_machine,
+    replicas_in,
     with_shards,
 )
 from zmesh.state.weak.access_check import WeakAccessCheck
@@ -55,8 +55,7 @@ class ShardMap:
         self._own = own
         self._registry = registry
         self._access_check = access_check
-        self._placement = Placement()
-        self._previous_placement = Placement()
+        self._placement = self._previous_placement = replicas_in(())
         self.epoch: Epoch | None = None
         # A node that is leaving the mesh does not choose itself as a fallback replica.
         self.is_leaving = False
@@ -67,7 +66,6 @@ class ShardMap:
         self.fallback_replicas: Mapping[int, tuple[str, ...]] = NOBODY
         self._present_and_previous: ReplicasByShard = ()
         self.announced: tuple[PlacementCandidate, ...] = ()  # the nodes with ``is_in_full_epoch``
-        self._fallback_placement = Placement()
         self._changes = 0  # counts the changes of members and rights that may matter here
         # Periodic checks must not scan all members, so these results are kept until a member or its rights change.
         self._listed_at: Hashable = None
@@ -212,15 +210,15 @@ class ShardMap:
 
     def replicas_of(self, key: str) -> tuple[str, ...]:
         """The nodes that store a key."""
-        return self._placement.replicas(shard_of(key))
+        return self._placement[shard_of(key)]
 
     def quorum_groups(self, number: int) -> list[tuple[str, ...]]:
         """Return [current replicas, previous replicas] for a shard. A quorum needs a majority of each group.
 
         The second group is empty unless the shard is moving.
         """
-        previous = self._previous_placement.replicas(number) if self.epoch is not None else ()
-        return [self._placement.replicas(number), previous]
+        previous = self._previous_placement[number] if self.epoch is not None else ()
+        return [self._placement[number], previous]
 
     def all_quorum_groups(self) -> list[tuple[tuple[str, ...], tuple[str, ...]]]:
         """The ``quorum_groups`` of every shard, by shard number."""
@@ -256,8 +254,8 @@ class ShardMap:
     def set_epoch(self, epoch: Epoch) -> None:
         """Adopt ``epoch``, a new list of the nodes that store shards. Call ``update(force=True)`` afterwards."""
         self.epoch = epoch
-        self._placement.move_to(epoch.nodes)
-        self._previous_placement.move_to(epoch.before)
+        self._placement = replicas_in(epoch.nodes)
+        self._previous_placement = replicas_in(epoch.before)
 
     def update(self, *, force: bool = False) -> bool:
         """Recompute the map if the available nodes have changed, or if ``force`` is set. Return True if recomputed."""
@@ -271,13 +269,13 @@ class ShardMap:
         )
         if self.epoch is None:
             chosen = self.choose(candidates)
-            self._placement.move_to(chosen)
+            self._placement = replicas_in(chosen)
             before = self.announced or (tuple(candidates) if len(chosen) < len(candidates) else ())
-            self._previous_placement.move_to(before)
+            self._previous_placement = replicas_in(before)
         else:
             before = self.epoch.before
-        self.replicas = self._placement.all_replicas()
-        self.previous_replicas = self._previous_placement.all_replicas() if before else ()
+        self.replicas = self._placement
+        self.previous_replicas = self._previous_placement if before else ()
         if self.epoch is not None:
             staying = [each for each in candidates if not (self.is_leaving and each.node == self._own)]
             self.fallback_replicas = self.choose_fallback_replicas(staying)
@@ -290,6 +288,5 @@ class ShardMap:
         up = {candidate.node for candidate in candidates}
         pairs = zip_longest(self.replicas, self.previous_replicas, fillvalue=())
         orphaned = [number for number, groups in enumerate(pairs) if up.isdisjoint(chain(*groups))]
-        if orphaned:
-            self._fallback_placement.move_to(self.choose(candidates))
-        return {number: self._fallback_placement.replicas(number) for number in orphaned}
+        replicas = replicas_in(self.choose(candidates)) if orphaned else ()
+        return {number: replicas[number] for number in orphaned}

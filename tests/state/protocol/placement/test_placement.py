@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import random
 from collections import Counter
 
 import pytest
@@ -263,3 +264,11 @@ def test_an_epoch_lists_all_machines_while_a_released_node_could_plan() -> None:
 def test_the_nodes_with_shards_alone_have_the_same_placement() -> None:
     fleet = (*robots(150, "east"), *robots(50, "west"))
     assert replicas_in(with_shards(fleet)) == replicas_in(fleet)
+
+
+def test_a_placement_does_not_depend_on_the_lists_before_it() -> None:
+    draw = random.Random(1)
+    for _ in range(20):
+        numbers = draw.sample(range(40), draw.randrange(40))
+        nodes = tuple(PlacementCandidate(f"node-{number}", draw.choice(["", "a", "b"])) for number in numbers)
+        assert list(replicas_in(nodes)) == Placement(nodes).all_replicas()
