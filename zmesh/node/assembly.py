@@ -36,7 +36,6 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.node.admin.activity import MeshActivity
 from zmesh.node.admin.audit_search import AuditSearch
 from zmesh.node.admin.auditor import Auditor
-from zmesh.node.admin.dead_letters import MeshDeadLetters
 from zmesh.node.admin.history import HistoryCollector
 from zmesh.node.admin.inventory import MeshInventory
 from zmesh.node.admin.one_way import HALF_CONNECTED, OneWayDiagnosis
@@ -48,6 +47,7 @@ from zmesh.node.admin.stall_detection import StallDetector
 from zmesh.node.admin.topic_list import TopicList
 from zmesh.node.administrator import Administrator
 from zmesh.node.environment import Environment, NodeHome
+from zmesh.node.files.dead_letters import MeshDeadLetters
 from zmesh.node.files.file_service import FileService
 from zmesh.node.joining import Joiner
 from zmesh.node.own_record import OwnRecord

@@ -12,7 +12,7 @@ import pytest
 import zmesh
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
-from zmesh.node.admin.dead_letters import MAX_LISTED
+from zmesh.node.files.dead_letters import MAX_LISTED
 
 GUIDE = Path(__file__).parents[3] / "docs/guides/durable-messages.md"
 HOUR_S = 3600

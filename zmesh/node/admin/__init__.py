@@ -7,7 +7,6 @@ one kind of request. Their results name the nodes that did not answer.
 - ``activity``: the statistics, problems and lost messages of each node.
 - ``history``: the rate, errors, latency and queue of each function over the last hour.
 - ``topic_list``: the publishers, subscribers and rates of topics.
-- ``dead_letters``: lists, replays and purges the dead letters of all nodes.
 - ``stall_detection``: finds stalled links, blocked event loops and failing agents.
 - ``connectivity``: asks other machines to dial this node.
 - ``one_way``: explains peers to which connections work in only one direction.
