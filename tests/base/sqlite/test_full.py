@@ -184,6 +184,18 @@ def test_all_can_be_deleted_at_once_on_a_disk_without_a_free_block(disk, size):
         assert numbers_of(journal) == []
 
 
+def test_a_row_moves_to_another_sequence_on_a_full_disk(disk):
+    with opened(disk / "j") as journal:
+        stored = fill(journal, 2000)
+    hog(disk)
+    with opened(disk / "j") as journal:
+        outbox, moved = OutboxTable(journal), outgoing(1, size=2000)
+        moved.to_agent += 1
+        oldest = outbox.load_now()[0]
+        wait_for(lambda done: outbox.move([oldest.row], [moved], done))
+        assert [span.to_agent for span in outbox.load_now()] == [oldest.to_agent] * (stored - 1) + [moved.to_agent]
+
+
 def test_a_journal_opens_with_a_long_log_on_a_disk_without_a_free_block(disk):
     with opened(disk / "j") as journal:
         outbox = OutboxTable(journal)

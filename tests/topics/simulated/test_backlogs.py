@@ -149,6 +149,17 @@ async def test_busy_publisher_catches_up_and_then_writes_each_event_once(mesh, m
 
 
 @directed
+async def test_publisher_that_leaves_hands_its_backlog_over_in_few_commits(mesh, monkeypatch):
+    a, b = await with_backlog(mesh)
+    await serve_slowly(b, [], pause_s=100)
+    await asyncio.sleep(1)
+    moves, move = [], tables.OutboxTable.move
+    monkeypatch.setattr(tables.OutboxTable, "move", lambda *arguments: moves.append(move(*arguments)))
+    await a.leave()
+    assert (b.statistics.durable_kept, len(moves)) == (BACKLOG, 2)
+
+
+@directed
 async def test_why_finds_a_waiting_event_without_a_search(mesh, rows):
     a, _ = await with_backlog(mesh)
     receipt = await a.call((await a.agent()).publish, "orders.new", b"", durable=True)

@@ -24,6 +24,7 @@ from zmesh.messaging.protocol.durable import OutboxKey
 from zmesh.messaging.protocol.frames import GroupState
 
 PAGE_ROWS: Final = 128  # One step reads or assigns at most this many rows, so it never holds up the event loop.
+LEAVING_ROWS: Final = 4096  # A node that leaves has little time, so it needs fewer commits for its backlogs.
 PAGE_BYTES: Final = 4 * 1024 * 1024  # A step assigns no further rows once their payloads have this size.
 MAX_NAMED: Final = 3  # A problem's description names at most this many messages.
 
@@ -88,7 +89,7 @@ class QueueBacklogs:
         self._locator = locator
         self.all: dict[OutboxKey, QueueBacklog] = {}
         self._served: dict[QueueBacklog, None] = {}  # the backlogs that have heirs, or whose group has ended
-        self._at_once = PAGE_ROWS  # the rows per assignment, which shrinks while commits fail
+        self._at_once = LEAVING_ROWS  # the rows per assignment, which shrinks while commits fail
 
     def add(self, stored: StoredSpan) -> None:
         """Count a committed row."""
@@ -169,7 +170,7 @@ class QueueBacklogs:
     async def _read_ahead(self, backlog: QueueBacklog, cursor: BacklogCursor) -> deque[StoredSpan]:
         if not cursor.ahead:
             last = backlog.last
-            page = await self.heads(backlog, cursor.after, PAGE_ROWS)
+            page = await self.heads(backlog, cursor.after, LEAVING_ROWS if self._work.is_draining else PAGE_ROWS)
             cursor.after = page[-1].last if page else last
             unwanted: list[StoredSpan] = []
             for stored in page:
@@ -225,7 +226,7 @@ class QueueBacklogs:
 
     def remove(self, backlog: QueueBacklog, stored: StoredSpan) -> None:
         """Stop counting a row that is deleted."""
-        self._at_once = min(2 * self._at_once, PAGE_ROWS)
+        self._at_once = min(2 * self._at_once, LEAVING_ROWS)
         backlog.removed += 1
         backlog.count -= len(stored.senders)
         self._work.unreserve(stored.to_agent, len(stored.senders))

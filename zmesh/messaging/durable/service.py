@@ -256,7 +256,8 @@ class DurableMessages:
         """Before this node leaves, give the messages that it has published to queues to members that are present."""
         if self.outbox is not None:
             with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
+                # A backlog takes twice as long, because its rows are assigned before they are sent.
+                async with asyncio.timeout(2 * timeout_s if self.outbox.backlogs.all else timeout_s):
                     await self.outbox.drain_and_transfer()
 
     async def hand_over(self, timeout_s: float) -> None:

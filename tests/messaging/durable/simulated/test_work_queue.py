@@ -269,14 +269,14 @@ def test_a_member_that_comes_late_takes_its_part_of_what_waits() -> None:
     async def scenario(work: Work) -> None:
         work.simulation.kill("w12", "w13")
         await asyncio.sleep(15.0)
-        await work.give(1500)
+        await work.give(2000)
         await asyncio.sleep(5.0)
         work.simulation.restart("w12", "w13")
         await work.simulation.until(lambda: work.all_done, 120.0)
 
     work = run(Work(4, pause_s=0.01), scenario)
     assert min(Counter(name for name, _ in work.done).values()) > 200
-    assert {work.times(job) for job in range(1500)} == {1}
+    assert {work.times(job) for job in range(2000)} == {1}
 
 
 STORM_S = 20.0
