@@ -13,7 +13,7 @@ from zmesh.errors import PeerLost
 from zmesh.messaging.durable.batches import as_records
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.receipts import HANDLED, SPARE, DurableReceipts
-from zmesh.messaging.durable.spans import OutboxSpans, Payloads
+from zmesh.messaging.durable.spans import READ_AHEAD, OutboxSpans, Payloads
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.durable import (
@@ -257,7 +257,7 @@ class Shipper:
                 continue
             effect = queue.waiting[0]
             ahead = (span for later in islice(queue.waiting, 1, None) for span in later.spans)
-            payloads = await self._spans.read(effect.spans, ahead)
+            payloads = await self._spans.read(effect.spans, islice(ahead, READ_AHEAD))
             if queue.waiting and queue.waiting[0] is effect:  # otherwise the connection was lost meanwhile
                 queue.unsent = self._send_next(node_id, queue, payloads)
         queue.is_busy = False
