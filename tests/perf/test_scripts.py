@@ -133,6 +133,13 @@ def test_topics_reports_an_event_rate(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_topics_loses_no_events_of_an_ephemeral_machine(tmp_path: Path) -> None:
+    run("topics.py", "--ephemeral", "--durable", 200, "--runs", 1, "--json", tmp_path / "values")
+    values = json.loads((tmp_path / "values").read_text())
+    assert values["confirmed events lost after SIGKILL of their publisher"]["ephemeral node"] == [0]
+
+
+@pytest.mark.slow
 def test_topics_reports_the_costs_of_a_backlog(tmp_path: Path) -> None:
     run("topics.py", "--backlog", 200, "--runs", 1, "--json", tmp_path / "values")
     assert json.loads((tmp_path / "values").read_text())["200 waiting durable events: slowest publish, s"][

@@ -230,6 +230,19 @@ async def test_node_that_stops_without_a_server_says_how_many_events_it_has(mesh
     assert "stops with 7 undelivered durable messages" in caplog.text
 
 
+@directed
+async def test_message_without_a_valid_proof_counts_as_the_servers_own(mesh):
+    server = await mesh.node("server")
+    web = await ephemeral(mesh)
+    await web.call((await web.agent()).send, 7, b"signed", durable=True)
+    (stored,) = node_of(server.network).durable.outbox.all_stored()
+    stored.payloads = [b"edited"]
+    worker = await mesh.node("worker")
+    await worker.agent(7, handler=(got := []).append)
+    await mesh.until(lambda: got, 5)
+    assert (got[0].payload, got[0].sender_node, got[0].from_agent) == (b"edited", "server", 0)
+
+
 @dataclass
 class Signer:
     name: str

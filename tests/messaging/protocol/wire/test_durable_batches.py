@@ -16,9 +16,11 @@ from zmesh.errors import ProtocolViolation
 from zmesh.messaging.protocol.frames import (
     DurableBatch,
     DurableBatchAck,
+    DurableBatchOptions,
     DurableOutcome,
     DurableRecord,
     DurableSpan,
+    ForwardedBatch,
     SequencePosition,
     decode_durable_ack,
     decode_durable_batch,
@@ -125,3 +127,13 @@ def test_no_bytes_raise_anything_else(data: bytes) -> None:
             decode(data)
         except ProtocolViolation as violation:
             assert violation.reason == "malformed_post"  # noqa: PT017  # most bytes are none, and some are
+
+
+def test_forwarded_batch_has_options_for_each_span_and_may_only_recall() -> None:
+    recall = ForwardedBatch(JOURNAL, [], 77, recalled=["4d:0"])
+    assert msgpack.unpackb(encode_durable(recall)) == [JOURNAL, [], 77, [], [], False, ["4d:0"]]
+    assert decode_durable_batch(encode_durable(recall)).recalled == ["4d:0"]
+    batch = replace(recall, spans=[SPAN], options=[DurableBatchOptions(0, 77, 0)], recalled=[])
+    assert decode_durable_batch(encode_durable(batch)).spans == [SPAN]
+    with pytest.raises(ProtocolViolation, match="its own options"):
+        decode_durable_batch(encode_durable(replace(batch, options=[])))
