@@ -22,8 +22,7 @@ The modules, in the order of a message's path:
 - ``sender``: ``DurableOutbox`` numbers and commits messages, and processes acks
 - ``backlogs``: events that wait on the disk until a member of their queue group has room
 - ``shipping``: ``Shipper`` sends committed spans over the links
-- ``forwarding``: an ephemeral machine stores its messages in the outbox of a permanent one
-- ``proofs``: the signature by which the receiver of such a message knows its real sender
+- ``forwarding/``: an ephemeral machine stores its messages in the outbox of a permanent one
 - ``batches``: converts batches into the spans of the inbox, and into the form that earlier versions accept
 - ``receiver``: ``DurableInbox`` deduplicates and commits batches, and decides what becomes of each message
 - ``dispatch``: hands messages to mailboxes, and collects their outcomes

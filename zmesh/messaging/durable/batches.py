@@ -14,7 +14,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from zmesh.messaging.durable.proofs import PROOF_HEADER, has_proof
+from zmesh.messaging.durable.forwarding.proofs import PROOF_HEADER, has_proof
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.tables import StoredSpan, consecutive_ids, part_of
 from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES

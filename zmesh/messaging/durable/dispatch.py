@@ -14,7 +14,7 @@ from typing import Final, Protocol, cast
 from msgspec import Struct
 
 from zmesh.errors import NetworkError, ProtocolViolation
-from zmesh.messaging.durable.proofs import headers_for_handler
+from zmesh.messaging.durable.forwarding.proofs import headers_for_handler
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.mailboxes.batches import Batch, NoCredit
 from zmesh.messaging.mailboxes.handlers import CANCEL_GRACE_S

@@ -21,7 +21,7 @@ SPARE: Final = 512  # This many unused entries (spans or agents) may accumulate 
 # After this many spans without a call of ``Receipt.handled``, receivers may defer outcomes.
 UNAWAITED_SPANS: Final = 16
 HANDLED: Final = "handled"
-# With these outcomes, a node reports on the messages that it was asked to deliver for another (``forwarding.py``).
+# With these outcomes, a node reports on the messages that it was asked to deliver for another (``forwarding/``).
 STORED: Final = "stored"
 DECLINED: Final = "declined"
 DELIVERED: Final = "delivered"

@@ -19,8 +19,8 @@ from zmesh.errors import JournalError, Refused
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
+from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_origin, has_proof, ticket_of
 from zmesh.messaging.durable.locator import AgentLocator, address_of
-from zmesh.messaging.durable.proofs import certificate_of, check_origin, has_proof, ticket_of
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates, expiry_of
 from zmesh.messaging.durable.tables import DeadLetter, FailedAttempts, InboxTable, MessageJournal, StoredSpan

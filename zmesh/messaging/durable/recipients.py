@@ -20,6 +20,7 @@ from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import Capability, Encoding, MessageState
 from zmesh.base.wildcards import matches
 from zmesh.errors import JournalError, NetworkError, Refused, UnknownAgent, UsageError
+from zmesh.messaging.durable.forwarding.proofs import has_proof
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.held import HeldEvents
 from zmesh.messaging.durable.groups.table import SEEN_MS
@@ -34,7 +35,6 @@ from zmesh.messaging.durable.locator import (
     heir_of,
     is_queue,
 )
-from zmesh.messaging.durable.proofs import has_proof
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
 from zmesh.messaging.durable.tables import StoredGroupMember, StoredSpan
 from zmesh.messaging.groups.publisher import GROUP_TIMEOUT_S, Groups, check_sealable

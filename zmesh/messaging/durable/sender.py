@@ -300,7 +300,7 @@ class DurableOutbox:
     def adopt(
         self, span: StoredSpan, *, has_receipts: bool = False, on_outcome: OnSpanOutcome | None = None
     ) -> asyncio.Future[Receipt]:
-        """Store messages that were numbered earlier, or elsewhere (``forwarding.py``). They keep their ids."""
+        """Store messages that were numbered earlier, or elsewhere (``forwarding/``). They keep their ids."""
         stored = msgspec.structs.replace(span, from_node="", is_reassignable=False)
         if is_queue(stored.target) and stored.to_agent != HELD:
             members = self._locator.allowed(stored, self._locator.workers(stored))
@@ -451,7 +451,7 @@ class DurableOutbox:
                 if not future.done():
                     future.set_exception(type(error)(*error.args))
 
-    # -- messages that another node delivers (``forwarding.py``) -------------------------------------------------------
+    # -- messages that another node delivers (``forwarding/``) ---------------------------------------------------------
 
     def hand_out(self, submitted: SubmittedSpan) -> SpanProgress:
         """Give a diverted span its numbers and ids. Its payloads count against the limit until ``count_bytes``."""

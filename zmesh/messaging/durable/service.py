@@ -36,7 +36,8 @@ from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.batches import size_of
-from zmesh.messaging.durable.forwarding import Forwarder, ForwardingServer
+from zmesh.messaging.durable.forwarding.forwarder import Forwarder
+from zmesh.messaging.durable.forwarding.server import ForwardingServer
 from zmesh.messaging.durable.locator import AgentLocator, encode_target
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.sender import DurableOutbox, new_producer_id, resent_span, unsent_span

@@ -16,7 +16,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.acks import WorkProgress
-from zmesh.messaging.durable.proofs import has_proof
+from zmesh.messaging.durable.forwarding.proofs import has_proof
 from zmesh.messaging.durable.tables import FailedAttempts, InboxTable, NewDeadLetter, OutboxTable, SpanTable, StoredSpan
 from zmesh.messaging.protocol.durable import COUNTED_AT_START, ENDED, DurableReceiver, ReceivedSpan, SentSpan
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 import zmesh
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
-from zmesh.messaging.durable.proofs import check_origin, signed_headers
+from zmesh.messaging.durable.forwarding.proofs import check_origin, signed_headers
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.security.crypto.certificates import encode_chain, sign
 from zmesh.security.protocol.chains import EPHEMERAL_MARK, Certificate

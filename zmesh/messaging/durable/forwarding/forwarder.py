@@ -1,7 +1,4 @@
-"""An ephemeral machine's durable messages wait on a permanent machine (docs/spec/07-durable.md, section 7).
-
-``Forwarder`` runs on the ephemeral machine, and ``ForwardingServer`` on the permanent one, the *server*.
-"""
+"""``Forwarder``: stores the durable messages of an ephemeral machine's node on a server."""
 
 from __future__ import annotations
 
@@ -9,19 +6,17 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
 from itertools import count, islice
 from typing import Final
 from zlib import crc32
 
-from msgspec import DecodeError, Struct
+from msgspec import Struct
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.records import NodeRecord
 from zmesh.errors import JournalError, NetworkError, PeerLost
-from zmesh.messaging.durable.batches import size_of, stored_span
-from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
-from zmesh.messaging.durable.proofs import check_origin, signed_headers, ticket_of
+from zmesh.messaging.durable.forwarding.proofs import signed_headers
+from zmesh.messaging.durable.locator import HELD, AgentLocator
 from zmesh.messaging.durable.receipts import DECLINED, STORED, SpanProgress
 from zmesh.messaging.durable.sender import DurableOutbox, SubmittedSpan
 from zmesh.messaging.durable.spans import RETRY_S, read_payloads, sent_span
@@ -29,12 +24,11 @@ from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.durable import BATCH_BYTES, RECORD_BYTES, ReceivedSpan, SequenceKey
+from zmesh.messaging.protocol.durable import BATCH_BYTES, RECORD_BYTES
 from zmesh.messaging.protocol.frames import (
     MAX_DURABLE_BATCH,
     MAX_TARGET_CHARS,
     SEALED,
-    DurableBatchAck,
     DurableBatchOptions,
     DurableOutcome,
     DurableSpan,
@@ -46,15 +40,12 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
-from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import BroadcastSigning
 
 ANSWER_S: Final = 10.0  # A server that confirms nothing for this long is given up, although it is not presumed dead.
 AVOID_S: Final = 30.0  # A server that has declined or not answered is not used for this long.
 SPAN_COST_BYTES: Final = 1024  # about the size of a proof, and of a span's objects
 WINDOW_BYTES: Final = 32 * 1024 * 1024  # the most that is kept in memory of what the server has stored
-MAX_WATCHED: Final = WINDOW_BYTES // SPAN_COST_BYTES  # A server reports on this many spans of one sender.
-SERVER_SHARE: Final = 2  # Forwarded messages leave the server's own programs half of ``durable_limit_bytes``.
 
 
 class ForwardedSpan(Struct, eq=False):
@@ -395,72 +386,3 @@ def _on_wire(stored: StoredSpan, wall_ms: int, headers: dict[str, str]) -> Durab
     place = stored.to_agent, stored.priority, stored.first, 0, stored.senders
     message = stored.message_type, stored.timestamp_ms, ttl_ms, stored.message_id, stored.payloads or []
     return DurableSpan(*place, *message, stored.group, trace=headers)
-
-
-class ForwardingServer:
-    """Stores the messages of ephemeral machines in this node's outbox, and reports their progress to the senders."""
-
-    def __init__(self, runtime: NodeRuntime, signer: BroadcastSigning, locator: AgentLocator) -> None:
-        self._runtime = runtime
-        self._signer = signer
-        self._locator = locator
-        # For the link of each sender, this keeps alive the progress of the spans that have not ended.
-        self._watched: dict[Outbox, dict[SpanProgress, None]] = {}
-
-    async def store(self, link: Outbox, batch: ForwardedBatch, outbox: DurableOutbox | None) -> None:
-        """Store a batch, and answer it. ``outbox`` is None if the journal cannot be opened."""
-        node_id = link.origin.node_id
-        wall_ms = self._runtime.wall_ms()
-        pairs = zip(batch.spans, batch.options, strict=True)
-        spans = [stored_span(batch, span, options, node_id, wall_ms, is_own=False) for span, options in pairs]
-        outcome = DECLINED
-        if outbox is not None and outbox.has_spare_room(size_of(batch), SERVER_SHARE):
-            with suppress(JournalError, DecodeError):
-                if all(map(self._is_acceptable, spans)):
-                    await self._commit(link, batch, outbox, spans)
-                    outcome = STORED
-        reports = [DurableOutcome(each.to_agent, each.priority, each.first, outcome) for each in spans]
-        if reports and link.closed is None:
-            answer = encode_durable(DurableBatchAck(batch.journal_id, handled=reports))
-            link.append(Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0), answer)
-            link.flush_soonest()
-        if batch.recalled and outbox is not None:
-            await self._recall(outbox, node_id, set(batch.recalled))
-
-    def _is_acceptable(self, span: StoredSpan) -> bool:
-        """The receiver applies the policy. This check only keeps out nodes that may send nothing at all."""
-        if span.target:
-            decode_target(span.target)
-        acts = (Act.PUBLISH,) if span.group else (Act.SEND, Act.ASK)
-        may_send = any(self._runtime.access.may_some(span.from_node, act) for act in acts)
-        return may_send and span.origin == span.from_node and check_origin(span, self._signer)
-
-    async def _commit(
-        self, link: Outbox, batch: ForwardedBatch, outbox: DurableOutbox, spans: list[StoredSpan]
-    ) -> None:
-        if link not in self._watched:
-            self._watched = {each: spans for each, spans in self._watched.items() if each.closed is None} | {link: {}}
-        watched = self._watched[link]
-        outbox.acks.senders[batch.journal_id] = link.origin.node_id
-
-        def report(span: ReceivedSpan, progress: SpanProgress, first: int, last: int, outcome: str, error: str) -> None:
-            shift = span.first - progress.numbers.start
-            if outcome == STORED:
-                if span.sequence.to_agent != HELD and len(watched) < MAX_WATCHED:
-                    watched[progress] = None
-            elif link.closed is None:
-                part = span._replace(first=first + shift, last=last + shift)
-                outbox.acks.add_outcome(part, outcome, error, batch.producer_id, may_wait=True)
-            if progress.has_ended:
-                watched.pop(progress, None)
-
-        sequences = (SequenceKey(batch.journal_id, each.to_agent, each.priority) for each in spans)
-        places = [ReceivedSpan(key, each.first, each.last) for key, each in zip(sequences, spans, strict=True)]
-        commits = [outbox.adopt(each, on_outcome=partial(report, at)) for each, at in zip(spans, places, strict=True)]
-        await asyncio.gather(*commits)
-        self._locator.prepare_delivery()
-
-    async def _recall(self, outbox: DurableOutbox, node_id: str, tickets: set[str]) -> None:
-        with suppress(JournalError):
-            async with outbox.removing(lambda span: span.origin == node_id and ticket_of(span) in tickets):
-                pass
