@@ -27,11 +27,7 @@ from zmesh.state.protocol.anti_entropy import (
 )
 from zmesh.state.protocol.anti_entropy_codec import (
     decode_anti_entropy,
-    decode_context,
-    decode_items,
     encode_anti_entropy,
-    encode_context,
-    encode_items,
 )
 from zmesh.state.protocol.anti_entropy_messages import ReadRequest
 from zmesh.state.protocol.crdt import (
@@ -42,12 +38,12 @@ from zmesh.state.protocol.crdt import (
     HybridClock,
     ItemKind,
     Shard,
-    key_of_row,
     put_versioned,
     shard_of,
 )
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.placement import Placement, PlacementCandidate
+from zmesh.state.weak.disk import MemoryDisk, changes_of, restore
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.storage import CommitLog, Crash, Record
 from zmesh.testing.world import Checker, Host, Process, Stream, World
@@ -58,9 +54,9 @@ from zmesh.testing.world import Checker, Host, Process, Stream, World
 def records_of(commits: Mapping[int, Commit], dropped: Mapping[int, int]) -> list[Record]:
     """One transaction. What was dropped comes first: it may be here again."""
     records: list[Record] = [["drop", number, used] for number, used in dropped.items()]
-    for number, commit in commits.items():
-        records.append(["seen", number, encode_context(commit.context, commit.last_counter)])
-        records += [["row", number, row.row_key, encode_items(row.items)] for row in commit.rows]
+    for change in changes_of(commits):
+        records.append(["seen", change.shard, change.context])
+        records += [["row", change.shard, *row] for row in change.items.items()]
     return records
 
 
@@ -78,13 +74,11 @@ def load(replica: str, records: list[Record]) -> tuple[dict[int, Shard], dict[in
             seen[number] = rest[0]
         else:
             rows.setdefault(number, {})[rest[0]] = rest[1]
-    shards = {}
+    disk = MemoryDisk(replica, 0)
+    disk.replica_id = replica
     for number, data in seen.items():
-        context, used = decode_context(data)
-        shards[number] = Shard(replica, used)
-        found = [(key_of_row(row_key), decode_items(row)) for row_key, row in rows.get(number, {}).items()]
-        shards[number].restore(context, [(key, items) for key, items in found if items])
-    return shards, dropped
+        restore(disk, number, data, {row_key: row for row_key, row in rows.get(number, {}).items() if row is not None})
+    return disk.shards, dropped | disk.last_counters
 
 
 def _drop(number: int, *tables: dict[int, Any]) -> None:
@@ -173,7 +167,7 @@ SHARDS_USED = tuple(dict.fromkeys(SHARD_OF.values()))
 NAMES = (b"red", b"green", b"blue")
 COMMIT_S = 0.002  # that writes are collected
 SETTINGS = AntiEntropySettings(
-    linger_s=3.0, piece_bytes=300, few_writers=2, few_readers=1
+    linger_s=3.0, piece_bytes=300, few_writers=2, few_readers=1, many_writers=2
 )  # a page has two or three items
 USED_S = (0.1, 5.0)
 SKEW_MS = 5000  # between clocks, that is allowed for
@@ -182,6 +176,7 @@ PAUSES_S = (0.01, 0.1, 0.5, 3.0)  # between two actions of a user
 REMOVALS = 0.25
 CLAIMS = 0.1  # of the writes are to be on the disks of others
 CLAIMED_S = 5.0
+WITHOUT_DELTAS = "n4"  # Like a node before version 0.8, it gets contexts and values in full.
 RENEWED = b"renewed"  # A real link also tells the other side that messages may have been lost.
 
 
@@ -234,7 +229,8 @@ class StoreProcess(Process):
 
     def receive(self, now: float, sender: str, message: bytes) -> None:
         if message != RENEWED:
-            self._perform(self.machine.receive(now, sender, decode_anti_entropy(message)))
+            expanded = self.machine.expand(now, sender, decode_anti_entropy(message))
+            self._perform(self.machine.receive(now, sender, expanded))
         elif self.is_connected_to(sender):
             self._perform(self.machine.connected(now, sender))
 
@@ -260,7 +256,10 @@ class StoreProcess(Process):
     def _perform(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, SendShardMessage):
-                self._link(effect.node).send(encode_anti_entropy(effect.message))
+                message = effect.message
+                if self.host.name != WITHOUT_DELTAS:
+                    message = self.machine.abbreviate(effect.node, message)
+                self._link(effect.node).send(encode_anti_entropy(message))
             elif isinstance(effect, KeysChanged):
                 self._clock.observe(effect.stamp, self.host.wall_ms)
                 self._see(effect.shard, effect.keys)
@@ -385,13 +384,9 @@ class StoreProcess(Process):
         layout = self._layout()
         node = self._rng.choice(layout.replicas[claimed.shard])
         if node != self.host.name:
-            self._perform(
-                [
-                    SendShardMessage(
-                        node, ReadRequest(self._count, layout.epoch, claimed.shard, claimed.key), is_urgent=True
-                    )
-                ]
-            )
+            known = tuple(self.machine.copies[claimed.shard].shard.items(claimed.key)) if self._count % 2 else None
+            read = ReadRequest(self._count, layout.epoch, claimed.shard, claimed.key, known)
+            self._perform([SendShardMessage(node, read, is_urgent=True)])
 
     def _forget(self, ticket: int) -> None:
         self.machine.forget(ticket)
@@ -697,6 +692,6 @@ class ReplicationSubject(Subject):
             for key in KEYS:
                 if SHARD_OF[key] == number and dict(shard.items(key)) != self.truth.expected(key):
                     found.append(f"{name} has {dict(shard.items(key))} of {key}, not {self.truth.expected(key)}")
-                if SHARD_OF[key] == number and crdt.total(shard.items(key)) != self.truth.counted[key]:
-                    found.append(f"{name} counts {crdt.total(shard.items(key))} {key}, not {self.truth.counted[key]}")
+                if SHARD_OF[key] == number and shard.total(key) != self.truth.counted[key]:
+                    found.append(f"{name} counts {shard.total(key)} {key}, not {self.truth.counted[key]}")
         return found

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import zlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from itertools import count
@@ -18,7 +19,7 @@ from zmesh.errors import InternalError, MinorityPartition, ProtocolViolation, Us
 from zmesh.state.api.shared_state import Seen
 from zmesh.state.protocol.anti_entropy import LOST_AFTER_S, QuorumRefused, ReadAnswered
 from zmesh.state.protocol.anti_entropy_messages import ReadAnswer, ReadRequest
-from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, Shard
+from zmesh.state.protocol.crdt import MAX_VALUE_BYTES, SHARDS, CausalContext, Dot, Shard
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally
@@ -90,18 +91,20 @@ class Causal(Eventual):
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         use, shard = await self._caught_up(state.state_id, timeout_s)
         causes = encode_causes(self._past.vectors)
+        archive = b""
         if len(causes) > CAUSES_BYTES:
-            raise UsageError(
-                "too many nodes have written keys with CAUSAL consistency, so the vector clock no longer fits in a "
-                "value: use QUORUM consistency"
-            )
-        written = self._versioned.put(shard, state.state_id, state, ttl_s=ttl_s, seen=seen, causes=causes)
+            archive, causes = self._past.split(self._versioned.archives_of(shard, state.state_id))
+        written = self._versioned.put(
+            shard, state.state_id, state, ttl_s=ttl_s, seen=seen, causes=causes, archive=archive
+        )
         self._add_seen({use.number: _writes_of(written, shard)})
         return written
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
         use, shard = await self._caught_up(key, timeout_s)
         found = self._versioned.get(shard, key)
+        for archive in self._versioned.archives_of(shard, key):
+            self._add_seen(_decode_archive(archive))
         for causes in self._versioned.causes_of(shard, key):
             self._add_seen(decode_causes(causes))
         for state in self._versioned.siblings(shard, key):
@@ -171,13 +174,33 @@ class CausalPast:
                     unseen.setdefault(shard, {})[replica_id] = counter
         return unseen
 
+    def split(self, archives: Sequence[bytes]) -> tuple[bytes, bytes]:
+        """Encode a long history as a compressed *archive* and the later causes. Raises ``UsageError``.
+
+        The archive of the replaced value is used again if possible, because replication then does not send it.
+        """
+        for archive in archives[-1:]:
+            archived = CausalPast()
+            archived.add(_decode_archive(archive))
+            causes = encode_causes(archived.add(self._seen))
+            if len(causes) <= CAUSES_BYTES:
+                return archive, causes
+        archive = zlib.compress(encode_causes(self._seen))
+        if len(archive) > MAX_VALUE_BYTES:
+            raise UsageError(
+                "too many nodes have written keys with CAUSAL consistency, so the vector clock no longer fits in a "
+                "value: use QUORUM consistency"
+            )
+        return archive, b""
+
     def is_covered(self, shard: int, context: CausalContext) -> bool:
         """Whether a copy with this context has all writes to its shard that were seen."""
         seen = self._seen.get(shard)
         return not seen or context.includes(CausalContext(seen))
 
 
-CAUSES_BYTES: Final = 60_000  # the limit for the causal history in a value, whose length field has 16 bits
+CAUSES_BYTES: Final = 60_000  # the limit for the causal history in a value's head, whose length field has 16 bits
+MAX_ARCHIVED_BYTES: Final = 64 * MAX_VALUE_BYTES  # No real history can be compressed that well.
 PART_BYTES: Final = FRAME_BYTES - 1  # leaves one byte of the frame for the service
 
 _Shard = Annotated[int, Meta(ge=0, lt=SHARDS)]
@@ -219,6 +242,13 @@ def decode_causes(data: bytes) -> Vectors:
         names, shards = _decoder.decode(data)
         return {shard: {names[index]: counter for index, counter in pairs} for shard, pairs in shards.items()}
     except (msgspec.MsgspecError, ValueError, IndexError, RecursionError) as error:
+        raise ProtocolViolation("malformed_causes", str(error)) from None
+
+
+def _decode_archive(archive: bytes) -> Vectors:
+    try:
+        return decode_causes(zlib.decompressobj().decompress(archive, MAX_ARCHIVED_BYTES))
+    except zlib.error as error:
         raise ProtocolViolation("malformed_causes", str(error)) from None
 
 
@@ -265,7 +295,7 @@ class Quorum(Eventual):
                 return self._versioned.get(shard, key)
             finally:
                 dots = shard.items(key).keys()
-                answered_dots = [{item.dot for item in answer.items} for answer in answers]
+                answered_dots = [answer.dots for answer in answers]
                 if shard.committed_items(key).keys() != dots or any(found != dots for found in answered_dots):
                     removed = dict.fromkeys(dot for found in answered_dots for dot in sorted(found) if dot not in dots)
                     await self.write_to_majority(use, key, timeout_s, removed)
@@ -280,13 +310,25 @@ class Quorum(Eventual):
             await self.write_to_majority(use, key, timeout_s, removed)
 
     async def _read_from_majority(self, use: ShardUse, key: str, timeout_s: float) -> list[ReadAnswer]:
-        """Merge the copies that most replicas have of a key. Returns their answers. Raises ``MinorityPartition``."""
+        """Merge the copies that most replicas have of a key. Returns their answers. Raises ``MinorityPartition``.
 
+        A replica with many writers reports only the removals of the writers that the request names. If an item of
+        another writer arrives meanwhile, and such a replica lacks it, only a full answer shows whether it was removed.
+        """
+        known = tuple(self._store.shard(use).items(key))
+        answers = await self._read(use, key, timeout_s, known)
+        named = {dot.replica_id for dot in known}
+        others = {dot for dot in self._store.shard(use).items(key) if dot.replica_id not in named}
+        if all(answer.shared is None or others <= answer.dots for answer in answers):
+            return answers
+        return await self._read(use, key, timeout_s, None)
+
+    async def _read(self, use: ShardUse, key: str, timeout_s: float, known: tuple[Dot, ...] | None) -> list[ReadAnswer]:
         async def ask(ticket: int, operation: QuorumOperation) -> None:
             self._store.shard(use)  # makes this node's copy if there is none, since the answers are merged into it
             for node in operation.tally.awaited:
                 if node != self._own:
-                    self._store.replicator.send(node, ReadRequest(ticket, operation.epoch, use.number, key))
+                    self._store.replicator.send(node, ReadRequest(ticket, operation.epoch, use.number, key, known))
 
         return await self._ask(use, timeout_s, ask)
 

@@ -56,7 +56,7 @@ class LocalCrdt:
         items = shard.items(self._key) if name is None else shard.part(self._key, self._kind, name)
         match self._kind:
             case ItemKind.COUNTER:
-                return crdt.total(items)
+                return shard.total(self._key)
             case ItemKind.FLAG:
                 return crdt.is_enabled(items, self._store.wall_ms())
             case ItemKind.REGISTER:
@@ -285,13 +285,14 @@ class Versioned:
         ttl_s: float | None,
         seen: Sequence[DistributedState] | None,
         causes: bytes = b"",
+        archive: bytes = b"",
     ) -> DistributedState:
         """Write a value in place of those in ``seen``. None replaces all present values, unless the policy keeps them.
 
         The earlier values of the same writer are replaced in any case: see ``_earlier_writes``.
 
-        ``causes`` is the encoded causal history of a CAUSAL value. Raises ``ConcurrentWrites`` if the key has
-        ``MAX_SIBLINGS`` concurrent values that this write would not replace.
+        ``causes`` and ``archive`` are the encoded causal history of a CAUSAL value. Raises ``ConcurrentWrites`` if the
+        key has ``MAX_SIBLINGS`` concurrent values that this write would not replace.
         """
         if len(state.data) > VALUE_BYTES:
             raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
@@ -310,7 +311,7 @@ class Versioned:
         blob = HEAD.pack(state.agent_id, LEVELS.index(state.consistency_level), len(causes)) + causes + state.data
         stamp = self._store.stamp()
         expires_ms = self._store.expiry(ttl_s)
-        item = crdt.put_versioned(shard, key, blob, stamp, seen=clock, own=own, expires_ms=expires_ms)
+        item = crdt.put_versioned(shard, key, blob, stamp, seen=clock, own=own, expires_ms=expires_ms, name=archive)
         if isinstance(state.vector_clock, ReadClock):
             state.vector_clock.written[node, state.agent_id] = item.dot
         self._store.wrote(self._store.use_of(key), key)
@@ -362,6 +363,10 @@ class Versioned:
                 size = HEAD.unpack_from(item.value)[2]
                 found.append(item.value[HEAD.size : HEAD.size + size])
         return [causes for causes in found if causes]
+
+    def archives_of(self, shard: Shard, key: str) -> list[bytes]:
+        """The older parts of those histories that are too long for a value's head."""
+        return [item.name for item in crdt.siblings(shard.items(key), self._store.wall_ms()) if item.name]
 
     def _state_of(self, key: str, item: CrdtItem) -> DistributedState:
         blob = item.value if isinstance(item.value, bytes) else b""

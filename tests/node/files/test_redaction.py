@@ -60,3 +60,18 @@ def test_a_node_that_has_started_meanwhile_is_left_alone(stopped):
     claim.release()
     assert files.clean(node, may_read, ELSEWHERE) is None
     assert b"VALUE copied" in path.read_bytes()
+
+
+def test_a_split_shard_loses_the_dots_of_forbidden_values_too(stopped):
+    _, path, files = stopped
+    with closing(FileDisk(path, "desk", print, print)) as disk:
+        shard = disk.shards[0]
+        shard.many_writers = 0
+        shard.store_again("open")
+        disk.store({0: shard.begin_commit()}, {}, print)
+    (node,) = files.stopped("other")
+    files.clean(node, may_read, ELSEWHERE)
+    with closing(FileDisk(path, "desk", print, print)) as disk:
+        shard = disk.shards[0]
+    assert shard.is_split
+    assert ([shard.context.covers(dot) for dot in DOTS.values()], shard.last_counter) == ([False, True, True], 3)

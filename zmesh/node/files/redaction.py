@@ -26,13 +26,14 @@ from zmesh.security.crypto.keys import explained, read_private
 from zmesh.security.keystore import NodeStore, StateFiles
 from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import ANYTHING, Act, Policy
-from zmesh.state.protocol.anti_entropy_codec import decode_context, decode_items, encode_context, encode_items
+from zmesh.state.protocol.anti_entropy_codec import decode_items, encode_items
 from zmesh.state.protocol.anti_entropy_messages import Digest
-from zmesh.state.protocol.crdt import SHARDS, CausalContext, Dot, key_of_row
+from zmesh.state.protocol.crdt import SHARDS, CausalContext, Commit, Dot, key_of_row
 from zmesh.state.state import StateHost
 from zmesh.state.strong.disk import ReplicaFileStorage
 from zmesh.state.strong.service import StrongService
-from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
+from zmesh.state.weak.disk import changes_of, read_context
+from zmesh.state.weak.tables import SHARDS_FILE, Shards
 
 SCAN_INTERVAL_S: Final = 5.0  # between two scans for nodes that have ended, while a policy is in force
 ANSWER_S: Final = 0.5  # between two checks whether other nodes have what is to be removed
@@ -149,7 +150,7 @@ def _clean_shard(shards: Shards, number: int, may_read: MayRead, elsewhere: Caus
     removed: list[Dot] = []
     keys = set()
     for row_key, blob in stored.items.items():
-        if may_read(key_of_row(row_key)):
+        if not key_of_row(row_key) or may_read(key_of_row(row_key)):
             continue
         items = decode_items(blob)
         staying = tuple(item for item in items if not elsewhere.covers(item.dot))
@@ -161,9 +162,10 @@ def _clean_shard(shards: Shards, number: int, may_read: MayRead, elsewhere: Caus
             rows[row_key] = encode_items(staying) if staying else None
     left.keys += len(keys)
     if rows:
-        context, last_counter = decode_context(stored.context)
-        change = ShardChange(number, encode_context(context.without(removed), last_counter), rows)
-        wait_for(partial(shards.store, [change]))
+        context, last_counter, is_split = read_context(stored.context, stored.items)
+        writers = {dot.replica_id: None for dot in removed} if is_split else None
+        (change,) = changes_of({number: Commit((), context.without(removed), last_counter, writers)})
+        wait_for(partial(shards.store, [change._replace(items={**change.items, **rows})]))
 
 
 def _right_to_read(policy: Policy, machine: str, roles: tuple[str, ...]) -> MayRead | None:

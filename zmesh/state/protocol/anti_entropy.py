@@ -30,7 +30,7 @@ database maintenance", 1987.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import Any, Final, NamedTuple
@@ -39,6 +39,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from zmesh.errors import check
+from zmesh.state.protocol.anti_entropy_deltas import DigestHistory, with_patches, without_patches
 from zmesh.state.protocol.anti_entropy_messages import (
     Ack,
     Cursor,
@@ -48,11 +49,13 @@ from zmesh.state.protocol.anti_entropy_messages import (
     Observe,
     ObserveSome,
     PageRequest,
+    PatchedPush,
     Push,
     QuorumRefusal,
     ReadAnswer,
     ReadRequest,
     ReplicaIdTransfer,
+    Resend,
     ShardDigest,
     ShardPage,
     Unobserve,
@@ -66,6 +69,7 @@ from zmesh.state.protocol.anti_entropy_pages import (
     removed_since,
 )
 from zmesh.state.protocol.crdt import (
+    MANY_WRITERS,
     SHARDS,
     CausalContext,
     Commit,
@@ -402,6 +406,7 @@ class AntiEntropySettings(Struct, frozen=True):
     piece_bytes: int = 192 * 1024  # with a context, a message stays below 256 KiB; a single larger value is sent alone
     few_writers: int = 8  # up to so many replica ids in a shard, all its changes cost an observer little
     few_readers: int = 8  # up to so many observers get each change at once
+    many_writers: int = MANY_WRITERS
 
 
 DEFAULTS: Final = AntiEntropySettings()
@@ -460,6 +465,8 @@ class AntiEntropy:
         self._previous_replicas: Sequence[tuple[str, ...]] = ()  # in the previous epoch, while shards are moving
         self._fallback_replicas = NOBODY  # for shards without a reachable replica
         self._connected: dict[str, None] = {}
+        self._histories: defaultdict[str, DigestHistory] = defaultdict(DigestHistory)
+        self._serial = 0  # of the last digest
         self._compare_at = 0.0
         self._round = self._offset  # counts the comparisons
         self.ack_requests: dict[int, AckRequest] = {}  # by ticket
@@ -472,6 +479,8 @@ class AntiEntropy:
             PageRequest: self._receive_page_request,
             ShardPage: self._receive_page,
             Push: self._receive_push,
+            PatchedPush: self._receive_patches,
+            Resend: self._receive_resend,
             Ack: self._receive_ack,
             ReadRequest: self._receive_read,
             ReadAnswer: self._receive_answer,
@@ -487,6 +496,7 @@ class AntiEntropy:
         """Load the disk's contents: copies, and the last counters of dropped shards."""
         self._last_dots.update({number: Dot(self._replica_id, counter) for number, counter in last_counters.items()})
         for number, shard in shards.items():
+            shard.many_writers = self._settings.many_writers
             self.copies[number] = ShardCopy(number, shard)
 
     def shard(self, number: int) -> Shard | None:
@@ -538,6 +548,7 @@ class AntiEntropy:
     def connected(self, now: float, node: str) -> list[Effect]:
         """Record a new connection to this node. Messages sent over the last one may be lost."""
         self._connected[node] = None
+        self._histories.pop(node, None)
         copies = self.copies.values()
         for copy in copies:
             self._forget_peer(now, copy, node)
@@ -553,6 +564,7 @@ class AntiEntropy:
     def lost(self, now: float, node: str) -> list[Effect]:
         """Record that the connection to this node is lost, and there is no newer one."""
         self._connected.pop(node, None)
+        self._histories.pop(node, None)
         for copy in self.copies.values():
             copy.observers.discard(node)
             self._forget_peer(now, copy, node)
@@ -634,6 +646,24 @@ class AntiEntropy:
         for copy in self.copies.values():
             self._give_away_replica_ids(copy)
         return self._take_effects()
+
+    def abbreviate(self, node: str, message: Message) -> Message:
+        """Return the form in which to send a message. Call it last, for each message that is really sent."""
+        if not isinstance(message, Digest):
+            return message
+        self._serial += 1
+        return self._histories[node].abbreviate(message, self._serial, self._settings.many_writers)
+
+    def expand(self, now: float, sender: str, message: Message) -> Message:
+        """Undo the sender's ``abbreviate``. Call it first, and then ``receive`` or ``refuse``, for the effects."""
+        if not isinstance(message, Digest):
+            return message
+        digest, unknown = self._histories[sender].expand(message)
+        for number in unknown:
+            self._reply(sender, Unobserve(number))
+            if number in self.copies:
+                self._forget_questions(now, self.copies[number], sender)
+        return digest
 
     def receive(self, now: float, sender: str, message: Message) -> list[Effect]:
         self._receivers[type(message)](now, sender, message)
@@ -764,18 +794,69 @@ class AntiEntropy:
         if changes := copy.observers.unsent.pop(node, None):
             self._send_delta(copy, tuple(changes), (node,))
 
-    def _send_delta(self, copy: ShardCopy, delta: Delta, nodes: Iterable[str], tickets: Sequence[int] = ()) -> None:
+    def _send_delta(
+        self,
+        copy: ShardCopy,
+        delta: Delta,
+        nodes: Iterable[str],
+        tickets: Sequence[int] = (),
+        *,
+        may_patch: bool = True,
+    ) -> None:
         """Send a delta in pieces, the tickets with the last one: a connection delivers messages in order.
 
         If there are several pieces, none is urgent: a small last one could overtake the others, and be acknowledged
-        without them.
+        without them. For the same reason, only a single piece with tickets has patches, which the receiver may reject.
         """
-        pieces = list(cut(delta, self._settings.piece_bytes)) or [()]
+        nodes = list(nodes)
+        if may_patch and copy.shard.replaced:
+            takers = [node for node in nodes if node in self._histories and self._histories[node].takes_deltas]
+            patched = tuple([with_patches(copy.shard, change) for change in delta]) if takers else delta
+            pieces = list(cut(patched, self._settings.piece_bytes)) if patched != delta else []
+            if len(pieces) == 1 or (pieces and not tickets):
+                self._send_pieces(PatchedPush, copy, pieces, takers, tickets)
+                nodes = [node for node in nodes if node not in takers]
+        if nodes:
+            self._send_pieces(Push, copy, list(cut(delta, self._settings.piece_bytes)) or [()], nodes, tickets)
+
+    def _send_pieces(
+        self, kind: type[Push], copy: ShardCopy, pieces: Sequence[Delta], nodes: Iterable[str], tickets: Sequence[int]
+    ) -> None:
         last = len(pieces) - 1
         for node in nodes:
             for at, piece in enumerate(pieces):
-                message = Push(copy.number, piece, self.epoch, tuple(tickets) if at == last else ())
+                message = kind(copy.number, piece, self.epoch, tuple(tickets) if at == last else ())
                 self._send(node, message, is_urgent=bool(tickets) and not last)
+
+    def _receive_patches(self, now: float, sender: str, push: PatchedPush) -> None:
+        """Join the changes one by one, because each may be based on the one before. Reject those without a base."""
+        copy = self.copies.get(push.shard)
+        rejected = []
+        for change in push.delta:
+            if copy is None:
+                break
+            whole = without_patches(copy.shard, change)
+            if whole is None:
+                rejected.append((change.key, (*change.removed, *(item.dot for item in change.added))))
+            else:
+                self._joined(copy, sender, copy.shard.join((whole,)))
+        if rejected:
+            self._reply(sender, Resend(push.shard, tuple(rejected), push.tickets), is_urgent=True)
+        else:
+            self._receive_push(now, sender, Push(push.shard, (), push.epoch, push.tickets))
+
+    def _receive_resend(self, _now: float, sender: str, resend: Resend) -> None:
+        copy = self.copies.get(resend.shard)
+        if copy is None:
+            return
+        removed: dict[str, list[Dot]] = {}
+        for key, dots in resend.keys:
+            removed.setdefault(key, []).extend(filter(copy.shard.committed_context.covers, dots))
+        delta = tuple([_state_of_key(copy.shard, key, dots) for key, dots in removed.items()])
+        self._send_delta(copy, delta, (sender,), may_patch=False)
+        for ticket in resend.tickets:
+            if ticket in self._announced and self.ack_requests[ticket].shard == copy.number:
+                self._announce(copy, self.ack_requests[ticket], (sender,), may_patch=False)
 
     def _receive_push(self, _now: float, sender: str, push: Push) -> None:
         copy = self.copies.get(push.shard)
@@ -1004,13 +1085,11 @@ class AntiEntropy:
 
     # -- quorums -------------------------------------------------------------------------------------------------------
 
-    def _announce(self, copy: ShardCopy, request: AckRequest, nodes: Iterable[str]) -> None:
+    def _announce(self, copy: ShardCopy, request: AckRequest, nodes: Iterable[str], *, may_patch: bool = True) -> None:
         """Send all committed items of a key, with the ticket."""
         self._announced.setdefault(request.ticket, {})
-        items = copy.shard.committed_items(request.key)
-        removed = tuple(dot for dot in request.removed if dot not in items)
-        change = KeyDelta(request.key, tuple([items[dot] for dot in sorted(items)]), removed)
-        self._send_delta(copy, (change,), nodes, (request.ticket,))
+        change = _state_of_key(copy.shard, request.key, request.removed)
+        self._send_delta(copy, (change,), nodes, (request.ticket,), may_patch=may_patch)
 
     def _receive_read(self, _now: float, sender: str, read: ReadRequest) -> None:
         if self.is_early(sender, read):
@@ -1019,9 +1098,14 @@ class AntiEntropy:
         if copy is None:
             self._reply(sender, QuorumRefusal((read.ticket,), self.epoch), is_urgent=True)
             return
-        items = tuple(copy.shard.committed_items(read.key).values())
-        context = copy.shard.committed_context.shortened(MAX_SPANS)
-        answer = ReadAnswer(read.ticket, self.epoch, read.shard, read.key, items, context)
+        items = dict(copy.shard.committed_items(read.key))
+        context = copy.shard.committed_context
+        shared = None
+        if read.known is not None and len(context.vector) > self._settings.many_writers:
+            shared = tuple([dot for dot in read.known if items.pop(dot, None)])
+            context = context.of_writers([dot.replica_id for dot in read.known]).without(shared)
+        context = context.shortened(MAX_SPANS)
+        answer = ReadAnswer(read.ticket, self.epoch, read.shard, read.key, tuple(items.values()), context, shared)
         self._reply(sender, answer, is_urgent=True)
 
     def _receive_ack(self, _now: float, sender: str, ack: Ack) -> None:
@@ -1067,6 +1151,7 @@ class AntiEntropy:
         if copy is None:
             last = self._last_dots.pop(number, None)
             shard = Shard(self._replica_id) if last is None else Shard(last.replica_id, last.counter)
+            shard.many_writers = self._settings.many_writers
             copy = self.copies[number] = ShardCopy(number, shard)
             self._set_replicas(copy)
         return copy
@@ -1162,6 +1247,8 @@ class AntiEntropy:
         for ticket, without_copy in self._announced.items():
             if self.ack_requests[ticket].shard == unobserve.shard:
                 without_copy[sender] = None
+        if sender in self._histories:
+            self._histories[sender].sent.pop(unobserve.shard, None)
         copy = self.copies.get(unobserve.shard)
         if copy is not None:
             copy.observers.discard(sender)
@@ -1254,6 +1341,12 @@ def needs_listing(own: ShardDigest, before: PeerCopy | None, reported: ShardDige
     if reported.context == own.context:
         return reported.total != own.total
     return bool(reported.context) if before is None else before.may_differ
+
+
+def _state_of_key(shard: Shard, key: str, dots: Iterable[Dot]) -> KeyDelta:
+    """All committed items of a key, and the removal of those ``dots`` that have no item."""
+    items = shard.committed_items(key)
+    return KeyDelta(key, tuple([items[dot] for dot in sorted(items)]), tuple(dot for dot in dots if dot not in items))
 
 
 def _covers_request(change: KeyDelta | None, copy: ShardCopy, request: AckRequest) -> bool:

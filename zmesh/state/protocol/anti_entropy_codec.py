@@ -15,10 +15,14 @@ from msgspec import Meta, Struct
 from zmesh.base.decoders import LateDecoder
 from zmesh.errors import ProtocolViolation
 from zmesh.state.protocol.anti_entropy_messages import Message
-from zmesh.state.protocol.crdt import MAX_REPLICA_ID_CHARS, MAX_SUM, CausalContext, CrdtItem
+from zmesh.state.protocol.crdt import MAX_REPLICA_ID_CHARS, MAX_SUM, MAX_VALUE_BYTES, CausalContext, CrdtItem, Dot
 
 _Count = Annotated[int, Meta(ge=0, le=MAX_SUM)]
 _Counter = Annotated[int, Meta(ge=1, le=MAX_SUM)]
+_Bytes = Annotated[bytes, Meta(max_length=MAX_VALUE_BYTES)]
+# A step of a patch: the number of bytes of the base to skip, the number to copy, and the bytes to insert after them.
+Edit = tuple[_Count, _Count, bytes]
+History = tuple[tuple[Dot, ...], _Bytes, _Bytes]  # the clock, name and value of an item
 
 
 class _ReplicaContext(Struct, array_like=True, gc=False):
@@ -40,7 +44,10 @@ def _encode_context(value: object) -> object:
 
 def _decode_context(_: type, value: object) -> CausalContext:
     """Raises ``msgspec.ValidationError``, and ``ValueError`` for a span that ends before it begins."""
-    found = msgspec.convert(value, list[_ReplicaContext])
+    return _context_of(msgspec.convert(value, list[_ReplicaContext]))
+
+
+def _context_of(found: list[_ReplicaContext]) -> CausalContext:
     if any(first > last for each in found for first, last in each.spans):
         raise ValueError("invalid range of updates: its end is before its start")
     vector = {each.replica_id: each.last for each in found if each.last}
@@ -51,6 +58,9 @@ _encode = msgspec.msgpack.Encoder(enc_hook=_encode_context).encode
 _message = LateDecoder(Message, dec_hook=_decode_context)
 _items = LateDecoder(tuple[CrdtItem, ...])
 _context = LateDecoder(tuple[CausalContext, _Count], dec_hook=_decode_context)
+_entry = LateDecoder(_ReplicaContext)
+_edits = LateDecoder(list[Edit])
+_history = LateDecoder(History)
 
 
 def encode_anti_entropy(message: Message) -> bytes:
@@ -66,6 +76,34 @@ def encode_items(items: Iterable[CrdtItem]) -> bytes:
 def encode_context(context: CausalContext, last_counter: int) -> bytes:
     """Encode the data that the weak store's file has for a shard beside its rows."""
     return _encode((context, last_counter))
+
+
+def encode_entry(context: CausalContext, replica_id: str) -> bytes:
+    """Encode the row that a split shard has for one writer's part of the context."""
+    return _encode((replica_id, context.vector.get(replica_id, 0), context.cloud.get(replica_id, ())))
+
+
+def decode_entries(rows: Iterable[bytes]) -> CausalContext:
+    return _context_of([_decode(_entry, row) for row in rows])
+
+
+def encode_history(item: CrdtItem) -> bytes:
+    """Encode the parts of an item that a patch edits. The user's data comes last."""
+    return _encode((item.clock, item.name, item.value))
+
+
+def encode_edits(edits: list[Edit]) -> bytes:
+    return _encode(edits)
+
+
+def decode_history(data: bytes) -> History:
+    history: History = _decode(_history, data)
+    return history
+
+
+def decode_edits(data: bytes) -> list[Edit]:
+    edits: list[Edit] = _decode(_edits, data)
+    return edits
 
 
 def decode_anti_entropy(data: bytes) -> Message:

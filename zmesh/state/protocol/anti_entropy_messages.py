@@ -41,6 +41,10 @@ class Digest(Struct, array_like=True, frozen=True, gc=False, tag=0):
     epoch: Count
     shards: tuple[ShardDigest, ...]
     is_answer: bool
+    serial: Count = 0  # Since version 0.8, a node numbers its digests.
+    # The receiver remembers these shards' contexts. Each has only the changes since the digest with this serial, unless
+    # that is 0.
+    bases: tuple[tuple[ShardNumber, Count], ...] = ()
 
 
 class Cursor(Struct, array_like=True, frozen=True, order=True, gc=False):
@@ -108,6 +112,7 @@ class ReadRequest(Struct, array_like=True, frozen=True, gc=False, tag=5):
     epoch: Count
     shard: ShardNumber
     key: Key
+    known: tuple[Dot, ...] | None = None  # These are the sender's items of the key. Since version 0.8.
 
 
 class ReadAnswer(Struct, array_like=True, frozen=True, gc=False, tag=6):
@@ -119,6 +124,14 @@ class ReadAnswer(Struct, array_like=True, frozen=True, gc=False, tag=6):
     key: Key
     items: tuple[CrdtItem, ...]
     context: CausalContext
+    # Unless this is None, the context has only the writers of the request's ``known`` items. Those of them that the
+    # replica has too are listed here, instead of in ``items`` and ``context``.
+    shared: tuple[Dot, ...] | None = None
+
+    @property
+    def dots(self) -> set[Dot]:
+        """The dots of the replica's items."""
+        return {*(item.dot for item in self.items), *(self.shared or ())}
 
 
 class QuorumRefusal(Struct, array_like=True, frozen=True, gc=False, tag=7):
@@ -168,6 +181,18 @@ class ObserveSome(Observe, frozen=True, tag=12):
     sends_scopes: bool = False  # This is true since version 0.8.
 
 
+class PatchedPush(Push, frozen=True, tag=13):
+    """A ``Push`` in which versioned values may be edits of the values that they replace. Since version 0.8."""
+
+
+class Resend(Struct, array_like=True, frozen=True, gc=False, tag=14):
+    """Asks for the changes of a ``PatchedPush`` whose bases the sender lacks: each key, with the dots in its change."""
+
+    shard: ShardNumber
+    keys: tuple[tuple[Key, tuple[Dot, ...]], ...]
+    tickets: tuple[Count, ...]
+
+
 Message = (
     Digest
     | PageRequest
@@ -182,4 +207,6 @@ Message = (
     | ReplicaIdTransfer
     | KeepCopy
     | ObserveSome
+    | PatchedPush
+    | Resend
 )

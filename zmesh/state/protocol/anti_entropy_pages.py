@@ -131,7 +131,8 @@ def item_bytes(item: CrdtItem) -> int:
 
 def context_bytes(context: CausalContext) -> int:
     """The maximum size of a context."""
-    id_bytes = sum(len(replica_id) + NUMBER_BYTES + 3 * HEAD_BYTES for replica_id in (*context.vector, *context.cloud))
+    replica_ids = context.replica_ids
+    id_bytes = sum(map(len, replica_ids)) + len(replica_ids) * (NUMBER_BYTES + 3 * HEAD_BYTES)
     return id_bytes + sum(map(len, context.cloud.values())) * (2 * NUMBER_BYTES + HEAD_BYTES)
 
 

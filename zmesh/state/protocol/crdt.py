@@ -24,6 +24,8 @@ from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from heapq import heappop, heappush
+from itertools import filterfalse, starmap
+from operator import attrgetter, itemgetter
 from types import MappingProxyType
 from typing import Annotated, Any, Final, NamedTuple, TypeAlias
 
@@ -84,7 +86,7 @@ class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
 
     dot: Dot
     kind: ItemKind
-    # This is the set element or the map field. It is empty for other kinds.
+    # This is the set element or the map field, or the older part of a CAUSAL value's long history.
     name: _Bytes
     value: _Bytes | _Sum  # Only counters store a number.
     # This is the time of the write, on the hybrid logical clock.
@@ -126,12 +128,16 @@ NO_ITEMS: Final[Items] = MappingProxyType({})
 LEAP: Final = 1 << 20
 # ``ItemRow.row_key`` hashes any set element or map field name that is longer than this.
 SHORT_BYTES: Final = 24
+# With more replica ids than this, a context or a vector clock is *long*, and is stored or sent only where it changes.
+MANY_WRITERS: Final = 32
+MAX_REPLACED: Final = 8  # See ``Shard.replaced``. A write that is based on an older value is sent in full.
 
 
 class ItemRow(NamedTuple):
     """A row on disk, such as one set element.
 
-    A row holds all items that share the same key, kind and name. A row without items is deleted.
+    A row holds all items that share the same key, kind and name. A row without items is deleted. In a shard that
+    ``is_split``, each total of a counter has its own row, whose name is the writer's replica id.
     """
 
     key: str
@@ -162,6 +168,8 @@ class Commit(NamedTuple):
     # This is the counter of this replica's latest dot. It must stay on disk even if the node stops storing the shard,
     # so that the replica never reuses a dot.
     last_counter: int
+    # These are the replica ids whose entries in the context may have changed. It is None unless the shard ``is_split``.
+    writers: Collection[str] | None = None
 
 
 class Committed(NamedTuple):
@@ -188,6 +196,11 @@ class Shard:
     def __init__(self, replica_id: str, last_counter: int = 0) -> None:
         self.replica_id = replica_id
         self.last_counter = last_counter
+        self.many_writers = MANY_WRITERS
+        # This becomes true for good with a long context. Each writer's entry and totals then have their own rows.
+        self.is_split = False
+        # These are the last versioned values with a long history that were removed. They are the bases of patches.
+        self.replaced: dict[Dot, CrdtItem] = {}
         self.context = CausalContext()
         self.committed_context = CausalContext()  # This object is replaced, never modified.
         self.hashes = BucketHashes()  # The hashes cover only committed items.
@@ -229,6 +242,10 @@ class Shard:
             self._add_up(key)
         key_items = self._keys.get(key)
         return key_items.items if key_items is not None else NO_ITEMS
+
+    def total(self, key: str) -> int:
+        """Return the value of a counter, without scanning its writers."""
+        return self._keys[key].total if self.items(key) else 0
 
     def part(self, key: str, kind: ItemKind, name: bytes) -> Items:
         """Return the items of one set element or map field, without scanning the whole set or map."""
@@ -419,8 +436,8 @@ class Shard:
         """
         if not self.context.includes(context):
             self._skip_forgotten(context.last_of(self.replica_id))
+            self._changes.writers |= context.writers_unlike(self.context)
             self.context.join(context)
-            self._changes.has_new_context = True
 
     def _skip_forgotten(self, counter: int) -> None:
         """Detect whether the disk has lost local writes. If so, skip ahead, so that their dots are not reused.
@@ -466,18 +483,37 @@ class Shard:
             self._add_up(key)
         if not self._changes:
             return None
+        if not self.is_split and len(self.context.vector) > self.many_writers:
+            self._split()
         self._committing = self._changes
         self._changes = ChangeLog()
         self._frozen_counter = self.last_counter
         self._committing_delta = self._own_delta(self._committing)
         self._committing_context = self.context.copy()
-        rows = [self._row(key, *cell) for key, changes in self._committing.keys.items() for cell in changes.cells]
-        return Commit(tuple(rows), self._committing_context, self.last_counter)
+        rows = [row for key, changes in self._committing.keys.items() for row in self._rows(key, changes)]
+        writers = self._changed_writers(self._committing, rows) if self.is_split else None
+        return Commit(tuple(rows), self._committing_context, self.last_counter, writers)
+
+    def _split(self) -> None:
+        """Have the next commit replace the context's row, and the row of each counter, with one row per writer."""
+        self.is_split = True
+        self._changes.writers = dict.fromkeys(self.context.replica_ids)
+        for key, key_items in self._keys.items():
+            if key_items.sums:
+                self.store_again(key)
+        for changes in self._changes.keys.values():
+            if any(kind == ItemKind.COUNTER for kind, _ in changes.cells):
+                changes.cells[ItemKind.COUNTER, b""] = None
+
+    def _changed_writers(self, log: ChangeLog, rows: Iterable[ItemRow]) -> dict[str, None]:
+        dots = [item.dot for row in rows for item in row.items]
+        dots += [dot for changes in log.keys.values() for dot in changes.removed]
+        return log.writers | {dot.replica_id: None for dot in dots}
 
     def store_again(self, key: str) -> None:
         """Have the next commit write the rows of a key, although they have not changed."""
         for item in self.items(key).values():
-            self._changes.of(key).cells[item.kind, item.name] = None
+            self._changes.of(key).cells[_cell_of(item)] = None
 
     def _own_delta(self, log: ChangeLog) -> Delta:
         """Build the delta of the writes in ``log`` that this replica has made itself, for sending to other nodes."""
@@ -489,9 +525,15 @@ class Shard:
                 delta.append(KeyDelta(key, tuple([items[dot] for dot in own]), tuple(changes.own_removals)))
         return tuple(delta)
 
-    def _row(self, key: str, kind: ItemKind, name: bytes) -> ItemRow:
-        key_items = self._keys.get(key)
-        return ItemRow(key, kind, name, tuple(key_items.alike(kind, name)) if key_items is not None else ())
+    def _rows(self, key: str, changes: KeyChanges) -> Iterator[ItemRow]:
+        key_items = self._keys.get(key) or KeyItems()
+        cells = changes.cells
+        if not self.is_split:
+            cells = {(kind, b"" if kind == ItemKind.COUNTER else name): None for kind, name in cells}
+        for kind, name in cells:
+            is_total = self.is_split and kind == ItemKind.COUNTER
+            items = key_items.sums_of(name.decode()).values() if is_total else key_items.alike(kind, name)
+            yield ItemRow(key, kind, name, tuple(items))
 
     def committed(self) -> Committed:
         """Finish a successful commit, and return the data that may now be sent to other nodes."""
@@ -551,8 +593,15 @@ class Shard:
 
     def _drop(self, key: str, key_items: KeyItems, dot: Dot) -> CrdtItem | None:
         item = key_items.drop(dot)
-        if self.followers and item is not None:
+        if item is None:
+            return None
+        if self.followers:
             self._notify_followers(key, item)
+        is_long = item.kind == ItemKind.VERSIONED and (item.name or len(item.clock) > self.many_writers)
+        if is_long and not self.may_amend(dot):
+            self.replaced[dot] = item
+            if len(self.replaced) > MAX_REPLACED:
+                del self.replaced[next(iter(self.replaced))]
         return item
 
     def _notify_followers(self, key: str, item: CrdtItem) -> None:
@@ -571,8 +620,7 @@ class Shard:
     def _own_sums(self, key: str) -> list[CrdtItem]:
         """Return the items that hold this replica's own increments of a counter. Normally there is at most one."""
         key_items = self._keys.get(key)
-        counted = key_items.alike(ItemKind.COUNTER, b"") if key_items is not None else ()
-        return [item for item in counted if item.dot.replica_id == self.replica_id]
+        return list(key_items.sums_of(self.replica_id).values()) if key_items is not None else []
 
     def _add_up(self, key: str) -> None:
         """Add a counter's buffered increments to the item that holds this replica's running total."""
@@ -594,6 +642,11 @@ def _sum_of(counted: Iterable[CrdtItem]) -> int:
     return sum(item.value for item in counted if isinstance(item.value, int))
 
 
+def _cell_of(item: CrdtItem) -> tuple[ItemKind, bytes]:
+    """Return the kind and the name of an item's row in a shard that ``is_split``."""
+    return item.kind, item.dot.replica_id.encode() if item.kind == ItemKind.COUNTER else item.name
+
+
 # ``PartChanges`` tracks at most this many unread changes. Beyond that, its reader must reread the whole set or map.
 MAX_FOLLOWED: Final = 10_000
 FEW: Final = 8  # Up to this many items, a linear search is faster than an index.
@@ -602,10 +655,12 @@ FEW: Final = 8  # Up to this many items, a linear search is faster than an index
 class KeyItems:
     """Stores the items of one key. If there are many items, they are also indexed by kind and name."""
 
-    __slots__ = ("_index", "items")
+    __slots__ = ("_index", "items", "sums", "total")
 
     def __init__(self) -> None:
         self.items: dict[Dot, CrdtItem] = {}
+        self.sums: dict[str, Items] | None = None  # These are a counter's items, by replica id.
+        self.total = 0  # This is the counter's value.
         # ``_index[kind][name]`` holds the dots of the matching items. A single dot is not wrapped in a dict, which
         # halves the memory use of a large set.
         self._index: dict[ItemKind, dict[bytes, Dot | dict[Dot, None]]] | None = None
@@ -613,6 +668,8 @@ class KeyItems:
     def put(self, item: CrdtItem) -> None:
         """Add an item, replacing any item with the same dot. The two must have the same kind and name."""
         self.items[item.dot] = item
+        if item.kind == ItemKind.COUNTER:
+            self._set_sums(item.dot.replica_id, {**self.sums_of(item.dot.replica_id), item.dot: item})
         if self._index is not None:
             by_name = self._index.setdefault(item.kind, {})
             dots = by_name.setdefault(item.name, item.dot)
@@ -623,6 +680,9 @@ class KeyItems:
 
     def drop(self, dot: Dot) -> CrdtItem | None:
         item = self.items.pop(dot, None)
+        if item is not None and item.kind == ItemKind.COUNTER:
+            left = {other.dot: other for other in self.sums_of(dot.replica_id).values() if other is not item}
+            self._set_sums(dot.replica_id, left)
         if item is not None and self._index is not None:
             by_name = self._index[item.kind]
             dots = by_name[item.name]
@@ -631,6 +691,17 @@ class KeyItems:
             else:
                 del by_name[item.name]
         return item
+
+    def sums_of(self, replica_id: str) -> Items:
+        return self.sums.get(replica_id, NO_ITEMS) if self.sums else NO_ITEMS
+
+    def _set_sums(self, replica_id: str, items: Items) -> None:
+        self.sums = self.sums or {}
+        if replica_id in self.sums:
+            self.total -= total(self.sums.pop(replica_id))
+        if items:
+            self.total += total(items)
+            self.sums[replica_id] = items
 
     def alike(self, kind: ItemKind, name: bytes) -> list[CrdtItem]:
         if self._index is None:
@@ -689,12 +760,12 @@ class KeyChanges:
 
     def add(self, item: CrdtItem) -> None:
         self.added[item.dot] = None
-        self.cells[item.kind, item.name] = None
+        self.cells[_cell_of(item)] = None
 
     def drop(self, dot: Dot, item: CrdtItem | None, *, is_own: bool) -> None:
         """Record the removal of ``dot``. ``item`` is the removed item, or None if this replica did not have it."""
         if item is not None:
-            self.cells[item.kind, item.name] = None
+            self.cells[_cell_of(item)] = None
         is_new = dot in self.added
         if is_new:
             del self.added[dot]
@@ -721,16 +792,16 @@ class KeyChanges:
 class ChangeLog:
     """The changes that one commit will write, and the actions to carry out afterwards (see ``Shard.after_commit``)."""
 
-    __slots__ = ("follow_ups", "has_new_context", "keys")
+    __slots__ = ("follow_ups", "keys", "writers")
 
     def __init__(self) -> None:
         self.keys: dict[str, KeyChanges] = {}
         self.follow_ups: list[Any] = []
-        # This is true if the shard's set of seen writes has grown. The set must be saved even if no key has changed.
-        self.has_new_context = False
+        # The context's entries for these replica ids must be saved, even if no key has changed.
+        self.writers: dict[str, None] = {}
 
     def __bool__(self) -> bool:
-        return bool(self.keys or self.has_new_context or self.follow_ups)
+        return bool(self.keys or self.writers or self.follow_ups)
 
     def of(self, key: str) -> KeyChanges:
         changes = self.keys.get(key)
@@ -743,7 +814,7 @@ class ChangeLog:
         for key, changes in later.keys.items():
             self.of(key).follow(changes)
         self.follow_ups += later.follow_ups
-        self.has_new_context = self.has_new_context or later.has_new_context
+        self.writers |= later.writers
 
 
 # -- which writes have been seen ---------------------------------------------------------------------------------------
@@ -814,14 +885,22 @@ class CausalContext:
 
     def includes(self, other: CausalContext) -> bool:
         """Return whether this context contains every write in ``other``."""
+        if other is self:
+            return True
         vector = self.vector
-        if any(last > vector.get(replica_id, 0) for replica_id, last in other.vector.items()):
+        differing = filterfalse(vector.items().__contains__, other.vector.items())
+        if any(last > vector.get(replica_id, 0) for replica_id, last in differing):
             return False
         return all(
             last <= vector.get(replica_id, 0) or _has_span(self.cloud.get(replica_id, ()), first, last)
             for replica_id, spans in other.cloud.items()
             for first, last in spans
         )
+
+    def writers_unlike(self, other: CausalContext) -> dict[str, None]:
+        """Return this context's replica ids that have another entry, or none, in ``other``."""
+        differing = dict(filterfalse(other.vector.items().__contains__, self.vector.items()))
+        return dict.fromkeys((*differing, *(each for each in self.cloud if self.cloud[each] != other.cloud.get(each))))
 
     def copy(self) -> CausalContext:
         copied = CausalContext(self.vector)
@@ -1039,17 +1118,12 @@ def total(items: Items) -> int:
     """Return the value of a counter: the sum of all replicas' running totals.
 
     A replica's new total can arrive before the removal of its old total. The old total is then skipped, because the new
-    one includes it.
+    one includes it. The cost is quadratic, so ``Shard.total`` applies this to one writer's items at a time.
     """
     sums = [item for item in items.values() if item.kind == ItemKind.COUNTER]
-    if len({item.dot.replica_id for item in sums}) < len(sums):
-        by_writer: dict[str, list[CrdtItem]] = {}
-        for item in sums:
-            by_writer.setdefault(item.dot.replica_id, []).append(item)
-        sums = [
-            item for item in sums if not any(contains_sum(other, item.dot) for other in by_writer[item.dot.replica_id])
-        ]
-    return sum(int(item.value) for item in sums)
+    if len(sums) > 1:
+        sums = [item for item in sums if not any(contains_sum(other, item.dot) for other in sums)]
+    return _sum_of(sums)
 
 
 def contains_sum(later: CrdtItem, dot: Dot) -> bool:
@@ -1117,7 +1191,10 @@ def clock_of(found: Iterable[CrdtItem]) -> dict[str, int]:
     """Return a vector clock that includes the writes in ``found``, merged with those writes' own clocks."""
     clock: dict[str, int] = {}
     for item in found:
-        for dot in (*item.clock, item.dot):
+        dots = (*item.clock, item.dot) if clock else (item.dot,)
+        # The first clock is copied without the loop, because it may have thousands of entries.
+        clock = clock or dict(map(attrgetter("replica_id", "counter"), item.clock))
+        for dot in dots:
             clock[dot.replica_id] = max(dot.counter, clock.get(dot.replica_id, 0))
     return clock
 
@@ -1131,6 +1208,7 @@ def put_versioned(
     seen: Mapping[str, int] | None = None,
     own: Sequence[Dot] = (),
     expires_ms: int = 0,
+    name: bytes = b"",
 ) -> CrdtItem:
     """Write a versioned value, replacing the values that the writer has seen.
 
@@ -1155,9 +1233,9 @@ def put_versioned(
             clock[dot.replica_id] = dot.counter - 1
     for replica_id, counter in (seen or {}).items():
         clock[replica_id] = max(counter, clock.get(replica_id, 0))
-    dots = tuple([Dot(replica_id, counter) for replica_id, counter in sorted(clock.items()) if counter])
+    dots = tuple(starmap(Dot, sorted(filter(itemgetter(1), clock.items()))))
     replaced = [item.dot for item in present]
-    return shard.write(key, replaced, ItemKind.VERSIONED, b"", value, stamp, expires_ms, version, dots)
+    return shard.write(key, replaced, ItemKind.VERSIONED, name, value, stamp, expires_ms, version, dots)
 
 
 def with_siblings(shard: Shard, delta: Delta) -> Delta:

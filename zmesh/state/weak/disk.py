@@ -14,8 +14,15 @@ from typing import Final, Protocol
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.base.sqlite.journal import Journal
 from zmesh.errors import JournalError
-from zmesh.state.protocol.anti_entropy_codec import decode_context, decode_items, encode_context, encode_items
-from zmesh.state.protocol.crdt import SHARDS, CausalContext, Commit, Shard, key_of_row
+from zmesh.state.protocol.anti_entropy_codec import (
+    decode_context,
+    decode_entries,
+    decode_items,
+    encode_context,
+    encode_entry,
+    encode_items,
+)
+from zmesh.state.protocol.crdt import SHARDS, CausalContext, Commit, ItemKind, ItemRow, Shard, key_of_row
 from zmesh.state.weak.rollback_detection import MarkerDisk, OnDone
 from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 
@@ -156,21 +163,32 @@ class StoredShards:
 
 def restore(disk: ShardsDisk, number: int, stored_context: bytes, items: Mapping[str, bytes]) -> None:
     """Decode a stored shard into ``disk.shards``, or into ``disk.last_counters`` if it was dropped."""
-    context, last_counter = decode_context(stored_context)
+    context, last_counter, is_split = read_context(stored_context, items)
     if not context and not items:
         disk.last_counters[number] = last_counter
         return
     shard = disk.shards[number] = Shard(disk.replica_id, last_counter)
-    shard.restore(context, [(key_of_row(row_key), decode_items(blob)) for row_key, blob in items.items()])
+    shard.is_split = is_split
+    rows = [(key_of_row(row_key), blob) for row_key, blob in items.items()]
+    shard.restore(context, [(key, decode_items(blob)) for key, blob in rows if key])
+
+
+def read_context(stored_context: bytes, items: Mapping[str, bytes]) -> tuple[CausalContext, int, bool]:
+    """Decode a stored shard's context and last counter, and return whether the shard is split."""
+    context, last_counter = decode_context(stored_context)
+    entries = [blob for row_key, blob in items.items() if not key_of_row(row_key)]
+    return decode_entries(entries) if entries else context, last_counter, bool(entries)
 
 
 def changes_of(commits: Mapping[int, Commit]) -> list[ShardChange]:
     """Encode commits for storage."""
-    return [
-        ShardChange(
-            number,
-            encode_context(commit.context, commit.last_counter),
-            {row.row_key: encode_items(row.items) if row.items else None for row in commit.rows},
-        )
-        for number, commit in commits.items()
-    ]
+    return [_change_of(number, commit) for number, commit in commits.items()]
+
+
+def _change_of(number: int, commit: Commit) -> ShardChange:
+    rows = {row.row_key: encode_items(row.items) if row.items else None for row in commit.rows}
+    if commit.writers is None:
+        return ShardChange(number, encode_context(commit.context, commit.last_counter), rows)
+    for writer in commit.writers:
+        rows[ItemRow("", ItemKind.COUNTER, writer.encode(), ()).row_key] = encode_entry(commit.context, writer)
+    return ShardChange(number, encode_context(CausalContext(), commit.last_counter), rows, is_split=True)

@@ -19,7 +19,7 @@ from zmesh.security.policy.enforcer import AccessControl
 from zmesh.security.policy.rules import Actor
 from zmesh.state.protocol.anti_entropy import ShardCopy
 from zmesh.state.protocol.anti_entropy_messages import Digest
-from zmesh.state.protocol.crdt import CausalContext, Commit, Dot, ItemRow, Shard
+from zmesh.state.protocol.crdt import CausalContext, Commit, Dot, ItemKind, ItemRow, Shard
 from zmesh.state.weak.access_check import HAND_OVER_S, WeakAccessCheck
 from zmesh.state.weak.disk import ShardsDisk
 
@@ -75,6 +75,8 @@ class UnreadableValues:
     def _row_to_store(self, state: _ShardOnDisk, shard: Shard, row: ItemRow) -> ItemRow:
         cell = row.key, row.kind, row.name
         omitted = set(state.omitted.pop(cell, ()))
+        # The commit that splits a shard deletes the row that had all totals of a counter after it adds the new rows.
+        omitted.update(state.omitted.get((row.key, row.kind, b""), ()) if row.kind == ItemKind.COUNTER else ())
         stayed = state.staying.pop(cell, ())
         if self._may_read(row.key):
             return row

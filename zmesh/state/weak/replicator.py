@@ -179,7 +179,7 @@ class Replicator:
         if machine is None:
             return
         self._connect(node_id)
-        received = decode_anti_entropy(payload)
+        received = machine.expand(self._clock(), node_id, decode_anti_entropy(payload))
         message = self._access_check.admit(node_id, received)
         if message is None:
             self._ignored.add(node_id)
@@ -316,12 +316,13 @@ class Replicator:
                 self._quorum_answers[effect.ticket](effect)
 
     def _transmit(self, effect: SendShardMessage) -> None:
-        if not self._access_check.may_get(effect.node, effect.message):
+        if self.machine is None or not self._access_check.may_get(effect.node, effect.message):
             return
         message = self._access_check.as_sent(effect.node, effect.message)
         parts = self._recovery.incomplete.disclaimed(message) if isinstance(message, Digest) else (message,)
         for part in parts:
-            self._channel.send(effect.node, Service.SHARDS, encode_anti_entropy(part), is_urgent=effect.is_urgent)
+            payload = encode_anti_entropy(self.machine.abbreviate(effect.node, part))
+            self._channel.send(effect.node, Service.SHARDS, payload, is_urgent=effect.is_urgent)
 
     def _keys_changed(self, effect: KeysChanged) -> None:
         if not self.stamps.observe(effect.stamp, self._wall_ms()):

@@ -33,6 +33,7 @@ _DROP: Final = "DELETE FROM items WHERE place >= ? AND place < ?"
 _PUT: Final = BulkStatement("INSERT OR REPLACE INTO items VALUES ", "(?, ?, ?)")
 _DELETE: Final = BulkStatement("DELETE FROM items WHERE place IN (", "?", ")")
 _BLOB_BITS: Final = 32
+_VERSION_WITH_SPLIT_SHARDS: Final = 2  # Versions before 0.8 would misread such a shard, so they must refuse the file.
 
 # A row key (column ``place``) is one byte for the shard, followed by the key. The row without a key holds the context.
 _Row = tuple[bytes, bytes, int]
@@ -44,6 +45,7 @@ class ShardChange(NamedTuple):
     shard: int
     context: bytes
     items: Mapping[str, bytes | None]
+    is_split: bool = False  # Some of the ``items`` are entries of the context. Their keys begin with NUL.
 
 
 class StoredShard(NamedTuple):
@@ -85,7 +87,9 @@ class Shards:
         """Store changes of any number of shards, all or none."""
         put: list[_Row] = []
         gone: list[tuple[bytes]] = []
-        for shard, context, items in changes:
+        is_any_split = False
+        for shard, context, items, is_split in changes:
+            is_any_split = is_any_split or is_split
             first = _first(shard)
             put.append(_pack_row(first, context))
             for key, blob in items.items():
@@ -98,9 +102,11 @@ class Shards:
 
         def write(connection: sqlite3.Connection) -> None:
             _DELETE.run(connection, gone)  # Delete first, to make room for the new rows.
-            if added := sum(len(row[0]) + len(row[1]) for row in put if len(row[0]) > 1):
+            if added := sum(len(row[0]) + len(row[1]) for row in put if row[0][1:2] > b"\0"):
                 self._journal.claim(added)
             _PUT.run(connection, put)
+            if is_any_split and connection.execute("PRAGMA user_version").fetchone()[0] < _VERSION_WITH_SPLIT_SHARDS:
+                connection.execute(f"PRAGMA user_version = {_VERSION_WITH_SPLIT_SHARDS}")
 
         self._chain.submit(write, done)
 
@@ -227,4 +233,7 @@ def _check(connection: sqlite3.Connection) -> list[JournalLoss]:
     return [JournalLoss("corrupt_shard", f"checksum mismatches (rows: {count}); dropped shards: {names}", len(shards))]
 
 
-SHARDS_FILE: Final = Schema("replicated state (CRDTs)", (META_TABLE, _ITEMS_TABLE, MARKS_TABLE), _check, parts=SHARDS)
+_TABLES: Final = (META_TABLE, _ITEMS_TABLE, MARKS_TABLE)
+SHARDS_FILE: Final = Schema(
+    "replicated state (CRDTs)", _TABLES, _check, parts=SHARDS, newest=_VERSION_WITH_SPLIT_SHARDS
+)

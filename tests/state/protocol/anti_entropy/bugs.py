@@ -8,10 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from tests.subjects.replication import StoreProcess
-from zmesh.state.protocol import anti_entropy
+from zmesh.state.protocol import anti_entropy, crdt
 from zmesh.state.protocol.anti_entropy import AntiEntropy, Download, Effect, PeerCopy, SendShardMessage, ShardCopy
 from zmesh.state.protocol.anti_entropy_messages import Ack, Message, Push, ShardDigest, ShardPage
-from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Delta, Dot, ItemKind, KeyItems, Shard
+from zmesh.state.protocol.crdt import CausalContext, Delta, Dot, Shard
 
 Patch = pytest.MonkeyPatch
 
@@ -137,12 +137,8 @@ def closes_holes_in_the_cloud(patch: Patch) -> None:
 
 
 def leaves_earlier_sums(patch: Patch) -> None:
-    original = KeyItems.alike
-
-    def alike(items: KeyItems, kind: ItemKind, name: bytes) -> list[CrdtItem]:
-        return original(items, kind, name)[-1:] if kind == ItemKind.COUNTER else original(items, kind, name)
-
-    patch.setattr(KeyItems, "alike", alike)
+    patch.setattr(Shard, "_own_sums", lambda shard, key: [])
+    patch.setattr(crdt, "contains_sum", lambda later, dot: later.dot.replica_id == dot.replica_id and dot < later.dot)
 
 
 def never_compares(patch: Patch) -> None:

@@ -100,8 +100,9 @@ class Mesh:
         for effect in effects:
             if not isinstance(effect, SendShardMessage):
                 self.effects[name].append(effect)
-            elif not {name, effect.node} & self._cut.keys() and name not in self._silent:
-                data = encode_anti_entropy(effect.message)
+                continue
+            data = encode_anti_entropy(self.machines[name].abbreviate(effect.node, effect.message))
+            if not {name, effect.node} & self._cut.keys() and name not in self._silent:
                 self.sent_bytes += len(data)
                 self.sent.append((name, effect.node, effect.message))
                 self._under_way.append((name, effect.node, data))
@@ -114,7 +115,8 @@ class Mesh:
                 if name in self._paused:
                     self._paused[name].append((sender, name, data))
                     continue
-                self.do(name, self.machines[name].receive(self.now, sender, decode_anti_entropy(data)))
+                message = self.machines[name].expand(self.now, sender, decode_anti_entropy(data))
+                self.do(name, self.machines[name].receive(self.now, sender, message))
 
     def run_for(self, seconds: float) -> None:
         """Let deadlines pass."""

@@ -80,7 +80,7 @@ def state(shard: Shard) -> tuple[dict[str, dict[Dot, CrdtItem]], CausalContext]:
 
 
 VIEWS: dict[ItemKind, Callable[[Shard, str], Value]] = {
-    ItemKind.COUNTER: lambda shard, key: crdt.total(shard.items(key)),
+    ItemKind.COUNTER: lambda shard, key: shard.total(key),
     ItemKind.FLAG: lambda shard, key: crdt.is_enabled(shard.items(key), 0),
     ItemKind.REGISTER: lambda shard, key: getattr(crdt.latest(shard.items(key), 0), "value", None),
     ItemKind.MULTI_REGISTER: lambda shard, key: [item.value for item in crdt.concurrent(shard.items(key), 0)],

@@ -119,7 +119,7 @@ WRONG = refused("10-anti-entropy")
 
 def test_the_page_has_a_vector_for_each_message() -> None:
     names = "digest page_request page push ack read answer refusal observe unobserve transfer keep observe_some"
-    assert " ".join(VECTORS) == names
+    assert " ".join(VECTORS) == f"{names} patched_push resend"
     assert len(WRONG) == 10
 
 
@@ -132,9 +132,10 @@ def test_a_vector_is_made_again_by_both_codecs(name: str) -> None:
 
 
 def test_a_message_of_a_released_node_has_no_scope() -> None:
-    digest, request, page, observe = (decode_anti_entropy(data) for data, _ in RELEASED.values())
+    digest, request, page, observe, read, answer = (decode_anti_entropy(data) for data, _ in RELEASED.values())
     assert {(each.scope, each.projected_for) for each in digest.shards} == {(None, None)}
     assert (request.scope, page.projected_for, observe.sends_scopes) == (None, None, False)
+    assert (digest.serial, digest.bases, read.known, answer.shared) == (0, (), None, None)
 
 
 def test_keys_and_hashes_are_as_the_page_says() -> None:

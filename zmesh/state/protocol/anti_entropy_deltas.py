@@ -1,0 +1,134 @@
+"""Sends a long context or vector clock once, and then only its changes (docs/spec/10-anti-entropy.md).
+
+Both have an entry for each writer that there has ever been, and no entry may be forgotten, because a node can return
+after a year. The receiver restores exactly what the sender has, so merging is the same as with nodes before version
+0.8, which get everything in full. A receiver that lacks the *base* of a delta says so, and gets the full form too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.state.protocol.anti_entropy_codec import Edit, decode_edits, decode_history, encode_edits, encode_history
+from zmesh.state.protocol.anti_entropy_messages import Digest
+from zmesh.state.protocol.crdt import MAX_VALUE_BYTES, CausalContext, CrdtItem, ItemKind, KeyDelta, Shard
+from zmesh.state.protocol.interests import short_hash
+
+
+class DigestHistory:
+    """The long contexts that were last exchanged with one node, by shard, each with the serial of its digest."""
+
+    def __init__(self) -> None:
+        self.takes_deltas = False  # The node has shown that it is of version 0.8 or later.
+        self.sent: dict[int, tuple[int, CausalContext]] = {}
+        self._received: dict[int, tuple[int, CausalContext]] = {}
+
+    def abbreviate(self, digest: Digest, serial: int, many_writers: int) -> Digest:
+        """Replace each long context with the entries that have grown since it was last sent."""
+        shards = []
+        bases = {}
+        for described in digest.shards:
+            context = described.context
+            if len(context.vector) > many_writers:
+                base_serial, base = self.sent.get(described.shard, (0, context))
+                self.sent[described.shard] = serial, context
+                bases[described.shard] = 0
+                if self.takes_deltas and base_serial and context.includes(base):
+                    bases[described.shard] = base_serial
+                    described = replace(described, context=context.of_writers(context.writers_unlike(base)))
+            shards.append(described)
+        return replace(digest, shards=tuple(shards), serial=serial, bases=tuple(bases.items()))
+
+    def expand(self, digest: Digest) -> tuple[Digest, list[int]]:
+        """Undo ``abbreviate``. Also returns the shards that are left out because their bases are unknown."""
+        self.takes_deltas = digest.serial > 0
+        shards = []
+        unknown = []
+        bases = dict(digest.bases)
+        for described in digest.shards:
+            number = described.shard
+            if base_serial := bases.get(number):
+                serial, context = self._received.get(number, (0, described.context))
+                if serial != base_serial:
+                    unknown.append(number)
+                    continue
+                if described.context:
+                    context = context.copy()
+                    context.join(described.context)
+                described = replace(described, context=context)
+            elif not digest.is_answer:
+                self.sent.pop(number, None)  # The node may have forgotten the base, so it gets a full answer.
+            if number in bases:
+                self._received[number] = digest.serial, described.context
+            shards.append(described)
+        return replace(digest, shards=tuple(shards)), unknown
+
+
+# -- versioned values --------------------------------------------------------------------------------------------------
+
+BLOCK_BYTES: Final = 128  # A patch copies blocks of this size from its base.
+WINDOW_BYTES: Final = 4096  # A block is searched for this far, and the search ends after as many bytes without a match.
+
+
+def with_patches(shard: Shard, change: KeyDelta) -> KeyDelta:
+    """Express the versioned values of a change as edits of a value with a long history that it has replaced."""
+    # A forwarded change does not list the removals that a concurrent write has made before it, but its clock does.
+    seen = (dot for dot in reversed(shard.replaced) for item in change.added if dot in item.clock)
+    base = next((shard.replaced[dot] for dot in chain(change.removed, seen) if dot in shard.replaced), None)
+    return change if base is None else replace(change, added=tuple([_patch(item, base) for item in change.added]))
+
+
+def _patch(item: CrdtItem, base: CrdtItem) -> CrdtItem:
+    if item.kind != ItemKind.VERSIONED:
+        return item
+    data = encode_history(item)
+    edits = encode_edits(list(_find_edits(encode_history(base), data)))
+    if len(edits) > MAX_VALUE_BYTES:
+        return item
+    return replace(item, name=edits, value=short_hash(data), clock=(base.dot,))
+
+
+def _find_edits(base: bytes, data: bytes) -> Iterator[Edit]:
+    skipped = copied = position = unmatched = 0
+    for start in range(0, len(data), BLOCK_BYTES):
+        block = data[start : start + BLOCK_BYTES]
+        found = base.find(block, position, position + WINDOW_BYTES)
+        if found < 0 and start - unmatched > WINDOW_BYTES:
+            break
+        if found < 0:
+            continue
+        if found > position or start > unmatched:
+            yield skipped, copied, data[unmatched:start]
+            skipped = found - position
+            copied = 0
+        copied += len(block)
+        position = found + len(block)
+        unmatched = start + len(block)
+    yield skipped, copied, data[unmatched:]
+
+
+def without_patches(shard: Shard, change: KeyDelta) -> KeyDelta | None:
+    """Undo ``with_patches``, or return None if a base is unknown here. Raises ``ProtocolViolation``."""
+    added = []
+    for item in change.added:
+        if item.kind != ItemKind.VERSIONED or isinstance(item.value, bytes) or not item.clock:
+            added.append(item)
+        elif not shard.context.covers(item.dot):
+            base = shard.items(change.key).get(item.clock[0]) or shard.replaced.get(item.clock[0])
+            data = None if base is None else b"".join(_apply_edits(encode_history(base), decode_edits(item.name)))
+            if data is None or short_hash(data) != item.value:
+                return None
+            clock, name, value = decode_history(data)
+            added.append(replace(item, name=name, value=value, clock=clock))
+    return replace(change, added=tuple(added))
+
+
+def _apply_edits(base: bytes, edits: list[Edit]) -> Iterator[bytes]:
+    position = 0
+    for skipped, copied, inserted in edits:
+        position += skipped + copied
+        yield base[position - copied : position] + inserted
