@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -11,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, now_ms
+from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, is_builtin, now_ms
 from zmesh.errors import NetworkError, UsageError
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 from zmesh.tools.framework.console import Incomplete, Report
@@ -27,6 +28,7 @@ from zmesh.tools.framework.output import (
     partition_line,
     relays_text,
     summarized,
+    table,
 )
 
 if TYPE_CHECKING:
@@ -165,14 +167,18 @@ async def agents(context: CommandContext, capability: str | None = None, every: 
 
     def row(each: tuple[AgentNode, RouteInfo | None]) -> list[str]:
         *columns, status_text = agent_row(*each)
-        return [*columns, status_text + (", on two nodes" if shared[each[0].agent_id] > 1 else "")]
+        status_text += ", on two nodes" if shared[each[0].agent_id] > 1 else ""
+        return [*columns, status_text, "built-in" if is_builtin(each[0]) else ""]
 
-    reports = table_reports("agent", found, row, lambda each: _agent_fields(*each))
+    # People see their own agents first, while JSON keeps the order of the registry.
+    lines = table([row(each) for each in sorted(found, key=lambda each: is_builtin(each[0]))])
+    reports: Iterable[Report] = [*(Report("agent", (), _agent_fields(*each)) for each in found), Report("", lines)]
     node_count = len({agent.node_id for agent, _ in found})
     if node_count > MAX_LISTED and not every:
         unwell = [each for each in found if each[0].status is not NodeStatus.ACTIVE or shared[each[0].agent_id] > 1]
         summary = [
             f"{len(found):,} agents on {node_count:,} nodes: {counts_text(agent.status.value for agent, _ in found)}",
+            f"built-in agents: {sum(is_builtin(agent) for agent, _ in found):,}",
             f"capabilities: {counts_text(name for agent, _ in found for name in agent.capabilities or ['none'])}",
         ]
         if unwell:

@@ -189,6 +189,19 @@ def is_builtin_echo(agent_id: int, node_id: str) -> bool:
     return agent_id == derived_agent_id(node_id, ECHO)
 
 
+def caller_ids(node_id: str) -> range:
+    """The ids, of 12 digits, from which a node draws that of the agent that sends its calls and events."""
+    first = derived_agent_id(node_id, "caller") * 10**6
+    return range(first, first + 10**6)
+
+
+def is_builtin(agent: AgentNode) -> bool:
+    """Whether zmesh has registered the agent for itself: a node's echo or caller, or a sender of the gateway."""
+    if agent.capabilities:
+        return agent.capabilities == [ECHO] and is_builtin_echo(agent.agent_id, agent.node_id)
+    return agent.agent_id in caller_ids(agent.node_id) or agent.metadata.get("kind") == "gateway"
+
+
 def destination(word: str) -> int | Capability:
     """Parse a destination that a user has typed: an agent's id if it is a number, else a capability.
 

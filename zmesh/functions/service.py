@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakSet
 
 from zmesh.base.lazy import load
-from zmesh.base.model import ECHO, is_builtin_echo
+from zmesh.base.model import ECHO, caller_ids, is_builtin_echo
 from zmesh.errors import UsageError
 from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.catalog import DESCRIPTION_HASH_KEY, Catalog
@@ -105,7 +105,8 @@ class FunctionService:
         node = self.node()
         server = SERVING.get()
         if self.agent is None:
-            self.agent = node.agent_manager.register(None, (), lambda _: None, None, None, 1)  # it ignores broadcasts
+            ids = caller_ids(node.plane.runtime.node_id)  # The agent's handler ignores broadcasts.
+            self.agent = node.agent_manager.register(None, (), lambda _: None, None, None, 1, random_ids=ids)
             self.clock = node.plane.runtime.clock
         own = None if server is None else self._servers.get(server)
         return own if own is not None and own.agent_id in node.plane.mailboxes else self.agent

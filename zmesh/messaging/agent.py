@@ -737,11 +737,12 @@ class AgentManager:
         *,
         payload_views: bool = False,
         concurrency: int | None = None,
+        random_ids: range = range(10**11, 10**12),
     ) -> Agent:
         """Create an agent on this node, and announce it to the mesh. Raises ``AgentExists`` or ``UsageError``."""
         is_lasting = agent_id is not None
         if agent_id is None:
-            agent_id = self._free_id()
+            agent_id = self._free_id(random_ids)
         names = checked_capabilities(capabilities)
         _check_agent(agent_id, names, handler, metadata, health, weight)
         check_mailbox(mailbox_limit, overflow)
@@ -862,10 +863,10 @@ class AgentManager:
         """Return the load and the circuit breaker state of each agent that has ``capability``."""
         return self.router.routes(capability)
 
-    def _free_id(self) -> int:
+    def _free_id(self, ids: range) -> int:
         """Return an unused random agent id. With 12 digits, it is unlikely to collide with an id chosen elsewhere."""
         while True:
-            agent_id = self._rng.randrange(10**11, 10**12)
+            agent_id = self._rng.randrange(ids.start, ids.stop)
             if self._registry.home_of(agent_id) is None:
                 return agent_id
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -118,7 +119,16 @@ def test_the_agent_of_a_token_is_shown_without_a_capability(page: Page) -> None:
     page.get_by_label("To", exact=True).fill("echo")
     page.get_by_role("button", name="Send request", exact=True).click()
     open_view(page, "Agents")
-    expect(page.locator("#agents tr", has_text="kind: gateway").first.locator("td").first).to_have_text("unnamed agent")
+    sender = page.locator("#agents tr", has_text="kind: gateway").first
+    expect(sender.locator("td").first).to_have_text("built-in: sender")
+
+
+def test_built_in_agents_are_listed_last_and_counted_apart(page: Page) -> None:
+    open_view(page, "Agents")
+    names = page.locator("#agent-list td:first-child")
+    expect(names.filter(has_text="built-in: echo")).to_have_count(1)
+    expect(names.first).not_to_contain_text("built-in")
+    expect(page.locator("#summary")).to_contain_text(re.compile(r", 1 agent and \d+ built-in:"))
 
 
 def test_shared_state_is_shown_and_changed(served: Served, page: Page) -> None:

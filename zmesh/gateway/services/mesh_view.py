@@ -29,7 +29,7 @@ from zmesh import (
     UsageError,
 )
 from zmesh.base.incidents import IncidentLog
-from zmesh.base.model import MeshStatus, now_ms
+from zmesh.base.model import MeshStatus, is_builtin, now_ms
 from zmesh.base.process.tasks import MAX_QUERIED, Tasks
 from zmesh.base.statistics import FAULTY_LOSSES
 from zmesh.base.version import __version__
@@ -82,6 +82,7 @@ class LiveAgent(Struct, frozen=True):
     failed: float | None = None  # the same, per second
     errors: list[tuple[int, str]] = []  # the last different ones, newest first: the time in ms, and the text
     is_failing: bool = False  # its node has the problem ``agent_failing`` for it
+    is_builtin: bool = False  # zmesh has registered it for itself
 
 
 class LiveMesh(Struct, frozen=True, kw_only=True):
@@ -284,7 +285,8 @@ class MeshSampler:
                 handled = _rate(came_before, came, *pair)
                 failed_before, failures = (each.activity.failures.get(agent.agent_id, 0) for each in pair)
                 failed = _rate(failed_before, failures, *pair)
-            live = LiveAgent(agent, handled, waiting, breakers.get((agent.agent_id, agent.node_id), "closed"))
+            breaker = breakers.get((agent.agent_id, agent.node_id), "closed")
+            live = LiveAgent(agent, handled, waiting, breaker, is_builtin=is_builtin(agent))
             sample = self._samples.get(agent.node_id)
             found.append(live if sample is None else _with_failures(live, sample.activity, failed))
         return found

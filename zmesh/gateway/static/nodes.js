@@ -176,7 +176,9 @@ function agentDetails({ info }) {
 }
 
 const AGENT_COLUMNS = [
-  links(({ info }) => [agentLink(info)]),
+  links(({ info, is_builtin: isBuiltin }) => [
+    isBuiltin ? [`built-in: ${info.capabilities[0] ?? "sender"}`] : agentLink(info),
+  ]),
   links(({ info }) => [nodeLink(info.node_id)]),
   badge(agentState),
   text(({ handled }) => known(handled)),
@@ -186,9 +188,9 @@ const AGENT_COLUMNS = [
   links(({ info }) => [["Request", href(["request"], { to: String(info.agent_id) })]]),
 ];
 
-/** Failing agents come first, and unnamed ones last. */
+/** Failing agents come first, then named and unnamed ones, and zmesh's own last. */
 export function fillAgents(table, agents, empty) {
-  const rank = (agent) => (agent.is_failing ? 0 : agent.info.capabilities.length ? 1 : 2);
+  const rank = (agent) => (agent.is_failing ? 0 : agent.is_builtin ? 3 : agent.info.capabilities.length ? 1 : 2);
   const sorted = agents.toSorted(
     (one, other) => rank(one) - rank(other) || compareNames(agentName(one.info), agentName(other.info)),
   );

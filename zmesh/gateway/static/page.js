@@ -113,10 +113,10 @@ function updateView() {
   if (!mesh) return;
   const concerns = concernsOf(mesh).join(", ");
   write($("mesh"), mesh.mesh === "default" ? "zmesh" : `zmesh: ${mesh.mesh}`);
-  write(
-    $("summary"),
-    `${plural(mesh.nodes.length, "node")}, ${plural(mesh.agent_count, "agent")}: ${concerns || "all healthy"}`,
-  );
+  // A snapshot of a large mesh lacks some agents, so only their total is known.
+  const builtin = mesh.agents.length < mesh.agent_count ? 0 : mesh.agents.filter((agent) => agent.is_builtin).length;
+  const agents = plural(mesh.agent_count - builtin, "agent") + (builtin ? ` and ${builtin} built-in` : "");
+  write($("summary"), `${plural(mesh.nodes.length, "node")}, ${agents}: ${concerns || "all healthy"}`);
   const turns = mesh.round_s > 1 ? `, which asks each node every ${mesh.round_s} s` : "";
   write($("observer"), `As seen by ${mesh.node_id}${turns}`);
   set($("summary"), { "data-healthy": !concerns });
