@@ -159,23 +159,6 @@ nav:
           - reference/files.md
           - reference/dashboard.md
           - reference/platforms.md
-      - Python API:
-          - Overview: reference/api/README.md
-          - reference/api/network.md
-          - reference/api/agents.md
-          - reference/api/topics.md
-          - reference/api/state.md
-          - reference/api/coordinator.md
-          - reference/api/clients.md
-          - reference/api/functions.md
-          - reference/api/jobs.md
-          - reference/api/errors.md
-          - reference/api/gateway.md
-          - reference/api/patterns.md
-          - reference/api/testing.md
-          - reference/api/administration.md
-          - reference/api/security.md
-          - reference/api/files.md
   - Socket patterns:
       - Overview: patterns/README.md
       - patterns/messages.md
@@ -208,6 +191,23 @@ nav:
       - reference/incidents.md
       - reference/metrics.md
       - reference/benchmarks.md
+      - Python API:
+          - Overview: reference/api/README.md
+          - reference/api/network.md
+          - reference/api/agents.md
+          - reference/api/topics.md
+          - reference/api/state.md
+          - reference/api/coordinator.md
+          - reference/api/clients.md
+          - reference/api/functions.md
+          - reference/api/jobs.md
+          - reference/api/errors.md
+          - reference/api/gateway.md
+          - reference/api/patterns.md
+          - reference/api/testing.md
+          - reference/api/administration.md
+          - reference/api/security.md
+          - reference/api/files.md
   - Internals:
       - Design:
           - Overview: design/README.md

@@ -44,6 +44,10 @@ class PublicApi(griffe.Extension):
 
 def _resolved(default: str | griffe.Expr | None, module: griffe.Module) -> str | griffe.Expr | None:
     """The value of a default that the source gives as a constant, or wraps as ``NetworkConfig`` does."""
+    if isinstance(default, griffe.ExprCall) and str(default.function) == "field":
+        keywords = {each.name: each.value for each in default.arguments if isinstance(each, griffe.ExprKeyword)}
+        if "_unless_set" in str(keywords.get("default")):
+            default = keywords["default"]
     if isinstance(default, griffe.ExprCall) and str(default.function) == "_unless_set":
         default = default.arguments[0]
     if not (isinstance(default, griffe.ExprName) and default.name.isupper()):

@@ -12,7 +12,7 @@ pytestmark = pytest.mark.computes
 
 ROOT = Path(__file__).parents[2]
 PAGES = "".join(page.read_text("utf-8") for page in sorted((ROOT / "docs/reference/api").glob("*.md")))
-LISTED = re.findall(r"^::: (\S+)$", PAGES, re.MULTILINE)
+LISTED = re.findall(r"^<!-- ::: (\S+)", PAGES, re.MULTILINE)
 NAVIGATION = (ROOT / "mkdocs.yml").read_text("utf-8").partition("\nnav:")[2]
 MAX_MANUAL_WORDS = 100_000
 PUBLIC = ("zmesh", "zmesh.errors", "zmesh.gateway", "zmesh.patterns", "zmesh.security", "zmesh.testing")
@@ -28,6 +28,12 @@ def test_every_public_name_is_in_the_reference(name):
     module = importlib.import_module(name)
     listed = {id(object_at(path)) for path in LISTED}
     assert [each for each in module.__all__ if id(getattr(module, each)) not in listed and each != "__version__"] == []
+
+
+def test_every_entry_of_the_reference_is_readable_without_the_site():
+    entry = r"^### `(\w+)`\n\n```py\n[^`]+```\n\n\S.* Source: \[\S+\.py\]\(\S+\.py\)$"
+    assert re.findall(entry, PAGES, re.MULTILINE) == [path.rpartition(".")[2] for path in LISTED]
+    assert not re.search(r"^:::", PAGES, re.MULTILINE)
 
 
 def test_every_page_is_in_the_navigation_of_the_site():
