@@ -15,7 +15,7 @@ from tests.topics.simulated.test_durable_groups import groups, holds_events, nod
 from zmesh.gateway.services.authorization import ClientRights, Frontend
 from zmesh.gateway.services.durable_groups import delete_durable_group
 from zmesh.messaging.durable import tables
-from zmesh.messaging.durable.backlogs import PAGE_ROWS, QueueBacklogs
+from zmesh.messaging.durable.groups.backlogs import PAGE_ROWS, QueueBacklogs
 from zmesh.messaging.durable.groups.directory import PRESUMED_S
 from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.work_queue import WorkQueue

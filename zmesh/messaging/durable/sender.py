@@ -23,7 +23,7 @@ from zmesh.base.process.timers import earliest
 from zmesh.base.sqlite.journal import Done
 from zmesh.errors import JournalError, NetworkError, ProtocolViolation, UsageError
 from zmesh.messaging.durable.acks import DurableBatchAcks
-from zmesh.messaging.durable.backlogs import PAGE_ROWS, QueueBacklog, QueueBacklogs
+from zmesh.messaging.durable.groups.backlogs import PAGE_ROWS, QueueBacklog, QueueBacklogs
 from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of, is_in_backlog, is_queue
 from zmesh.messaging.durable.receipts import STORED, OnSpanOutcome, SpanProgress
 from zmesh.messaging.durable.sender_epochs import UNKNOWN

@@ -17,7 +17,7 @@ import msgspec
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import Capability
-from zmesh.messaging.durable.backlogs import MAX_NAMED
+from zmesh.messaging.durable.groups.backlogs import MAX_NAMED
 from zmesh.messaging.durable.locator import (
     HELD,
     AgentLocator,

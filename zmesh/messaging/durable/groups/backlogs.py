@@ -77,7 +77,7 @@ class QueueBacklogs:
     deploy, the groups of several patterns may share a backlog. Each has its own cursor, so none holds up another, and
     events that match no pattern are passed only once.
 
-    Held events (``groups/held.py``) are a backlog without heirs. ``DurableOutbox`` commits the rows, and calls
+    Held events (``held.py``) are a backlog without heirs. ``DurableOutbox`` commits the rows, and calls
     ``add`` and ``remove`` afterwards.
     """
 
