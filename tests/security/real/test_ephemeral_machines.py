@@ -354,7 +354,7 @@ async def test_durable_events_of_a_departed_machine_are_judged_by_its_role(tmp_p
         first = await site.start("first", "first", join)
         async with first.topic("orders", int).subscribe(queue="billing", durable=True):
             web = await site.start("web", "web", server.invite(roles=["web"], ephemeral=True))
-            await until(lambda: sees(web, "first"), "the publisher sees the subscriber")
+            await until(lambda: node_of(web).record.has_durable_groups, "the publisher knows the group")
         await first.leave_network()
         await until(lambda: not sees(web, "first"), "the subscriber has left")
         await web.topic("orders", int).publish(1, durable=True)
