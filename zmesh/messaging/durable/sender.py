@@ -707,9 +707,10 @@ class DurableOutbox:
 
     def count_unstored(self) -> int:
         """How many messages no other node that is up has stored."""
-        spans = (span for span in self._spans.stored if span.to_agent != HELD)
+        spans = self._spans.stored
         alone = (span for span in spans if span not in self._backlog.assigned or not self._is_elsewhere(span.to_agent))
-        return sum(span.length for span in alone) + sum(backlog.count for backlog in self.backlogs.all.values())
+        waiting = (backlog.count for (address, _), backlog in self.backlogs.all.items() if address != HELD)
+        return sum(span.length for span in alone) + sum(waiting)
 
     def _is_elsewhere(self, agent_id: int) -> bool:
         return not self._is_away(agent_id) and self._locator.home_of(agent_id) != self._runtime.node_id

@@ -224,7 +224,8 @@ async def test_node_that_stops_without_a_server_says_how_many_events_it_has(mesh
     server = await mesh.node("server")
     web = await ephemeral(mesh)
     await create_group(server)
-    await server.leave()
+    mesh.power_off("server")
+    await mesh.until(lambda: node_of(web.network).group_directory.is_cut_off, 10)
     await publish(web, range(7))
     await web.leave()
     assert "stops with 7 undelivered durable messages" in caplog.text

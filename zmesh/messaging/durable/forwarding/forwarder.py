@@ -252,7 +252,12 @@ class Forwarder:
 
     async def _hand_over(self) -> None:
         """Move what waits in this node's journal to the server. Until all of it is confirmed, none is deleted."""
-        async with self._outbox.removing(self._can_forward) as rows:
+
+        def is_wanted(stored: StoredSpan) -> bool:
+            # A running node distributes its held events itself, and those copies are then forwarded.
+            return (self._is_leaving or stored.to_agent != HELD) and self._can_forward(stored)
+
+        async with self._outbox.removing(is_wanted) as rows:
             for start in range(0, len(rows), MOVED_AT_ONCE):
                 some = rows[start : start + MOVED_AT_ONCE]
                 payloads = await read_payloads(self._outbox.table, [each.row for each in some])
