@@ -8,6 +8,5 @@ group that the directory lists, whether or not the group has a running member.
 - ``quorum``: whether a node sees enough of the mesh to know all groups
 - ``backlogs``: events that wait on their publisher's disk until a member of their queue group has room
 - ``held``: a publisher that is cut off keeps its events for the groups that it cannot know yet
-- ``backlogs``: events that wait on the disk until a member of their queue group has room
 - ``listing``: the groups with their backlogs, for ``zmesh topics`` and ``zmesh doctor``
 """
