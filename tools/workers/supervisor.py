@@ -176,6 +176,7 @@ class Supervisor:
 
     async def close(self) -> None:
         """Stop all workers. They get the grace period, unless a second signal ends it."""
+        await node_of(self._network).durable.begin_shutdown()
         await self._stop.unless_hurried(self._stop_workers(self._processes))
         await self._stop_workers(self._processes, skips_grace_period=True)
         for watching in list(self._processes.values()):

@@ -81,7 +81,7 @@ class GracePeriod:
             keep_last_keys(coordination, is_on=False)
         await _wait_until(lambda: not self._running(coordination), ends_at - loop.time())
         await _wait_until(lambda: not owned_slots(coordination), min(grace_s, LATE_KEYS_S))
-        if running := self._running(coordination):
+        if (running := self._running(coordination) - owned_slots(coordination)) > 0:
             logger.warning(
                 "the grace period of %g s has ended: cancelling the calls and jobs that still run (%d). To allow them "
                 "more time, raise --grace-period-s",

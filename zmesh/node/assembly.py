@@ -512,6 +512,7 @@ class Node:
 
     async def finish_running_work(self) -> None:
         """Stop accepting work, and wait up to ``grace_period_s`` for running calls and jobs to finish."""
+        await self.durable.begin_shutdown()
         await self._grace_period.wait(self.coordination, self.config.grace_period_s)
 
     async def hand_over_jobs(self) -> None:

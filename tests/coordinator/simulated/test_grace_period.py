@@ -164,6 +164,19 @@ async def test_accepted_events_reach_the_actors_of_the_last_node(mesh, was_drain
 
 
 @directed
+async def test_idle_actors_do_not_count_as_cancelled_calls(mesh, caplog):
+    await mesh.node("store")
+    worker = await mesh.node("a", voter=False, grace_period_s=3.0)
+    await serve_rooms(worker, [])
+    await worker.call(worker.network.remote(Room.record, key="hall"))
+    busy = await worker.agent(handler=lambda _: asyncio.sleep(100))
+    await worker.call(busy.send, busy.agent_id, b"")
+    mesh.power_off("store")
+    await shut_down(worker)
+    assert "cancelling the calls and jobs that still run (1)" in caplog.text
+
+
+@directed
 async def test_two_nodes_that_stop_together_run_each_key_once(mesh):
     recorded = []
     store = await mesh.node("store")

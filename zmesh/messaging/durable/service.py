@@ -86,6 +86,11 @@ INBOX_FULL: Final = "the durable inbox is full (durable_inbox_limit_bytes)"
 RETRY_S: Final = 5.0  # the interval between attempts to open the journal
 # The inbox is reported as full for this long after a batch had to wait, because a busy inbox refills immediately.
 FULL_S: Final = 5.0
+REMAINING: Final = (
+    "this ephemeral machine's node stops with %d undelivered durable messages, %d that its agents have not handled, "
+    "and %d dead letters. They exist only in %s, and are lost with it: start the node again while a permanent machine "
+    "with zmesh 0.8 or later is up, and replay the dead letters with 'zmesh dead-letters replay --all --everywhere'"
+)
 
 
 class MemberCopy(NamedTuple):
@@ -135,6 +140,7 @@ class DurableMessages:
         self._signer = signer
         self._forwarder: Forwarder | None = None  # Only an ephemeral machine has one.
         self._server: ForwardingServer | None = None
+        self._logged_counts = [0, 0, 0]  # of ``REMAINING``
         self._silence_s = silence_s
         self._takeover_s = takeover_s
         self._link_to = link_to
@@ -263,22 +269,29 @@ class DurableMessages:
 
     async def hand_over(self, timeout_s: float) -> None:
         """Before an ephemeral node leaves, give a permanent machine the messages that wait. Log those that remain."""
-        if self._forwarder is None or self.outbox is None or self.inbox is None:
+        if self._forwarder is not None:
+            await self._forwarder.finish(timeout_s)
+            await self._log_remaining()
+
+    async def begin_shutdown(self) -> None:
+        """Without a server, log now what would be lost, because the node may be killed before ``hand_over``."""
+        if self._forwarder is not None and not self._forwarder.has_server:
+            await self._log_remaining()
+
+    async def _log_remaining(self) -> None:
+        if self.outbox is None or self.inbox is None:
             return
-        await self._forwarder.finish(timeout_s)
-        unsent = self.outbox.count_unstored()
         # The senders of reassignable messages have copies of them.
         received = (span for span in self.inbox.spans.by_row.values() if not span.is_reassignable)
-        unhandled = sum(len(span.senders) - span.ended_behind for span in received)
-        if unsent or unhandled:
-            logger.warning(
-                "this ephemeral machine's node stops with %d undelivered durable messages, and %d that its agents have "
-                "not handled. They exist only in %s, and are lost with it: start the node again while a permanent "
-                "machine with zmesh 0.8 or later is up",
-                unsent,
-                unhandled,
-                self._storage,
-            )
+        counts = [self.outbox.count_unstored(), sum(len(span.senders) - span.ended_behind for span in received), 0]
+        with suppress(JournalError):
+            counts[2] = len(await self.inbox.written_dead_letters())
+        if counts != self._logged_counts:
+            self._logged_counts = counts
+            if any(counts):
+                logger.warning(REMAINING, *counts, self._storage)
+            else:
+                logger.warning("the durable messages that existed only on this machine are safe now")
 
     def stop_delivering(self) -> None:
         """Stop delivering before the handlers are cancelled, so that their interrupted attempts do not count."""

@@ -231,6 +231,40 @@ async def test_node_that_stops_without_a_server_says_how_many_events_it_has(mesh
     assert "stops with 7 undelivered durable messages" in caplog.text
 
 
+@pytest.mark.parametrize("later", ["nothing", "an event", "the server"])
+@directed
+async def test_count_is_logged_before_the_grace_period_and_again_if_it_changes(mesh, caplog, later):
+    server = await mesh.node("server")
+    web = await ephemeral(mesh)
+    await create_group(server)
+    mesh.power_off("server")
+    await mesh.until(lambda: node_of(web.network).group_directory.is_cut_off, 10)
+    await publish(web, range(7))
+    await web.call(node_of(web.network).finish_running_work)
+    assert "stops with 7 undelivered" in caplog.text
+    caplog.clear()
+    if later == "an event":
+        await publish(web, [7])
+    elif later == "the server":
+        await server.start()
+        await mesh.until(lambda: not waiting(web), 30)
+    await web.leave()
+    assert "stops with 7" not in caplog.text
+    assert ("stops with 8 undelivered" in caplog.text) == (later == "an event")
+    assert ("are safe now" in caplog.text) == (later == "the server")
+
+
+@directed
+async def test_node_that_stops_counts_the_dead_letters_that_only_it_has(mesh, caplog):
+    server = await mesh.node("server")
+    worker = await ephemeral(mesh, "worker", durable_attempts=1)
+    await worker.agent(7, handler=lambda _: 1 / 0)
+    await server.call((await server.agent()).send, 7, b"", durable=True)
+    await mesh.until(lambda: "was dead-lettered" in caplog.text, 5)
+    await worker.leave()
+    assert "and 1 dead letters. They exist only in" in caplog.text
+
+
 @directed
 async def test_message_without_a_valid_proof_counts_as_the_servers_own(mesh):
     server = await mesh.node("server")

@@ -113,6 +113,10 @@ class Forwarder:
         self._is_idle = asyncio.Event()
         self._task = runtime.tasks.supervise("forwarding durable messages", self._run)
 
+    @property
+    def has_server(self) -> bool:
+        return self._link is not None and self._locator.is_up(self._server)
+
     def mesh_changed(self) -> None:
         self._has_mesh_changed = True
         self._wake()
