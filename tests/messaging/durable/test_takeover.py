@@ -4,14 +4,17 @@ import asyncio
 from collections import Counter
 
 import pytest
+from msgspec.structs import replace
 
 import zmesh
 from tests.messaging.durable.test_sender import WORK, Sender, Worker, numbers
 from tests.support.directed import directed
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
+from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.takeover import STUCK_S, UNATTENDED_S, WAITING_S
 from zmesh.messaging.protocol.durable import ISOLATION_S
+from zmesh.messaging.protocol.frames import DurableBatchAck
 
 pytestmark = pytest.mark.computes
 
@@ -226,6 +229,29 @@ async def test_work_items_with_a_key_keep_their_order_behind_a_long_one(mesh):
     await give(sender, zmesh.Capability("work", zmesh.Choice.STICKY, key="one"), numbers(2))
     await asyncio.sleep(1.9)
     assert worker.begun == [b"0"]
+
+
+@BOTH
+@directed
+async def test_a_release_that_its_question_has_overtaken_moves_nothing(mesh, monkeypatch, to):
+    """A busy node of version 0.7 can send them in that order. The answer lets it continue with the released work."""
+    receive_ack = DurableOutbox.receive_ack
+    releases = []
+
+    def release_late(outbox, node_id, ack):
+        releases.extend(ack.released)
+        receive_ack(outbox, node_id, replace(ack, released=[]))
+        if ack.asked and releases:
+            receive_ack(outbox, node_id, DurableBatchAck(ack.journal_id, released=releases[-1:]))
+
+    monkeypatch.setattr(DurableOutbox, "receive_ack", release_late)
+    a, b = await mesh.node("a"), await mesh.node("b")
+    await hire(b, worker := Worker(pause_s=4.0))
+    await give(await Sender.on(a), to, numbers(2))
+    await hire(a, other := Worker())
+    await mesh.until(lambda: len(worker.done) + len(other.done) >= 2, 10.0)
+    assert releases
+    assert (worker.done, other.done) == (numbers(2), [])
 
 
 # -- work items that kill ----------------------------------------------------------------------------------------------

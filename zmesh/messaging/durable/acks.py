@@ -82,6 +82,10 @@ class DurableBatchAcks:
         """Report that no message after ``last`` has started, so that the sender may reassign those."""
         self._ack_for(key.journal_id).released.append(SequencePosition(key.to_agent, key.priority, last))
 
+    def add_question(self, key: SequenceKey, last: int) -> None:
+        """Ask which messages up to ``last`` are still assigned here. The question must not overtake a release."""
+        self._ack_for(key.journal_id).asked.append(SequencePosition(key.to_agent, key.priority, last))
+
     def add_conflict(self, key: SequenceKey, producer_id: int, first: int, last: int) -> None:
         """Report that the inbox has other messages under these numbers."""
         self._ack_for(key.journal_id).conflicts.append(

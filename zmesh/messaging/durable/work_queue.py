@@ -109,6 +109,8 @@ class WorkQueue:
         # reassigned number and that node.
         self._moved_away: dict[OutboxKey, tuple[int, str]] = {}
         self._slow: dict[OutboxKey, int] = {}  # the number of the slow item that blocks each sequence
+        # Only these sequences can be released. Any other has got its assignments, which have ended its suspension.
+        self._reclaimed: set[OutboxKey] = set()
         self.check_at = 0.0
         self._poll_at = 0.0
 
@@ -189,8 +191,10 @@ class WorkQueue:
                 node_id = self._locator.home_of(agent_id) or self._spans.stored[span].node
                 questions.setdefault(node_id, {})[span.sequence] = span.last
         self._slow = {key: number for key, number in self._slow.items() if key[0] in self._backlog.unfinished}
+        self._reclaimed = {key for key in self._reclaimed if key[0] in self._backlog.unfinished}
         for node_id, lasts in questions.items():
             if self._locator.is_up(node_id):
+                self._reclaimed.update(lasts)
                 positions = [SequencePosition(*sequence, last) for sequence, last in lasts.items()]
                 self._acks.send(node_id, DurableBatchAck(self._journal_id, reclaimed=positions))
 
@@ -206,6 +210,8 @@ class WorkQueue:
 
     def plan_for_released(self, released: SequencePosition) -> Reassignment | None:
         """Move work that waits behind a slow item, and that its receiver has released, to idle agents."""
+        if (released.to_agent, released.priority) not in self._reclaimed:
+            return None
         slow = released.last
         self._slow[released.to_agent, released.priority] = slow
         left = min(max(MIN_RECLAIMED, self._backlog.unfinished[released.to_agent] // 2), MAX_PREFETCH)
@@ -421,6 +427,7 @@ class WorkQueue:
             sequence = position.to_agent, position.priority
             if sequence in moving:
                 continue
+            self._reclaimed.discard(sequence)
             spans = self._backlog.spans_of(*sequence, position.last)
             left = ranges_of(part for span in spans for part in self.unfinished_parts(span))
             known = self._spans.table.known_producers(*sequence)[-MAX_DURABLE_BATCH:]
@@ -528,17 +535,11 @@ class ReceivedWork:
         if not self._suspended or now < self._ask_at:
             return
         self._ask_at = now + ASK_S
-        questions: dict[bytes, list[SequencePosition]] = {}
         for sequence, until in list(self._suspended.items()):
             if until <= now:
                 del self._suspended[sequence]
             elif self._locator.is_up(self._sender_of(sequence)):
-                position = SequencePosition(sequence.to_agent, sequence.priority, self._machine.accepted(sequence))
-                questions.setdefault(sequence.journal_id, []).append(position)
-        for journal_id, positions in questions.items():
-            for at in range(0, len(positions), MAX_DURABLE_BATCH):
-                question = DurableBatchAck(journal_id, asked=positions[at : at + MAX_DURABLE_BATCH])
-                self._acks.send(self._acks.senders[journal_id], question)
+                self._acks.add_question(sequence, self._machine.accepted(sequence))
 
     def receive_assignment(self, now: float, journal_id: bytes, update: AssignmentUpdate) -> tuple[ReceiverEffect, ...]:
         """Resume a sequence with the work that its sender has left here. Returns the machine's effects."""
