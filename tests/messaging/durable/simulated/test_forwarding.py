@@ -265,6 +265,87 @@ async def test_node_that_stops_counts_the_dead_letters_that_only_it_has(mesh, ca
     assert "and 1 dead letters. They exist only in" in caplog.text
 
 
+async def fail_events(mesh, publisher, count):
+    worker = await ephemeral(mesh, "worker", durable_attempts=1)
+
+    @zmesh.subscriber("orders", queue="billing", durable=True)
+    async def bill(event: zmesh.Event[int]) -> None:
+        raise RuntimeError(f"no database for {event.value}")
+
+    await worker.call(worker.network.serve, bill)
+    await asyncio.sleep(1)
+    await publish(publisher, range(count))
+    await asyncio.sleep(5)
+    return worker, await worker.call(worker.network.dead_letters)
+
+
+def described(letters):
+    return [(each.message_id, each.error, each.attempts, each.failed_ms) for each in letters]
+
+
+@pytest.mark.parametrize(("source", "seen_as"), [("web", "web"), ("server", "worker")])
+@pytest.mark.parametrize("restarts", [False, True])
+@directed
+async def test_dead_letters_of_a_group_outlast_their_subscriber(mesh, caplog, source, seen_as, restarts):
+    server = await mesh.node("server")
+    worker, letters = await fail_events(mesh, await ephemeral(mesh) if source == "web" else server, 3)
+    assert len(letters) == 3
+    await worker.leave()
+    assert "stops with" not in caplog.text
+    if restarts:
+        mesh.power_off("server")
+        await server.start()
+    await subscribe(await ephemeral(mesh, "successor"), got := [])
+    await asyncio.sleep(5)
+    moved = await server.call(server.network.dead_letters)
+    assert (described(moved), got) == (described(letters), [])
+    assert await server.call(server.network.replay_dead_letters, [each.letter for each in moved]) == 3
+    await mesh.until(lambda: len(got) == 3, 5)
+    assert [(each.value, each.publisher) for each in got] == [(value, seen_as) for value in range(3)]
+    assert [each.durable_id for each in got] == [each.message_id for each in letters]
+    await worker.start()
+    assert await worker.call(worker.network.dead_letters) == await server.call(server.network.dead_letters) == []
+
+
+@directed
+async def test_dead_letter_of_a_capability_outlasts_its_agent(mesh):
+    server = await mesh.node("server")
+    worker = await ephemeral(mesh, "worker", durable_attempts=1)
+    await worker.agent(7, capabilities=["print"], handler=lambda _: 1 / 0)
+    await asyncio.sleep(1)
+    await server.call((await server.agent()).send, zmesh.Capability("print"), b"page", durable=True)
+    await asyncio.sleep(1)
+    await worker.leave()
+    await (await ephemeral(mesh, "successor")).agent(8, capabilities=["print"], handler=(got := []).append)
+    (letter,) = await server.call(server.network.dead_letters)
+    await server.call(server.network.replay_dead_letters, [letter.letter])
+    await mesh.until(lambda: got, 10)
+    assert (got[0].payload, got[0].message_id) == (b"page", letter.message_id)
+
+
+@pytest.mark.parametrize(("rights", "moved"), [("", 0), ('may.publish = ["orders"]', 70)])
+@directed
+async def test_subscriber_signs_dead_letters_only_if_it_may_publish(mesh, caplog, rights, moved):
+    server = await mesh.node("server")
+    worker, _ = await fail_events(mesh, server, 70)
+    policy = '[servers]\nnodes = ["server"]\nmay.do = "everything"\n[everyone]\nmay.subscribe = ["orders"]\n'
+    await server.call(server.network.apply_policy, (policy + rights).encode())
+    await asyncio.sleep(2)
+    await worker.leave()
+    assert len(await server.call(server.network.dead_letters)) == moved
+    assert ("and 70 dead letters" in caplog.text) == (not moved)
+
+
+@directed
+async def test_dead_letters_stay_unless_a_server_confirms_them(mesh, caplog):
+    worker, letters = await fail_events(mesh, await mesh.node("server"), 2)
+    mesh.power_off("server")
+    await worker.leave()
+    assert "and 2 dead letters" in caplog.text
+    await worker.start()
+    assert await worker.call(worker.network.dead_letters) == letters
+
+
 @directed
 async def test_message_without_a_valid_proof_counts_as_the_servers_own(mesh):
     server = await mesh.node("server")
