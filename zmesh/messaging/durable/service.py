@@ -269,10 +269,8 @@ class DurableMessages:
 
     async def hand_over(self, timeout_s: float) -> None:
         """Before an ephemeral node leaves, give a permanent machine the messages that wait. Log those that remain."""
-        if self._forwarder is not None and self.inbox is not None:
+        if self._forwarder is not None:
             await self._forwarder.finish(timeout_s)
-            with suppress(JournalError, TimeoutError):
-                await self._forwarder.move_dead_letters(self.inbox, timeout_s)
             await self._log_remaining()
 
     async def begin_shutdown(self) -> None:
@@ -456,9 +454,7 @@ class DurableMessages:
             await self._open()
         self._server = self._server or ForwardingServer(self._runtime, self._signer, self.locator)
         try:
-            await self._server.store(
-                link, batch, None if self._is_closed or self._forwarder else self.outbox, self.inbox
-            )
+            await self._server.store(link, batch, None if self._is_closed or self._forwarder else self.outbox)
         finally:
             release()
 
@@ -564,7 +560,7 @@ class DurableMessages:
         return len(found)
 
     async def _send_unsent(self, outbox: DurableOutbox, inbox: DurableInbox, letters: list[int]) -> int:
-        """Send the letters of ephemeral machines, and the copies that the policy had withheld, if it allows them."""
+        """Send the copies that the policy had withheld from members of groups, if it allows them now."""
         found = await asyncio.gather(*(inbox.letters([letter]) for letter in letters))
         allowed = {
             letter: span
@@ -573,8 +569,6 @@ class DurableMessages:
             if span.node and self.locator.may_hear(span.to_agent, span.group, span.target)
         }
         await asyncio.gather(*map(outbox.send_unsent, allowed.values()))
-        if any(span.origin for span in allowed.values()):
-            self.locator.prepare_delivery()
         return await inbox.purge(list(allowed)) if allowed else 0
 
     def _resend_dead_letters(

@@ -449,18 +449,6 @@ class InboxTable(SpanTable):
         row = pack_row(0, span)
         self.journal.submit(lambda connection: self._letters.add(connection, *row, failure), done)
 
-    def adopt_letters(self, spans: list[StoredSpan], failures: list[FailedAttempts], done: Done[bool]) -> None:
-        """Store another node's dead letters like unsent ones. ``done`` gets False if there is no room for them."""
-        rows = [pack_row(0, replace(span, node=span.from_node)) for span in spans]
-
-        def add(connection: sqlite3.Connection) -> bool:
-            added = (self._letters.add(connection, *row, failure) for row, failure in zip(rows, failures, strict=True))
-            return self._letters.has_room(connection, sum(span.payload_bytes for span in spans), len(rows)) and all(
-                added
-            )
-
-        self.journal.submit(add, done)
-
     def dead_letters(self, done: Done[list[DeadLetter]]) -> None:
         """Read all dead letters, oldest first, without payloads."""
         self.journal.submit(self._list, done)
@@ -775,7 +763,7 @@ class DeadLetterTable:
         """
         if failure.attempts:
             self._taken = None
-        elif not self.has_room(connection, len(payload)):
+        elif not self._has_room(connection, len(payload)):
             detail = (
                 "the dead-letter queue is full, so refused messages are being dropped: replay or purge some dead "
                 "letters"
@@ -800,11 +788,11 @@ class DeadLetterTable:
             self.journal.report_loss(JournalLoss("dead_letter_dropped", detail, dropped))
         return self._last
 
-    def has_room(self, connection: sqlite3.Connection, size: int, letters: int = 1) -> bool:
+    def _has_room(self, connection: sqlite3.Connection, size: int) -> bool:
         query = "SELECT count(*), coalesce(sum(length(payload)), 0) FROM dead_letters"
         count, taken = self._taken or connection.execute(query).fetchone()
-        has_room: bool = count + letters <= self._limit and taken + size <= MAX_REFUSED_BYTES
-        self._taken = (count + letters, taken + size) if has_room else (count, taken)
+        has_room: bool = count < self._limit and taken + size <= MAX_REFUSED_BYTES
+        self._taken = (count + 1, taken + size) if has_room else (count, taken)
         return has_room
 
     def is_unsent(self, connection: sqlite3.Connection, letter: int) -> bool:

@@ -1311,8 +1311,6 @@ class ForwardedBatch(DurableBatch, frozen=True):
 
     # The node deletes the spans whose proofs have these tickets. A batch that arrives with None is an ordinary one.
     recalled: Annotated[list[str], Meta(max_length=MAX_DURABLE_BATCH)] | None = None
-    # If the spans are dead letters, each has its error, the time of the failure, and the number of attempts.
-    failures: list[tuple[str, _Timestamp, Annotated[int, Meta(ge=0, lt=1 << 31)]]] = []
 
 
 class _ReceivedDurableBatch(ForwardedBatch, frozen=True):
@@ -1421,7 +1419,7 @@ def decode_durable_batch(data: bytes) -> ForwardedBatch:
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_post", str(error)) from None
     if batch.recalled is not None:
-        if batch.messages or len(batch.options) != len(batch.spans) or len(batch.failures) not in (0, len(batch.spans)):
+        if batch.messages or len(batch.options) != len(batch.spans):
             raise ProtocolViolation("malformed_post", "a forwarded batch must have spans, each with its own options")
     elif bool(batch.messages) == bool(batch.spans):
         raise ProtocolViolation("malformed_post", "a batch must have either messages or spans")

@@ -131,7 +131,7 @@ def test_no_bytes_raise_anything_else(data: bytes) -> None:
 
 def test_forwarded_batch_has_options_for_each_span_and_may_only_recall() -> None:
     recall = ForwardedBatch(JOURNAL, [], 77, recalled=["4d:0"])
-    assert msgpack.unpackb(encode_durable(recall)) == [JOURNAL, [], 77, [], [], False, ["4d:0"], []]
+    assert msgpack.unpackb(encode_durable(recall)) == [JOURNAL, [], 77, [], [], False, ["4d:0"]]
     assert decode_durable_batch(encode_durable(recall)).recalled == ["4d:0"]
     batch = replace(recall, spans=[SPAN], options=[DurableBatchOptions(0, 77, 0)], recalled=[])
     assert decode_durable_batch(encode_durable(batch)).spans == [SPAN]

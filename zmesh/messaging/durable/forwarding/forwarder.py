@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from functools import partial
 from itertools import count, islice
 from typing import Final
 from zlib import crc32
@@ -17,13 +15,12 @@ from msgspec import Struct
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.records import NodeRecord
 from zmesh.errors import JournalError, NetworkError, PeerLost
-from zmesh.messaging.durable.forwarding.proofs import check_origin, has_proof, signed_headers
+from zmesh.messaging.durable.forwarding.proofs import signed_headers
 from zmesh.messaging.durable.locator import HELD, AgentLocator
 from zmesh.messaging.durable.receipts import DECLINED, STORED, SpanProgress
-from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.sender import DurableOutbox, SubmittedSpan
 from zmesh.messaging.durable.spans import RETRY_S, read_payloads, sent_span
-from zmesh.messaging.durable.tables import DeadLetter, StoredSpan
+from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox, Route
@@ -43,10 +40,7 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
-from zmesh.security.policy.enforcer import NOBODY
 from zmesh.transport.interfaces import BroadcastSigning
-
-logger = logging.getLogger("zmesh.topics")
 
 ANSWER_S: Final = 10.0  # A server that confirms nothing for this long is given up, although it is not presumed dead.
 AVOID_S: Final = 30.0  # A server that has declined or not answered is not used for this long.
@@ -62,7 +56,6 @@ class ForwardedSpan(Struct, eq=False):
     progress: SpanProgress | None = None  # It is set until the senders have their receipts.
     is_in_journal: bool = False
     ticket: str = ""
-    letter: DeadLetter | None = None  # It is set if the server is to keep the message as a dead letter.
 
     @property
     def key(self) -> tuple[int, int, int]:
@@ -109,8 +102,6 @@ class Forwarder:
         self._has_earlier_nodes = False
         self._has_mesh_changed = True
         self._queue: deque[ForwardedSpan] = deque()  # These spans are not sent yet.
-        self._letters: deque[ForwardedSpan] = deque()  # Neither are these dead letters.
-        self._moved_letters: list[int] = []
         self._unconfirmed: dict[tuple[int, int, int], ForwardedSpan] = {}
         self._undelivered: dict[tuple[int, int, int], ForwardedSpan] = {}
         self._undelivered_bytes = 0
@@ -168,37 +159,6 @@ class Forwarder:
             if self._answer_by == answer_by:
                 return
 
-    async def move_dead_letters(self, inbox: DurableInbox, timeout_s: float) -> None:
-        """Give the server the dead letters of queues and capabilities. Raises ``JournalError``, ``TimeoutError``."""
-        letters = await asyncio.wait_for(inbox.dead_letters(), timeout_s) if self.has_server else []
-        at_once = 1 + BATCH_BYTES // max((each.payload_bytes + SPAN_COST_BYTES for each in letters), default=1)
-        for start in range(0, len(letters), at_once):
-            some = letters[start : start + at_once]
-            found = await asyncio.gather(*(inbox.letters([letter.letter]) for letter in some))
-            for letter, spans in zip(some, found, strict=True):
-                for stored in filter(partial(self._can_move, letter), spans):
-                    stored.first = stored.last = letter.letter
-                    self._letters.append(ForwardedSpan(stored, is_in_journal=True, letter=letter))
-            before = len(self._moved_letters)
-            expected = len(self._letters)
-            await self.finish(timeout_s)
-            if await inbox.purge(self._moved_letters[before:]) < expected:
-                break
-        if self._moved_letters:
-            logger.warning(
-                "this ephemeral machine's dead letters (%d) are now on %s", len(self._moved_letters), self._server
-            )
-
-    def _can_move(self, letter: DeadLetter, stored: StoredSpan) -> bool:
-        """A letter keeps its sender's proof. Without one, this node signs it, unless the policy forbids either node."""
-        own = self._runtime.node_id
-        if not stored.target or stored.message_type >= SEALED or len(stored.target) > MAX_TARGET_CHARS:
-            return False
-        if has_proof(stored) and check_origin(stored, self._signer):
-            return True
-        stored.origin = ""
-        return letter.attempts > 0 and self._runtime.access.would_admit(own, NOBODY, own, stored.to_agent, stored.group)
-
     def close(self, error: NetworkError) -> None:
         self._task.cancel()
         self._link = None
@@ -245,8 +205,6 @@ class Forwarder:
                 await self._hand_over()
         while self._queue:
             await (self._store_here() if self._link is None else self._send(self._queue))
-        while self._letters and self._link is not None:
-            await self._send(self._letters)
         if self._link is not None and not self._unconfirmed:
             for server in list(filter(self._locator.is_up, self._recalls)):
                 await self._recall(server)
@@ -340,16 +298,9 @@ class Forwarder:
             room -= each.cost_bytes
             each.ticket = f"{batch.producer_id:x}:{next(self._tickets):x}"
             self._unconfirmed[each.key] = each
-            origin = self._runtime.node_id
-            if each.letter is not None and stored.origin:
-                origin = stored.origin
-                headers = stored.trace or {}
-            else:
-                headers = signed_headers(stored, each.ticket, certificate, self._signer)
-            if each.letter is not None:
-                batch.failures.append((each.letter.error, each.letter.failed_ms, each.letter.attempts))
-            work = stored.target, stored.earlier_attempts, stored.is_poison_candidate, origin
+            work = stored.target, stored.earlier_attempts, stored.is_poison_candidate, self._runtime.node_id
             batch.options.append(DurableBatchOptions(len(batch.spans), batch.producer_id, 0, *work, stored.encoding))
+            headers = signed_headers(stored, each.ticket, certificate, self._signer)
             batch.spans.append(_on_wire(stored, self._runtime.wall_ms(), headers))
         if batch.spans and self._link is not None:
             await self._transmit(self._link, batch)
@@ -402,9 +353,7 @@ class Forwarder:
                 self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
                 self._undelivered[key] = each
                 self._undelivered_bytes += each.cost_bytes
-                if each.letter is not None:
-                    self._moved_letters.append(each.letter.letter)
-                if report.to_agent == HELD or each.letter is not None:
+                if report.to_agent == HELD:
                     self._forget(key)
                 if not self._unconfirmed:
                     self._wakeup.set()

@@ -9,16 +9,14 @@ from typing import Final
 
 from msgspec import DecodeError
 
-from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.batches import size_of, stored_span
 from zmesh.messaging.durable.forwarding.forwarder import SPAN_COST_BYTES, WINDOW_BYTES
 from zmesh.messaging.durable.forwarding.proofs import check_origin, ticket_of
 from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
 from zmesh.messaging.durable.receipts import DECLINED, STORED, SpanProgress
-from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.sender import DurableOutbox
-from zmesh.messaging.durable.tables import FailedAttempts, StoredSpan
+from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
 from zmesh.messaging.protocol.frames import (
@@ -46,21 +44,14 @@ class ForwardingServer:
         # For the link of each sender, this keeps alive the progress of the spans that have not ended.
         self._watched: dict[Outbox, dict[SpanProgress, None]] = {}
 
-    async def store(
-        self, link: Outbox, batch: ForwardedBatch, outbox: DurableOutbox | None, inbox: DurableInbox | None
-    ) -> None:
+    async def store(self, link: Outbox, batch: ForwardedBatch, outbox: DurableOutbox | None) -> None:
         """Store a batch, and answer it. ``outbox`` is None if the journal cannot be opened."""
         node_id = link.origin.node_id
         wall_ms = self._runtime.wall_ms()
         pairs = zip(batch.spans, batch.options, strict=True)
         spans = [stored_span(batch, span, options, node_id, wall_ms, is_own=False) for span, options in pairs]
         outcome = DECLINED
-        if outbox is not None and inbox is not None and batch.failures:
-            with suppress(JournalError, DecodeError):
-                if all(map(self._is_dead_letter, spans)):
-                    adopt = partial(inbox.table.adopt_letters, spans, list(map(FailedAttempts._make, batch.failures)))
-                    outcome = STORED if await wait_for_callback(adopt) else DECLINED
-        elif outbox is not None and outbox.has_spare_room(size_of(batch), SERVER_SHARE):
+        if outbox is not None and outbox.has_spare_room(size_of(batch), SERVER_SHARE):
             with suppress(JournalError, DecodeError):
                 if all(map(self._is_acceptable, spans)):
                     await self._commit(link, batch, outbox, spans)
@@ -80,11 +71,6 @@ class ForwardingServer:
         acts = (Act.PUBLISH,) if span.group else (Act.SEND, Act.ASK)
         may_send = any(self._runtime.access.may_some(span.from_node, act) for act in acts)
         return may_send and span.origin == span.from_node and check_origin(span, self._signer)
-
-    def _is_dead_letter(self, span: StoredSpan) -> bool:
-        """Its node needs no right to send, because the policy judges the node that has signed it at a replay."""
-        decode_target(span.target)
-        return span.first == span.last and check_origin(span, self._signer)
 
     async def _commit(
         self, link: Outbox, batch: ForwardedBatch, outbox: DurableOutbox, spans: list[StoredSpan]
