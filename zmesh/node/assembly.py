@@ -181,6 +181,8 @@ class Node:
         self._role_changes = self._rulings.role_changes()
         self._roles_of = certified_roles(verifier, self._wall_ms, lambda: self._role_changes)
         self.access = AccessControl(identity.node_id, self.registry, self._roles_of)
+        self.access.former_roles_of = certified_roles(verifier, None, lambda: self._role_changes)
+        self.access.revocation_of = self._why_revoked
         self.sealer = Sealer(
             lambda: self.home.identity, verifier, self.registry.certificate_of, self._wall_ms, self._revocation_of
         )
@@ -684,6 +686,12 @@ class Node:
         certificate = self.registry.certificate_of(node_id)
         self._rulings.refresh()
         return self._revocations.revocation_of(certificate) if certificate else ""
+
+    def _why_revoked(self, certificate: bytes) -> str:
+        """Return why a certificate was revoked, or "" if it was not. Forgetting a machine is no revocation."""
+        with suppress(KeystoreError):  # The control plane reports damaged files.
+            self._rulings.refresh()
+        return "" if self._rulings.is_forgotten(certificate) else self._revocations.revocation_of(certificate)
 
     def is_revoked(self, node_id: str, incarnation: int, at_ms: int) -> bool:
         """Whether what this process stored at ``at_ms`` is from a revoked machine. It may have left long ago.

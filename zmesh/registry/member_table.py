@@ -27,6 +27,7 @@ from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.transport.interfaces import endpoint_of
 
 CLOCKS_APART_MS: Final = 60_000  # clocks of members that differ by more are set wrong
+MAX_FORMER_QUEUES: Final = 10_000  # This bounds the memory for a node that keeps joining new queues.
 MET_NOBODY: Final = "no other node of the mesh has been found"
 
 
@@ -93,6 +94,7 @@ class ListedNode:
         "agents",
         "fingerprint",
         "former_agents",
+        "former_queues",
         "has_left",
         "heard_ms",
         "host",
@@ -109,6 +111,7 @@ class ListedNode:
         self.record = replace(record, agents=())
         self.agents: dict[int, AgentRecord] = {}  # by id
         self.former_agents: frozenset[int] = frozenset()  # those that it had when it last went away or restarted
+        self.former_queues: set[tuple[str, str]] = set()  # those that it has had members of, before version 0.8
         self.host = host
         self.fingerprint = fingerprint
         self.is_self = is_self
@@ -423,6 +426,8 @@ class MeshMemberTable:
         remaining = [agent for agent_id, agent in after.items() if agent_id in before]
         changed = [agent for agent in remaining if has_moved or before[agent.agent_id] != agent]
         node_id = node.record.node_id
+        if not node.record.is_revision_8 and len(node.former_queues) < MAX_FORMER_QUEUES:
+            node.former_queues.update(queue for agent in (*added, *changed) for queue in agent.queues)
         if gone and (has_restarted or not node.routable):
             node.former_agents = frozenset(before)
         if has_restarted:  # others may have taken over its ids: it has registered its agents again

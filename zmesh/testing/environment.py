@@ -901,6 +901,8 @@ class SimulatedBroadcastSigner:
     def is_genuine(self, node_id: str, certificate: bytes, published: bytes, signature: bytes) -> bool:
         return signature == self._signatures.sign(node_id, published)
 
+    has_signed = is_genuine
+
 
 class OpenSimulatedEnvironment:
     """The ``OpenEnvironment`` of a simulated node."""

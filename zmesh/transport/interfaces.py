@@ -254,3 +254,6 @@ class BroadcastSigning(Protocol):
 
     def is_genuine(self, node_id: str, certificate: bytes, published: bytes, signature: bytes) -> bool:
         """Whether the owner of this certificate is that node, and has signed the broadcast."""
+
+    def has_signed(self, node_id: str, certificate: bytes, published: bytes, signature: bytes) -> bool:
+        """Like ``is_genuine`` for an ephemeral machine, whose certificate need not be valid any more."""

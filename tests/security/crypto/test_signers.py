@@ -183,6 +183,12 @@ def test_the_signature_of_a_broadcast_covers_the_nodes_name(nodes: list[Identity
     assert not broadcast_signer_of(desk).is_genuine("desk", desk.certificate, PUBLISHED, signature)
 
 
+def test_a_permanent_machines_signature_is_no_proof_of_a_stored_message(nodes: list[Identity]) -> None:
+    desk, laptop = nodes
+    signature = broadcast_signer_of(laptop).sign(PUBLISHED)
+    assert not broadcast_signer_of(desk).has_signed("laptop", laptop.certificate, PUBLISHED, signature)
+
+
 def test_a_broadcast_under_an_expired_certificate_or_one_of_another_mesh_is_refused(
     nodes: list[Identity], tmp_path: Path
 ) -> None:

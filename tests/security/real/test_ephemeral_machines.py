@@ -20,7 +20,8 @@ from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from tests.tools.programs import Event, node_here, run, run_here, run_via_node, start_node
 from zmesh.base.records import StrongPart, VoterPreference
 from zmesh.node.network import node_of
-from zmesh.security import Act, AuditEvent, Keystore, PolicyError, PolicyOrder
+from zmesh.security import Act, AuditEvent, BroadcastSigner, Keystore, PolicyError, PolicyOrder, Verifier
+from zmesh.security.policy.enforcer import certified_roles
 from zmesh.security.policy.signed import sign_policy
 
 
@@ -341,15 +342,17 @@ async def test_a_policy_that_names_an_ephemeral_machine_later_grants_it_nothing(
             assert not node_of(server).access.may_offer(node.node_id, "salaries")
 
 
+SENDERS_POLICY = (
+    b'[servers]\nnodes = ["server"]\nmay.administer = true\nmay.read = [">"]\nmay.write = [">"]\n'
+    b'[web]\nroles = ["web"]\nmay.publish-to = ["orders"]\n'
+    b'[billing]\nroles = ["billing"]\nmay.subscribe-to = ["orders"]\n'
+)
+
+
 @in_loop
 async def test_durable_events_of_a_departed_machine_are_judged_by_its_role(tmp_path: Path) -> None:
-    policy = (
-        b'[servers]\nnodes = ["server"]\nmay.administer = true\nmay.read = [">"]\nmay.write = [">"]\n'
-        b'[web]\nroles = ["web"]\nmay.publish-to = ["orders"]\n'
-        b'[billing]\nroles = ["billing"]\nmay.subscribe-to = ["orders"]\n'
-    )
     async with site_in(tmp_path) as (site, server):
-        await server.apply_policy(policy)
+        await server.apply_policy(SENDERS_POLICY)
         join = server.invite(roles=["billing"], ephemeral=True)
         first = await site.start("first", "first", join)
         async with first.topic("orders", int).subscribe(queue="billing", durable=True):
@@ -366,6 +369,75 @@ async def test_durable_events_of_a_departed_machine_are_judged_by_its_role(tmp_p
         async with second.topic("orders", int).subscribe(queue="billing", durable=True) as events:
             event = await events.receive(PATIENCE_S)
         assert (event.value, event.publisher) == (1, "web")
+
+
+async def leave_event_on(server: zmesh.AgentNetwork, site: Site, policy: bytes) -> zmesh.AgentNetwork:
+    """Let the machine "web" publish an event and leave. Returns the node whose queue group the event waits for."""
+    if policy:
+        await server.apply_policy(policy)
+    billing = await site.start("billing", "billing", server.invite(roles=["billing"]))
+    async with billing.topic("orders", int).subscribe(queue="billing", durable=True):
+        web = await site.start("web", "web", server.invite(roles=["web"], ephemeral=True))
+        await until(lambda: node_of(web).record.has_durable_groups, "the publisher knows the group")
+    for node in (web, server):
+        await until(partial(has_no_member, node), "the subscriber has left")
+    await web.topic("orders", int).publish(1, durable=True)
+    await web.leave_network()
+    await until(lambda: not sees(server, "web"), "the publisher has left")
+    return billing
+
+
+def has_no_member(node: zmesh.AgentNetwork) -> bool:
+    return not node_of(node).group_directory.is_served(("orders", "billing"))
+
+
+@pytest.mark.parametrize(("policy", "is_replaced"), [(SENDERS_POLICY, True), (b"", False)], ids=["policy", "open"])
+@in_loop
+async def test_durable_event_keeps_its_sender_whose_certificate_was_cancelled(
+    tmp_path: Path, policy: bytes, is_replaced: bool
+) -> None:
+    async with site_in(tmp_path) as (site, server):
+        billing = await leave_event_on(server, site, policy)
+        if is_replaced:  # The successor has no role, so it may not publish.
+            await site.start("next", "web", server.invite(ephemeral=True))
+        else:
+            await server.forget("web")
+        await until(lambda: entries(tmp_path / "billing", AuditEvent.MEMBER_FORGOTTEN), "the release is in force")
+        async with billing.topic("orders", int).subscribe(queue="billing", durable=True) as events:
+            event = await events.receive(PATIENCE_S)
+        assert (event.value, event.publisher) == (1, "web")
+
+
+@in_loop
+async def test_durable_event_of_a_revoked_machine_is_refused_until_it_is_reinstated(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        billing = await leave_event_on(server, site, b"")
+        await server.revoke("web")
+        async with billing.topic("orders", int).subscribe(queue="billing", durable=True) as events:
+            await until(lambda: node_of(billing).access.refused_total, "the event is refused")
+            (letter,) = await billing.dead_letters()
+            assert letter.from_node == "web"
+            assert "web was revoked" in letter.error
+            await server.reinstate("web")
+            await billing.replay_dead_letters([letter.letter])
+            assert (await events.receive(PATIENCE_S)).publisher == "web"
+        await billing.leave_network()
+        (entry,) = entries(tmp_path / "billing", AuditEvent.REQUEST_REFUSED)
+        assert (entry.who, entry.target) == ("web", "publish orders")
+
+
+@in_loop
+async def test_signature_and_roles_of_an_ephemeral_machine_outlast_its_certificate(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        web = node_of(await site.start("web", "web", server.invite(roles=["web"], ephemeral=True))).home.identity
+        verifier = Verifier(web.mesh_id, web.authority_public)
+        late = BroadcastSigner(web, verifier, lambda: web.period_ms[1] * 2)
+        signed = web.certificate, b"event", late.sign(b"event")
+        assert late.has_signed("web", *signed)
+        assert not late.is_genuine("web", *signed)
+        assert not late.has_signed("other", *signed)
+        assert not late.has_signed("web", web.certificate, b"edited", signed[2])
+        assert certified_roles(verifier, None)("web", web.certificate) == ("web",)
 
 
 @in_loop

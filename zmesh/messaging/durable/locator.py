@@ -135,11 +135,13 @@ class AgentLocator(Protocol):
     def prepare_delivery(self) -> None:
         """Learn the durable groups, because the outbox has got events that another node has published."""
 
-    def is_member(self, agent_id: int, group: str) -> bool:
-        """Whether an agent of this node is in a group, or in one of its queues."""
+    def is_for_earlier_group(self, work: StoredSpan) -> bool:
+        """Whether these are events of a durable group whose last recorded member was of an earlier version."""
 
     def may_hear(self, agent_id: int, group: str, queue: str) -> bool:
         """Whether the policy still lets a member receive a group's messages, in a ``queue`` unless that is ""."""
 
-    def may_send(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
+    def may_send(
+        self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool, certificate: bytes = b""
+    ) -> bool | None:
         """Whether the policy lets that agent send to ``to_agent``, or publish to ``group``. None: not known yet."""

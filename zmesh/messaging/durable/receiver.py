@@ -450,28 +450,28 @@ class DurableInbox:
                 sender if self._locator.home_of(sender) in (None, stored.origin) else NOBODY
                 for sender in stored.senders
             ]
+        if self._objection_to(stored):
+            return span, False
         senders = stored.senders[span.first - stored.first : 1 + span.last - stored.first]
         node_id = stored.sender_node
+        certificate = certificate_of(stored)
         is_sealed = stored.message_type >= SEALED
         decisions = {
-            sender: self._locator.may_send(node_id, sender, stored.to_agent, stored.group, is_sealed)
+            sender: self._locator.may_send(node_id, sender, stored.to_agent, stored.group, is_sealed, certificate)
             for sender in dict.fromkeys(senders)
         }
-        if stored.origin and self._runtime.access.enforced is not None and has_proof(stored):
-            decisions = {sender: self._decide_by_proof(stored, verdict) for sender, verdict in decisions.items()}
         first = decisions[senders[0]]
         if all(each is first for each in decisions.values()):
             return span, first
         differs = next(at for at, sender in enumerate(senders) if decisions[sender] is not first)
         return span._replace(last=span.first + differs - 1), first
 
-    def _decide_by_proof(self, stored: StoredSpan, verdict: bool | None) -> bool | None:
-        """An ephemeral sender may be gone, so its certificate counts. An invalid proof gets no server's rights."""
-        if not ticket_of(stored):
-            return False
-        if verdict is not None or (stored.group and not self._locator.is_member(stored.to_agent, stored.group)):
-            return verdict
-        return self._runtime.access.may_certified(stored.origin, certificate_of(stored), stored.to_agent, stored.group)
+    def _objection_to(self, stored: StoredSpan) -> str:
+        """Why forwarded messages are refused, whatever the policy grants; "" if they are not."""
+        if certificate := certificate_of(stored):
+            return self._runtime.access.revocation_of(certificate)
+        is_unproven = has_proof(stored) and not ticket_of(stored) and self._runtime.access.enforced is not None
+        return f"{stored.sender_node} forwarded the message without its sender's valid signature" if is_unproven else ""
 
     def _not_admitted(self, span: ReceivedSpan, part: ReceivedSpan, may_send: bool | None) -> None:
         """End messages that are forbidden. If their sender is not known now, try again later."""
@@ -505,7 +505,11 @@ class DurableInbox:
         self._refused_on_arrival.pop(span.row, None)
         stored = self.spans.by_row[span.row]
         sender = stored.senders[span.first - stored.first]
-        text = self._runtime.access.explain_message(stored.sender_node, sender, stored.to_agent, stored.group)
+        if text := self._objection_to(stored):
+            what = f"publish {stored.group}" if stored.group else f"send agent {stored.to_agent}"
+            self._runtime.access.count_refusal(stored.sender_node, what, span.length)
+        else:
+            text = self._runtime.access.explain_message(stored.sender_node, sender, stored.to_agent, stored.group)
         self._record_loss(LossCause.REFUSED, span, text)
         self._report_outcome(span, LossCause.REFUSED, text)
         self._report_dead_letter(self.spans.ids_of(span)[0], stored.to_agent, text)

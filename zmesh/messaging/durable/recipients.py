@@ -20,7 +20,7 @@ from zmesh.base.limits import ATTACHMENT_BYTES
 from zmesh.base.model import Capability, Encoding, MessageState
 from zmesh.base.wildcards import matches
 from zmesh.errors import JournalError, NetworkError, Refused, UnknownAgent, UsageError
-from zmesh.messaging.durable.forwarding.proofs import has_proof
+from zmesh.messaging.durable.forwarding.proofs import certificate_of, has_proof
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.held import HeldEvents
 from zmesh.messaging.durable.groups.table import SEEN_MS
@@ -184,8 +184,18 @@ class Recipients:
             return node_id == own
         if has_proof(work) and self._registry.table.nodes[node_id].record.is_revision_8:
             return True  # That node sees the real sender.
-        senders = [(own, NOBODY), *((work.sender_node, sender) for sender in dict.fromkeys(work.senders))]
-        return all(self._runtime.access.would_admit(*sender, node_id, to_agent, work.group) for sender in senders)
+        certificate = certificate_of(work)
+        if certificate and self._runtime.access.revocation_of(certificate):
+            return False
+        admits = partial(self._runtime.access.would_admit, to_node=node_id, to_agent=to_agent, group=work.group)
+        senders = dict.fromkeys(work.senders)
+        return admits(own, NOBODY) and all(admits(work.sender_node, one, certificate=certificate) for one in senders)
+
+    def is_for_earlier_group(self, work: StoredSpan) -> bool:
+        target = decode_target(work.target) if work.target else None
+        keys = self._directory.table.heirs(target) if isinstance(target, GroupQueue) else ()
+        groups = filter(None, map(self._directory.table.records.get, keys))
+        return not all(group.is_revision_8 or group.has_ended for group in groups)
 
     def choose_agent(self, target: Capability, from_agent: int) -> int | None:
         with suppress(UnknownAgent, Refused):
@@ -244,10 +254,12 @@ class Recipients:
             found = [agent_id for agent_id, node_id, _ in capable if may_offer(node_id, target.name)]
         return [one for one in found if self.reachability(one) is Reachability.PRESENT]
 
-    def may_send(self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool) -> bool | None:
+    def may_send(
+        self, node_id: str, from_agent: int, to_agent: int, group: str, is_sealed: bool, certificate: bytes = b""
+    ) -> bool | None:
         access = self._runtime.access
         if not group:
-            return access.may_send(node_id, from_agent, to_agent)
+            return access.may_deliver(node_id, from_agent, to_agent, group, certificate)
         if access.enforced is not None and not self.is_member(to_agent, group):
             # Allowing this would let a publisher send to any agent. The answer is open, because the agent may join
             # soon.
@@ -257,7 +269,7 @@ class Recipients:
             return False
         if not is_sealed and not access.may_publish_unsealed(node_id, group):
             return False
-        return access.may_publish(node_id, group, from_agent)
+        return access.may_deliver(node_id, from_agent, to_agent, group, certificate)
 
     def is_member(self, agent_id: int, group: str) -> bool:
         agent = self._agents.get(agent_id)

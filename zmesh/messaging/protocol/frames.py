@@ -1084,6 +1084,7 @@ class DurableGroup(msgspec.Struct, array_like=True, frozen=True, order=True, gc=
     author: Annotated[str, Meta(max_length=255)] = ""  # the node that has written and signed this version
     certificate: Annotated[bytes, Meta(max_length=4096)] = b""
     signature: Annotated[bytes, Meta(max_length=64)] = b""
+    is_revision_8: bool = False  # A member of version 0.8 sets it. An earlier one drops it when it writes the record.
 
     @property
     def key(self) -> tuple[str, str]:

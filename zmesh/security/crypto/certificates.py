@@ -294,6 +294,14 @@ class Verifier:
             return None
         return verified.signing_public if verified.name == name else None
 
+    def former_key_of(self, name: str, chain: bytes) -> bytes | None:
+        """Internal. Like ``signing_key_of`` for an ephemeral machine, whatever the dates and the rulings."""
+        try:
+            verified = prove(chain, self._mesh_id, self._authority_public)[1]
+        except CertificateRefused:
+            return None
+        return verified.signing_public if verified.name == name and is_ephemeral(chain) else None
+
 
 @lru_cache(maxsize=MAX_REMEMBERED)
 def prove(
@@ -411,6 +419,11 @@ class BroadcastSigner:
         return signing_public is not None and is_genuine(
             signing_public, _broadcast_payload(node_id, published), signature
         )
+
+    def has_signed(self, node_id: str, certificate: bytes, published: bytes, signature: bytes) -> bool:
+        """Internal. Like ``is_genuine`` for an ephemeral machine, whose certificate need not be valid any more."""
+        key = self._verifier.former_key_of(node_id, certificate)
+        return key is not None and is_genuine(key, _broadcast_payload(node_id, published), signature)
 
 
 def _broadcast_payload(node_id: str, published: bytes) -> bytes:

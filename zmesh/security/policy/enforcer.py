@@ -28,7 +28,6 @@ from zmesh.security.policy.rules import ANYTHING, EVERYONE, Act, Actor, Policy, 
 from zmesh.security.policy.sentences import line_for, other_lines_for
 from zmesh.security.propagation import Reach
 from zmesh.security.protocol.amendments import RoleChanges
-from zmesh.security.protocol.chains import CertificateRefused
 
 MAX_ADMITTED: Final = 65_536  # pairs of agents, some 10 MB
 MAX_ACTORS: Final = 10_000
@@ -137,6 +136,9 @@ class AccessControl:
 
     def __init__(self, own: str, directory: Directory, roles_of: Callable[[str, bytes], tuple[str, ...]]) -> None:
         """``roles_of(node, certificate)`` checks the certificate, and returns its roles."""
+        # Stored messages outlast an ephemeral machine's certificate. They keep its roles, unless it is revoked.
+        self.former_roles_of = roles_of
+        self.revocation_of: Callable[[bytes], str] = lambda certificate: ""
         # sending node, its agent, and the receiving agent on this node
         self.admitted: dict[tuple[str, int, int], None] = {}
         # Agents of this node that call for other processes. They are checked like those of another node.
@@ -271,24 +273,37 @@ class AccessControl:
             call(node_id, from_agent)
         return True
 
-    def may_certified(self, node_id: str, certificate: bytes, to_agent: int, group: str) -> bool | None:
-        """Like ``may_send``, or ``may_publish`` for a ``group``, for a node that need not be running."""
+    def may_deliver(self, node_id: str, from_agent: int, to_agent: int, group: str, certificate: bytes) -> bool | None:
+        """``may_send``, or ``may_publish`` for a ``group``. A sender's ``certificate`` overrides what is listed."""
+        if self.enforced is None or not certificate or self._is_listed_as(node_id, from_agent, certificate):
+            return (
+                self.may_publish(node_id, group, from_agent) if group else self.may_send(node_id, from_agent, to_agent)
+            )
         if self.is_suspended or self._while_reading is not None:
             return None
 
         def rule(policy: Policy) -> object:
-            sender = self.certified_actor(policy, node_id, certificate)
+            sender = self.certified_actor(policy, node_id, certificate, is_former=True)
             if group:
                 return policy.find(sender, Act.PUBLISH, group)
             return policy.find_for_message(sender, self._actor(policy, self._own, to_agent))
 
         return self._evaluate(node_id, _words(Act.PUBLISH, group) if group else _words(*self._what_is(to_agent)), rule)
 
-    def would_admit(self, node_id: str, from_agent: int, to_node: str, to_agent: int, group: str) -> bool:
+    def _is_listed_as(self, node_id: str, agent_id: int, certificate: bytes) -> bool:
+        """False if the sender is gone or forgotten, or if a machine with other rights has its name now."""
+        certified = name_in_policy(node_id, certificate), self.former_roles_of(node_id, certificate)
+        return self._knows(node_id, agent_id) and self._name_and_roles(node_id) == certified
+
+    def would_admit(
+        self, node_id: str, from_agent: int, to_node: str, to_agent: int, group: str, certificate: bytes = b""
+    ) -> bool:
         """Whether another node would accept such a message, or one to ``group``. Nothing is counted."""
         if (policy := self.enforced) is None:
             return True
         sender = self._actor(policy, node_id, from_agent)
+        if certificate and not self._is_listed_as(node_id, from_agent, certificate):
+            sender = self.certified_actor(policy, node_id, certificate, is_former=True)
         if group:
             return policy.find(sender, Act.PUBLISH, group) is not None
         return policy.find_for_message(sender, self._actor(policy, to_node, to_agent)) is not None
@@ -512,10 +527,11 @@ class AccessControl:
         """The node with all of its agents, as the subject of a decision."""
         return Actor(node_id) if self.policy is None else self._actor(self.policy, node_id, None)
 
-    def certified_actor(self, policy: Policy, node_id: str, certificate: bytes) -> Actor:
+    def certified_actor(self, policy: Policy, node_id: str, certificate: bytes, *, is_former: bool = False) -> Actor:
         """A node that need not be running, with each capability that it may offer."""
         capabilities = (name for party in policy.parties.values() for name in party.capabilities)
-        return policy.actor(name_in_policy(node_id, certificate), self._roles_of(node_id, certificate), capabilities)
+        roles = (self.former_roles_of if is_former else self._roles_of)(node_id, certificate)
+        return policy.actor(name_in_policy(node_id, certificate), roles, capabilities)
 
     def may_offer(self, node_id: str, capability: str) -> bool:
         """Whether the policy accepts a capability of that node's agents. Choosing among agents refuses nobody."""
@@ -674,18 +690,17 @@ def name_in_policy(node_id: str, certificate: bytes) -> str:
 
 
 def certified_roles(
-    verifier: Verifier, now_ms: Callable[[], int], changes: Callable[[], RoleChanges] = RoleChanges
+    verifier: Verifier, now_ms: Callable[[], int] | None, changes: Callable[[], RoleChanges] = RoleChanges
 ) -> Callable[[str, bytes], tuple[str, ...]]:
     """A function that returns the roles of a node: those of its machine, which also apply to ``machine/...``.
 
     ``changes`` returns the roles that the authority has changed since. They count, whatever certificate a node shows.
+    Without ``now_ms``, it returns the roles of an ephemeral machine whose certificate need not be valid any more.
     """
 
     def roles_of(node_id: str, certificate: bytes) -> tuple[str, ...]:
-        try:
-            if verifier.verify(certificate, now_ms()).name != node_id:
-                return ()
-        except CertificateRefused:
+        named = node_id, certificate
+        if not (verifier.signing_key_of(*named, now_ms()) if now_ms else verifier.former_key_of(*named)):
             return ()
         machine = decode_chain(certificate)[1 if "/" in node_id else 0].certificate
         return changes().roles_of(holder_of(z85_encode(machine.curve_key), machine.signing_key), machine.roles)

@@ -6,13 +6,16 @@ import asyncio
 from dataclasses import dataclass
 
 import pytest
-from msgspec.structs import replace
+from msgspec import msgpack
+from msgspec.structs import astuple, replace
 
 import zmesh
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.forwarding.proofs import check_origin, signed_headers
+from zmesh.messaging.durable.groups.directory import _signed_part
 from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.protocol.frames import DurableGroup, GroupState
 from zmesh.security.crypto.certificates import encode_chain, sign
 from zmesh.security.protocol.chains import EPHEMERAL_MARK, Certificate
 
@@ -219,6 +222,62 @@ async def test_node_that_stops_hands_over_what_waits_for_an_earlier_version(mesh
     assert "undelivered" not in caplog.text
 
 
+async def earlier_node(mesh, name="old"):
+    node = await mesh.node(name)
+    await node.call(node_of(node.network).own_record.change, protocol_revision=7)
+    return node
+
+
+@directed
+async def test_events_for_an_absent_member_of_an_earlier_version_stay_with_their_sender(mesh):
+    server = await mesh.node("server")
+    old = await earlier_node(mesh)
+    web = await ephemeral(mesh)
+    await create_group(server)
+    member = await subscribe(old, [])
+    await asyncio.sleep(1)
+    await old.call(member.close)
+    await asyncio.sleep(1)
+    await publish(web, range(3))
+    assert (waiting(web), waiting(server)) == (3, 0)
+    await subscribe(old, got := [])
+    await mesh.until(lambda: len(got) == 3, 10)
+
+
+@directed
+async def test_events_for_a_group_of_an_earlier_version_stay_with_their_sender_until_it_is_upgraded(mesh):
+    server = await mesh.node("server")
+    await create_group(server)
+    # Version 0.7 writes the record without its last field. The node that wrote it is not listed.
+    records = node_of(server.network).group_directory.table.records
+    records["orders", "billing"] = DurableGroup(*astuple(records["orders", "billing"])[:12])
+    web = await ephemeral(mesh)
+    await publish(web, range(3))
+    assert (waiting(web), waiting(server)) == (3, 0)
+    member = await subscribe(server, got := [])
+    await mesh.until(lambda: len(got) == 3, 10)
+    await server.call(member.close)
+    await asyncio.sleep(1)
+    await publish(web, range(2))
+    assert (waiting(web), waiting(server)) == (0, 2)
+
+
+@directed
+async def test_unrelated_node_of_an_earlier_version_keeps_only_messages_for_unknown_agents_from_the_server(mesh):
+    server = await mesh.node("server")
+    await earlier_node(mesh)
+    web = await ephemeral(mesh)
+    await create_group(server)
+    await publish(web, range(3))
+    await web.call((await web.agent()).send, 7, b"", durable=True)
+    assert (waiting(web), waiting(server)) == (1, 3)
+
+
+def test_version_mark_does_not_change_what_the_author_of_a_group_signs():
+    fields = ("orders", "billing", 1, GroupState.ACTIVE, "", 1, "", "a", 0, "a", b"certificate", b"")
+    assert _signed_part(DurableGroup(*fields, True)) == b"\xc1durable group" + msgpack.encode(fields)
+
+
 @directed
 async def test_node_that_stops_without_a_server_says_how_many_events_it_has(mesh, caplog):
     server = await mesh.node("server")
@@ -285,7 +344,7 @@ class Signer:
     def sign(self, data):
         return self.name.encode() + data
 
-    def is_genuine(self, name, certificate, data, signature):
+    def has_signed(self, name, certificate, data, signature):
         return signature == name.encode() + data
 
 

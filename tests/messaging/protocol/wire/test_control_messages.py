@@ -32,6 +32,8 @@ def test_a_control_message_is_what_the_page_says(name: str) -> None:
         assert control.problems is None
     elif name == "history, of an earlier version":
         assert control.waits
+    elif name == "share-groups, of an earlier version":
+        assert not control.groups[0].is_revision_8
     elif name.endswith("of an earlier version"):
         assert control.count == 0
     else:

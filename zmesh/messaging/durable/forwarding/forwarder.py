@@ -16,7 +16,7 @@ from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.records import NodeRecord
 from zmesh.errors import JournalError, NetworkError, PeerLost
 from zmesh.messaging.durable.forwarding.proofs import signed_headers
-from zmesh.messaging.durable.locator import HELD, AgentLocator
+from zmesh.messaging.durable.locator import HELD, AgentLocator, GroupQueue, decode_target
 from zmesh.messaging.durable.receipts import DECLINED, STORED, SpanProgress
 from zmesh.messaging.durable.sender import DurableOutbox, SubmittedSpan
 from zmesh.messaging.durable.spans import RETRY_S, read_payloads, sent_span
@@ -40,6 +40,7 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import BroadcastSigning
 
 ANSWER_S: Final = 10.0  # A server that confirms nothing for this long is given up, although it is not presumed dead.
@@ -138,14 +139,26 @@ class Forwarder:
         """A receiver would take the server for the sender of others' work, and so would one of an earlier version."""
         if len(stored.target) > MAX_TARGET_CHARS:
             return False
-        if not (stored.origin or self._has_earlier_nodes):
+        must_stay = bool(stored.origin) or self._locator.is_for_earlier_group(stored)
+        if not (must_stay or self._has_earlier_nodes):
             return True
-        if self._is_leaving and stored.message_type < SEALED and self._runtime.access.enforced is None:
-            return True  # The wrong sender is better than a loss, unless the receiver would refuse the message.
+        access = self._runtime.access
+        if self._is_leaving and stored.message_type < SEALED:
+            # The wrong sender is better than a loss, unless the receiver would refuse the message.
+            is_own_event = stored.group and not stored.origin
+            if access.enforced is None or (is_own_event and access.is_granted(self._server, Act.PUBLISH, stored.group)):
+                return True
+        return not must_stay and self._has_new_receivers(stored)
+
+    def _has_new_receivers(self, stored: StoredSpan) -> bool:
+        """In a mesh with earlier versions: whether the receivers, present or absent, are known to be of 0.8."""
         table = self._registry.table
         agents = self._locator.workers(stored) if stored.target else [stored.to_agent]
-        homes = (self._locator.home_of(agent_id) or table.last_home_of(agent_id) for agent_id in agents)
-        return not stored.origin and all(table.nodes[home].record.is_revision_8 for home in homes if home)
+        if not agents and isinstance(queue := decode_target(stored.target), GroupQueue):
+            served = (node for node in table.nodes.values() if (queue.pattern, queue.name) in node.former_queues)
+            return all(node.record.is_revision_8 for node in served)
+        homes = list(filter(None, (self._locator.home_of(one) or table.last_home_of(one) for one in agents)))
+        return bool(homes) and all(table.nodes[home].record.is_revision_8 for home in homes)
 
     async def finish(self, timeout_s: float) -> None:
         """Hand over everything that waits, because the node leaves. Gives up after ``timeout_s`` without progress."""

@@ -12,7 +12,7 @@ from typing import Final
 from zlib import crc32
 
 from msgspec import msgpack
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import race
@@ -381,7 +381,7 @@ class GroupDirectory:
         await self.learn()
         now_ms = self._runtime.wall_ms()
         machine = machine_of(self._own)
-        own = DurableGroup(*key, now_ms, GroupState.ACTIVE, "", now_ms, function, machine, now_ms)
+        own = DurableGroup(*key, now_ms, GroupState.ACTIVE, "", now_ms, function, machine, now_ms, is_revision_8=True)
         is_new = key not in self.table.records or self.table.records[key].has_ended
         changes = self.table.begin(own, set(self._members.values()), former_pattern)
         self._members[agent_id] = key
@@ -460,8 +460,8 @@ def choose_keepers(records: Iterable[NodeRecord]) -> list[str]:
 
 
 def _signed_part(group: DurableGroup) -> bytes:
-    """Merging changes ``seen_ms``, so it is not signed. The prefix tells a record from a signed broadcast."""
-    return b"\xc1durable group" + msgpack.encode(replace(group, seen_ms=0, signature=b""))
+    """Merging changes ``seen_ms``, and version 0.7 drops the last field. The prefix tells this from a broadcast."""
+    return b"\xc1durable group" + msgpack.encode(astuple(replace(group, seen_ms=0, signature=b""))[:-1])
 
 
 def _send_groups(link: Outbox, groups: Sequence[DurableGroup]) -> None:

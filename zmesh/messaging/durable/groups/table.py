@@ -194,7 +194,8 @@ class GroupTable:
             if successor is not None and group.function and successor.function == group.function:
                 return [changed(group, now_ms, state=GroupState.ROLLING)]
             return [changed(group, now_ms, state=GroupState.ACTIVE, successor="")]
-        return [replace(group, seen_ms=now_ms)] if now_ms - group.seen_ms >= SEEN_MS else []
+        seen = replace(group, seen_ms=max(now_ms, min(group.seen_ms + 1, MAX_NUMBER)), is_revision_8=True)
+        return [seen] if now_ms - group.seen_ms >= SEEN_MS or not group.is_revision_8 else []
 
     def predecessors(self, keys: Collection[Key]) -> list[DurableGroup]:
         """The groups that these groups have replaced, or are about to replace."""
