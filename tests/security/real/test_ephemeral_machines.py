@@ -10,6 +10,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -406,6 +407,21 @@ async def test_durable_event_keeps_its_sender_whose_certificate_was_cancelled(
         async with billing.topic("orders", int).subscribe(queue="billing", durable=True) as events:
             event = await events.receive(PATIENCE_S)
         assert (event.value, event.publisher) == (1, "web")
+
+
+@in_loop
+async def test_only_a_server_can_present_a_cancelled_certificate(tmp_path: Path) -> None:
+    async with site_in(tmp_path) as (site, server):
+        billing = await leave_event_on(server, site, b"")
+        await site.start("next", "other", server.invite(ephemeral=True))
+        await server.forget("web")
+        await until(lambda: entries(tmp_path / "billing", AuditEvent.MEMBER_FORGOTTEN), "the release is in force")
+        await until(lambda: sees(billing, "other"), "the other machine is listed")
+        locator = node_of(billing).durable.locator
+        assert (locator.may_serve("server"), locator.may_serve("other")) == (True, False)
+        with patch.object(type(locator), "may_serve", return_value=False):
+            async with billing.topic("orders", int).subscribe(queue="billing", durable=True) as events:
+                assert (await events.receive(PATIENCE_S)).publisher == "server"
 
 
 @in_loop

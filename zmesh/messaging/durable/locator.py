@@ -117,6 +117,9 @@ class AgentLocator(Protocol):
     def ending_of(self, target: Target, topic: str = "") -> GroupState | None:
         """DELETED or REPLACED if the target is a durable group that needs no copies (of this topic) any more."""
 
+    def may_serve(self, node_id: str) -> bool:
+        """Whether a node is trusted to keep the messages of ephemeral machines."""
+
     def is_up(self, node_id: str) -> bool:
         """Whether a node is up, as far as this node knows."""
 

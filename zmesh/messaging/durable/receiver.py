@@ -244,7 +244,7 @@ class DurableInbox:
         checked, fresh = self._deduplicator.check(node_id, batch)
         for stored in fresh:
             if stored.origin and node_id != self._runtime.node_id and has_proof(stored):
-                check_origin(stored, self._signer)
+                check_origin(stored, self._signer, is_from_server=self._locator.may_serve(node_id))
         size = sum(stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first) for stored in fresh)
         self.held_bytes += size
         self._storing += 1

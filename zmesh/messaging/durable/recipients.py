@@ -47,6 +47,7 @@ from zmesh.messaging.protocol.work_queue import Reachability
 from zmesh.messaging.routes.router import Router
 from zmesh.messaging.validation import SendOptions, checked_payload
 from zmesh.registry.registry import Registry
+from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.crypto.sealing import purpose_of_message
 from zmesh.security.policy.enforcer import NOBODY
 from zmesh.security.policy.rules import Act, subscription_act
@@ -161,6 +162,10 @@ class Recipients:
         if node_id is None:
             return Reachability.ABSENT
         return Reachability.PRESENT if self._registry.is_alive(node_id) else Reachability.SILENT
+
+    def may_serve(self, node_id: str) -> bool:
+        is_permanent = not is_ephemeral(self._registry.certificate_of(node_id))
+        return is_permanent and self._runtime.access.may_replicate_state(node_id)
 
     def is_up(self, node_id: str) -> bool:
         return bool(self._registry.incarnation_of(node_id)) and self._registry.is_alive(node_id)

@@ -39,7 +39,6 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
-from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import BroadcastSigning
 
@@ -238,9 +237,8 @@ class Forwarder:
             self._times_forgotten = self._link.times_forgotten
 
     def _can_serve(self, record: NodeRecord) -> bool:
-        is_trusted = self._runtime.access.may_replicate_state(record.node_id) and not is_ephemeral(record.certificate)
         is_usable = self._locator.is_up(record.node_id) and record.node_id not in self._avoided
-        return record.is_revision_8 and is_trusted and is_usable
+        return record.is_revision_8 and is_usable and self._locator.may_serve(record.node_id)
 
     def _check_server(self) -> None:
         """Raises ``PeerLost`` if the server cannot be used any more."""

@@ -62,11 +62,15 @@ def certificate_of(span: StoredSpan) -> bytes:
     return _fields(span)[1] if has_proof(span) else b""
 
 
-def check_origin(span: StoredSpan, signer: BroadcastSigning) -> bool:
-    """Verify a span that has arrived. If its origin has not signed it, it counts as one of the node that sent it."""
+def check_origin(span: StoredSpan, signer: BroadcastSigning, *, is_from_server: bool = False) -> bool:
+    """Verify a span that has arrived. If its origin has not signed it, it counts as one of the node that sent it.
+
+    Only a server may present a certificate that is no longer valid. Any other member could have copied its keys.
+    """
+    verify = signer.has_signed if is_from_server else signer.is_genuine
     _, certificate, digests, signature = _fields(span)
     is_covered = all(digest in digests for digest in _digests(span))
-    if is_covered and signer.has_signed(span.origin, certificate, _CONTEXT + digests, signature):
+    if is_covered and verify(span.origin, certificate, _CONTEXT + digests, signature):
         return True
     span.origin = span.from_node
     span.trace = (span.trace or {}) | {PROOF_HEADER: ""}
