@@ -18,7 +18,7 @@ from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.tables import MESSAGES_FILE, OutboxTable
 from zmesh.state.strong.tables import RAFT_FILE, RaftLog, StoredEntries
-from zmesh.state.weak.tables import SHARDS_FILE, Shards
+from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 
 LIMITED = """
 import resource, sys
@@ -229,7 +229,7 @@ def test_shared_values_that_have_filled_the_disk_can_be_removed(disk):
         shards, keys = Shards(journal), []
 
         def store(items):
-            wait_for(lambda done: shards.store([(0, b"context", items)], done))
+            wait_for(lambda done: shards.store([ShardChange(0, b"context", items)], done))
 
         with suppress(JournalError):
             while True:

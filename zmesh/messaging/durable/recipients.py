@@ -396,8 +396,12 @@ class Recipients:
             key = queue.pattern, queue.name
             if receivers := self._available(queue, group, now_ms, from_agent):
                 yield [MemberCopy(agent_id, target=target) for agent_id in receivers]
-            elif key in self._directory.table.records or self._members_to_serve(key).keys() - {from_agent}:
+                continue
+            away = [one for one in self._members_to_serve(key) if one != from_agent]
+            if key in self._directory.table.records or any(self.may_hear(one, group, target) for one in away):
                 yield [MemberCopy(address_of(target), target=target)]
+            elif away:  # The policy forbids them all, which ``publish`` reports.
+                yield [MemberCopy(agent_id, target=target) for agent_id in away]
 
     def may_hear(self, agent_id: int, group: str, queue: str) -> bool:
         """Whether the policy lets an agent receive this group. An absent agent may, as it was checked on joining."""
