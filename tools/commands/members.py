@@ -170,9 +170,11 @@ async def agents(context: CommandContext, capability: str | None = None, every: 
         status_text += ", on two nodes" if shared[each[0].agent_id] > 1 else ""
         return [*columns, status_text, "built-in" if is_builtin(each[0]) else ""]
 
-    # People see their own agents first, while JSON keeps the order of the registry.
+    # The lines have the user's agents first, while the fields keep the order of the registry. Output uses only one.
     lines = table([row(each) for each in sorted(found, key=lambda each: is_builtin(each[0]))])
-    reports: Iterable[Report] = [*(Report("agent", (), _agent_fields(*each)) for each in found), Report("", lines)]
+    reports: Iterable[Report] = [
+        Report("agent", [line], _agent_fields(*each)) for line, each in zip(lines, found, strict=True)
+    ]
     node_count = len({agent.node_id for agent, _ in found})
     if node_count > MAX_LISTED and not every:
         unwell = [each for each in found if each[0].status is not NodeStatus.ACTIVE or shared[each[0].agent_id] > 1]
