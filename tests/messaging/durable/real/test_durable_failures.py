@@ -213,7 +213,7 @@ async def _letters_after_a_failure(home: Path, monkeypatch: pytest.MonkeyPatch) 
         sent = (seven.send(9, payload, durable=True) for payload in (b"bad", b"good", b"good too"))
         for receipt in (await asyncio.gather(*sent))[1:]:
             await receipt.handled(PATIENCE_S)
-        assert not failures
+        await until(lambda: not failures, "the first write of the dead letter has failed")
     async with Mesh(home) as mesh:
         return [letter.message.payload_bytes for letter in await (await mesh.node("a")).dead_letters()]
 
