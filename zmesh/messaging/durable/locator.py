@@ -129,6 +129,9 @@ class AgentLocator(Protocol):
     def supports_spans(self, node_id: str) -> bool:
         """Whether the node accepts batches of spans, and outcomes of several messages."""
 
+    def supports_proofs(self, node_id: str) -> bool:
+        """Whether the node sees the real sender of messages that a server delivers."""
+
     def lacks_producer_ids(self, agent_id: int) -> bool:
         """Whether the agent is, or was last, on a node of a version up to 0.3.0."""
 

@@ -25,6 +25,8 @@ HANDLED: Final = "handled"
 STORED: Final = "stored"
 DECLINED: Final = "declined"
 DELIVERED: Final = "delivered"
+RETURNED: Final = "returned"  # This outcome and the next answer a recall.
+KEPT: Final = "kept"
 SENT, ACKED, ENDED = range(3)  # the stages that a receipt can wait for
 
 

@@ -177,6 +177,10 @@ class Recipients:
         node = self._registry.table.nodes.get(node_id)
         return node is not None and node.record.supports_durable_spans
 
+    def supports_proofs(self, node_id: str) -> bool:
+        node = self._registry.table.nodes.get(node_id)
+        return node is not None and node.record.is_revision_8
+
     def lacks_producer_ids(self, agent_id: int) -> bool:
         node_id = self.home_of(agent_id) or self._registry.table.last_home_of(agent_id)
         return node_id is not None and self._registry.table.lacks_voter_preference(node_id)
@@ -187,7 +191,7 @@ class Recipients:
         node_id = self.home_of(to_agent)
         if node_id is None or node_id == own:
             return node_id == own
-        if has_proof(work) and self._registry.table.nodes[node_id].record.is_revision_8:
+        if has_proof(work) and self.supports_proofs(node_id):
             return True  # That node sees the real sender.
         certificate = certificate_of(work)
         if certificate and self._runtime.access.revocation_of(certificate):

@@ -477,7 +477,7 @@ class DurableOutbox:
                 spans = [
                     span
                     for span, stored in self._spans.stored.items()
-                    if self._is_away(span.to_agent) and is_wanted(stored)
+                    if self._gets_nothing(span.to_agent) and is_wanted(stored)
                 ]
                 waiting = [
                     (backlog, row)
@@ -496,12 +496,15 @@ class DurableOutbox:
         """Messages that are on their way must arrive before later ones that take another path."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(ARRIVAL_S)):
-                while not all(self._is_away(each) or self.machine.is_all_acked(each) for each in self.machine.agents):
+                while not all(self._gets_nothing(one) or self.machine.is_all_acked(one) for one in self.machine.agents):
                     self._ack_arrived.clear()
                     await self._ack_arrived.wait()
         while self._is_assigning:
             self._ack_arrived.clear()
             await self._ack_arrived.wait()
+
+    def _gets_nothing(self, agent_id: int) -> bool:
+        return self._is_away(agent_id) or self._locator.home_of(agent_id) in self._shipper.withheld
 
     # -- storing work items again, for other agents --------------------------------------------------------------------
 

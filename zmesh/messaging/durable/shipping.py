@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice
+from typing import Final
 
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost
 from zmesh.messaging.durable.batches import as_records
+from zmesh.messaging.durable.forwarding.proofs import has_proof
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.receipts import HANDLED, SPARE, DurableReceipts
 from zmesh.messaging.durable.spans import READ_AHEAD, OutboxSpans, Payloads
@@ -37,6 +40,8 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.work_queue import WorkBacklog
 from zmesh.messaging.runtime import NodeRuntime
+
+RECALL_S: Final = 5.0  # how long a server lets senders take back their messages for a node of an earlier version
 
 
 class DurableBatchQueue:
@@ -90,6 +95,9 @@ class Shipper:
         self._queues: dict[str, DurableBatchQueue] = {}  # by node
         # Maps the (agent, priority, last number) of each damaged span to the number before that span.
         self._damaged: dict[tuple[int, int, int], int] = {}
+        self._has_others_work = False
+        self.withheld: set[str] = set()  # These nodes get no batch until ``RECALL_S`` has passed.
+        self._waited_for: set[tuple[str, int]] = set()  # the senders and receivers for which a node was withheld
         self._prune_at = SPARE  # Idle agents are pruned when the state machine knows more agents than this.
 
     # -- spans ---------------------------------------------------------------------------------------------------------
@@ -97,6 +105,8 @@ class Shipper:
     def add(self, stored: StoredSpan) -> SentSpan:
         """Track a committed span. It is sent once the caller has given it to the machine."""
         span = self._spans.add(stored)
+        if stored.origin:
+            self._has_others_work = True
         if stored.target:
             self.backlog.add(span, stored.target)
         return span
@@ -119,6 +129,7 @@ class Shipper:
     def mesh_changed(self) -> None:
         """Find agents that are on other nodes now, and connections that are lost."""
         self.machine.forget_idle()
+        self._waited_for = {pair for pair in self._waited_for if self._locator.is_up(pair[0])}
         for agent_id in list(self.machine.agents):
             self.locate(agent_id)
         self.check_links()
@@ -224,6 +235,8 @@ class Shipper:
 
     def _enqueue(self, effect: SendDurableBatch) -> DurableBatchQueue | None:
         """Queue a batch. Returns the node's queue if it was idle, in which case ``_send_ready`` must be called."""
+        if self._has_others_work and self._withholds(effect):
+            return None
         queue = self._queues.get(effect.node_id)
         if queue is None:
             queue = self._queues[effect.node_id] = DurableBatchQueue()
@@ -232,6 +245,23 @@ class Shipper:
             return None
         queue.is_busy = True
         return queue
+
+    def _withholds(self, effect: SendDurableBatch) -> bool:
+        """An earlier version would take this node for the sender of forwarded messages. Let their sender take them."""
+        node_id = effect.node_id
+        if node_id not in self.withheld and not self._locator.supports_proofs(node_id):
+            forwarded = filter(has_proof, filter(None, map(self._spans.stored.get, effect.spans)))
+            pairs = {(each.origin, each.to_agent) for each in forwarded if self._locator.is_up(each.origin)}
+            if not pairs <= self._waited_for:
+                self._waited_for |= pairs
+                self.withheld.add(node_id)
+                self._runtime.tasks.spawn(self._resume_later(node_id))
+        return node_id in self.withheld
+
+    async def _resume_later(self, node_id: str) -> None:
+        await asyncio.sleep(self._runtime.with_min_wait(RECALL_S))
+        self.withheld.remove(node_id)
+        self._link_lost(node_id, self._queues.get(node_id) or DurableBatchQueue())
 
     def _send_ready(self, node_id: str, queue: DurableBatchQueue) -> None:
         """Send the batches that need not wait for the journal or the link. A task, which costs more, sends the rest."""

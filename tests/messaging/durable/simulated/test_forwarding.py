@@ -273,6 +273,57 @@ async def test_unrelated_node_of_an_earlier_version_keeps_only_messages_for_unkn
     assert (waiting(web), waiting(server)) == (1, 3)
 
 
+@pytest.mark.parametrize("kind", ["agent", "capability", "group"])
+@directed
+async def test_sender_takes_its_messages_back_for_an_earlier_version_that_appears_later(mesh, kind):
+    server = await mesh.node("server")
+    web = await ephemeral(mesh)
+    sender = await web.agent()
+    await create_group(server)
+    worker = await ephemeral(mesh, "worker")
+    await worker.agent(capabilities=["print"])
+    await asyncio.sleep(1)
+    mesh.power_off("worker")
+
+    async def send(numbers):
+        for number in numbers:
+            if kind == "group":
+                await publish(web, [number])
+            else:
+                to = 7 if kind == "agent" else zmesh.Capability("print")
+                await web.call(sender.send, to, bytes([number]), durable=True)
+
+    await send(range(5))
+    assert (waiting(web), waiting(server)) == (0, 5)
+    old = await earlier_node(mesh)
+    got = []
+    if kind == "group":
+        await subscribe(old, got)
+    else:
+        await old.agent(7, capabilities=["print"], handler=got.append)
+    await asyncio.sleep(0.5)
+    await send(range(5, 8))
+    await mesh.until(lambda: len(got) == 8, 60)
+    await asyncio.sleep(20)
+    assert [each.value if kind == "group" else each.payload[0] for each in got] == list(range(8))
+    journal_ids = {key.journal_id for key in node_of(old.network).durable.inbox.machine.sequences}
+    assert journal_ids == {node_of(web.network).durable.outbox.table.journal.journal_id}
+    assert web.statistics.durable_outbox_bytes == server.statistics.durable_outbox_bytes == 0
+
+
+@pytest.mark.parametrize("has_restarted", [False, True])
+@directed
+async def test_server_delivers_to_an_earlier_version_what_its_sender_cannot_take_back(mesh, has_restarted):
+    await mesh.node("server")
+    web = await ephemeral(mesh)
+    await web.call((await web.agent()).send, 7, b"page", durable=True)
+    mesh.power_off("web")
+    if has_restarted:
+        await web.start()
+    await (await earlier_node(mesh)).agent(7, handler=(got := []).append)
+    await mesh.until(lambda: got, 10)
+
+
 def test_version_mark_does_not_change_what_the_author_of_a_group_signs():
     fields = ("orders", "billing", 1, GroupState.ACTIVE, "", 1, "", "a", 0, "a", b"certificate", b"")
     assert _signed_part(DurableGroup(*fields, True)) == b"\xc1durable group" + msgpack.encode(fields)

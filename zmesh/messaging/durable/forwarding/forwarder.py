@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from itertools import count, islice
+from itertools import count, islice, takewhile
 from typing import Final
 from zlib import crc32
 
@@ -17,7 +17,7 @@ from zmesh.base.records import NodeRecord
 from zmesh.errors import JournalError, NetworkError, PeerLost
 from zmesh.messaging.durable.forwarding.proofs import signed_headers
 from zmesh.messaging.durable.locator import HELD, AgentLocator, GroupQueue, decode_target
-from zmesh.messaging.durable.receipts import DECLINED, STORED, SpanProgress
+from zmesh.messaging.durable.receipts import DECLINED, KEPT, RETURNED, STORED, SpanProgress
 from zmesh.messaging.durable.sender import DurableOutbox, SubmittedSpan
 from zmesh.messaging.durable.spans import RETRY_S, read_payloads, sent_span
 from zmesh.messaging.durable.tables import StoredSpan
@@ -55,7 +55,7 @@ class ForwardedSpan(Struct, eq=False):
     futures: list[asyncio.Future[Receipt]] = []
     progress: SpanProgress | None = None  # It is set until the senders have their receipts.
     is_in_journal: bool = False
-    ticket: str = ""
+    ticket: str = ""  # the name of the server's copy; "" if there is none
 
     @property
     def key(self) -> tuple[int, int, int]:
@@ -74,6 +74,7 @@ class Forwarder:
 
     Later messages must not overtake those that a lost server has. So the undelivered ones stay in memory, and take the
     new path again, ahead of the later ones. When that server returns, its copies are *recalled*.
+    The present server's are recalled too if a node of an earlier version appears that could get them.
     """
 
     def __init__(
@@ -101,6 +102,7 @@ class Forwarder:
         self._overdue = ""  # This server is used again as soon as it answers.
         self._has_earlier_nodes = False
         self._has_mesh_changed = True
+        self._may_have_new_receivers = False  # since the undelivered spans were last checked
         self._queue: deque[ForwardedSpan] = deque()  # These spans are not sent yet.
         self._unconfirmed: dict[tuple[int, int, int], ForwardedSpan] = {}
         self._undelivered: dict[tuple[int, int, int], ForwardedSpan] = {}
@@ -108,6 +110,7 @@ class Forwarder:
         self._answer_by = 0.0
         # For each former server, the tickets of its copies. A confirmed copy has the key ``_identity``.
         self._recalls: dict[str, dict[tuple[str, int], str]] = {}
+        self._asked_back: dict[str, ForwardedSpan] = {}  # by ticket, until the present server answers their recall
         self._is_leaving = False
         self._wakeup = asyncio.Event()
         self._is_idle = asyncio.Event()
@@ -118,7 +121,7 @@ class Forwarder:
         return self._link is not None and self._locator.is_up(self._server)
 
     def mesh_changed(self) -> None:
-        self._has_mesh_changed = True
+        self._has_mesh_changed = self._may_have_new_receivers = True
         self._wake()
 
     def _wake(self) -> None:
@@ -128,7 +131,9 @@ class Forwarder:
     def take(self, submitted: SubmittedSpan) -> bool:
         """Take a new span away from the outbox, unless it can be stored there at once."""
         is_decided = self._is_idle.is_set() or self._task.done()
-        if (is_decided and self._link is None) or not self._can_forward(submitted.stored):
+        if is_decided and self._link is None:
+            return False
+        if (is_decided or submitted.stored.origin) and not self._can_forward(submitted.stored):
             return False
         self._queue.append(ForwardedSpan(submitted.stored, submitted.futures, self._outbox.hand_out(submitted)))
         self._wake()
@@ -215,11 +220,47 @@ class Forwarder:
             # A backlog for an earlier version stays here, and is not searched again at each change.
             if self._link is not None and (is_new or self._is_leaving or not self._has_earlier_nodes):
                 await self._hand_over()
+        await self._take_back()
         while self._queue:
-            await (self._store_here() if self._link is None else self._send(self._queue))
+            await (self._store_here() if self._stays_here(self._queue[0]) else self._send(self._queue))
+            await self._take_back()
         if self._link is not None and not self._unconfirmed:
             for server in list(filter(self._locator.is_up, self._recalls)):
-                await self._recall(server)
+                with suppress(PeerLost):  # The server then delivers duplicates, which have the same ids.
+                    await self._send_recall(self._link_to(server), list(self._recalls.pop(server).values()))
+
+    def _stays_here(self, each: ForwardedSpan) -> bool:
+        return not each.is_in_journal and (self._link is None or not self._can_forward(each.stored))
+
+    async def _take_back(self) -> None:
+        """Recall the spans that an earlier version could get now, and queue them ahead of the later ones."""
+        if not (self._may_have_new_receivers and self._has_earlier_nodes and self._link is not None):
+            return
+        self._may_have_new_receivers = False
+        await self._wait_for_answers()
+        # Spans with the same receivers get the same decision.
+        samples = {_receivers(each.stored): each for each in self._undelivered.values()}
+        wanted = {receivers for receivers, each in samples.items() if self._stays_here(each)}
+        spans = [each for each in self._undelivered.values() if _receivers(each.stored) in wanted]
+        self._asked_back = {each.ticket: each for each in spans}
+        self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
+        await self._send_recall(self._link, list(self._asked_back))
+        await self._wait_for_answers()
+        # Until now they have counted as undelivered, so that a server that fails meanwhile loses none.
+        for each in reversed(spans):
+            if not each.ticket:
+                self._forget(each.key)
+                self._outbox.count_bytes(each.stored.payload_bytes)
+                self._queue.appendleft(each)
+
+    async def _wait_for_answers(self) -> None:
+        """Raises ``PeerLost``."""
+        while self._unconfirmed or self._asked_back:
+            self._wakeup.clear()
+            await self._wait(has_deadline=True)
+            self._check_server()
+        if self._has_mesh_changed:
+            self._wakeup.set()
 
     def _connect(self) -> None:
         """Choose a server if there is none. All nodes of a machine prefer the same ones, also after a restart."""
@@ -245,7 +286,7 @@ class Forwarder:
         link = self._link
         if link is None:
             return
-        if self._unconfirmed and self._runtime.clock() > self._answer_by:
+        if (self._unconfirmed or self._asked_back) and self._runtime.clock() > self._answer_by:
             self._avoided[self._server] = self._runtime.clock() + AVOID_S
             self._overdue = self._server
         is_open = link.closed is None and link.times_forgotten == self._times_forgotten
@@ -255,12 +296,15 @@ class Forwarder:
 
     def _give_up_server(self) -> None:
         recalls = self._recalls.setdefault(self._server, {})
-        recalls |= {_identity(each.stored): each.ticket for each in self._undelivered.values()}
-        recalls |= {(each.ticket, 0): each.ticket for each in self._unconfirmed.values()}
+        held = (each for each in self._undelivered.values() if each.ticket and each.ticket not in self._asked_back)
+        recalls |= {_identity(each.stored): each.ticket for each in held}
+        uncertain = *self._unconfirmed.values(), *self._asked_back.values()
+        recalls |= {(each.ticket, 0): each.ticket for each in uncertain}
         sent = [*self._undelivered.values(), *self._unconfirmed.values()]
         self._queue.extendleft(each for each in reversed(sent) if not each.is_in_journal)
         self._undelivered = {}
         self._unconfirmed = {}
+        self._asked_back = {}
         self._undelivered_bytes = 0
         self._link = None
         self._has_mesh_changed = True
@@ -280,10 +324,8 @@ class Forwarder:
                 queue = deque(ForwardedSpan(stored, is_in_journal=True) for stored in spans)
                 while queue:
                     await self._send(queue)
-            while rows and self._unconfirmed:
-                self._wakeup.clear()
-                await self._wait(has_deadline=True)
-                self._check_server()
+            if rows:
+                await self._wait_for_answers()
         for each in self._undelivered.values() if rows else ():
             if each.is_in_journal:
                 each.is_in_journal = False
@@ -298,7 +340,7 @@ class Forwarder:
         if not self._unconfirmed:
             self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
         room = BATCH_BYTES
-        while queue and (queue[0].cost_bytes <= room or not batch.spans):
+        while queue and (queue[0].cost_bytes <= room or not batch.spans) and not self._stays_here(queue[0]):
             each = queue.popleft()
             stored = each.stored
             # A server that has returned still has what it had confirmed, but it has forgotten the receipts.
@@ -328,16 +370,13 @@ class Forwarder:
                     link.append(route, payload)
                 link.flush_soonest()
 
-    async def _recall(self, server: str) -> None:
-        tickets = list(self._recalls.pop(server).values())
-        with suppress(PeerLost):  # The server then delivers duplicates, which have the same ids.
-            for start in range(0, len(tickets), MAX_DURABLE_BATCH):
-                batch = self._outbox.forwarded_batch(tickets[start : start + MAX_DURABLE_BATCH])
-                await self._transmit(self._link_to(server), batch)
+    async def _send_recall(self, link: Outbox, tickets: list[str]) -> None:
+        for start in range(0, len(tickets), MAX_DURABLE_BATCH):
+            await self._transmit(link, self._outbox.forwarded_batch(tickets[start : start + MAX_DURABLE_BATCH]))
 
     async def _store_here(self) -> None:
         """Store the first spans in this node's outbox, all or none. Raises ``JournalError``."""
-        spans = list(islice(self._queue, MAX_DURABLE_BATCH))
+        spans = list(islice(takewhile(self._stays_here, self._queue), MAX_DURABLE_BATCH))
         await asyncio.gather(*(self._outbox.adopt(each.stored, has_receipts=True) for each in spans))
         for each in spans:
             self._queue.popleft()
@@ -357,6 +396,11 @@ class Forwarder:
             if report.outcome == DECLINED:
                 self._avoided[node_id] = self._runtime.clock() + AVOID_S
                 self._wake()
+            elif report.outcome in (RETURNED, KEPT):
+                if (each := self._asked_back.pop(report.error, None)) is not None and report.outcome == RETURNED:
+                    each.ticket = ""
+                self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
+                self._wakeup.set()
             elif report.outcome != STORED:
                 self._forget(key)
             elif node_id not in self._avoided and (each := self._unconfirmed.pop(key, None)) is not None:
@@ -392,6 +436,10 @@ class Forwarder:
 
 def _identity(stored: StoredSpan) -> tuple[str, int]:
     return stored.message_id, len(stored.senders)
+
+
+def _receivers(stored: StoredSpan) -> tuple[object, ...]:
+    return stored.target or stored.to_agent, stored.group
 
 
 def _confirm(each: ForwardedSpan) -> None:

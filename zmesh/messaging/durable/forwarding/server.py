@@ -14,7 +14,7 @@ from zmesh.messaging.durable.batches import size_of, stored_span
 from zmesh.messaging.durable.forwarding.forwarder import SPAN_COST_BYTES, WINDOW_BYTES
 from zmesh.messaging.durable.forwarding.proofs import check_origin, ticket_of
 from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
-from zmesh.messaging.durable.receipts import DECLINED, STORED, SpanProgress
+from zmesh.messaging.durable.receipts import DECLINED, KEPT, RETURNED, STORED, SpanProgress
 from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
@@ -62,7 +62,9 @@ class ForwardingServer:
             link.append(Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0), answer)
             link.flush_soonest()
         if batch.recalled and outbox is not None:
-            await self._recall(outbox, node_id, set(batch.recalled))
+            removed = await _recall(outbox, node_id, set(batch.recalled))
+            reports = [DurableOutcome(0, 0, 1, RETURNED if each in removed else KEPT, each) for each in batch.recalled]
+            outbox.acks.send(node_id, DurableBatchAck(batch.journal_id, handled=reports))
 
     def _is_acceptable(self, span: StoredSpan) -> bool:
         """The receiver applies the policy. This check only keeps out nodes that may send nothing at all."""
@@ -97,7 +99,11 @@ class ForwardingServer:
         await asyncio.gather(*commits)
         self._locator.prepare_delivery()
 
-    async def _recall(self, outbox: DurableOutbox, node_id: str, tickets: set[str]) -> None:
-        with suppress(JournalError):
-            async with outbox.removing(lambda span: span.origin == node_id and ticket_of(span) in tickets):
-                pass
+
+async def _recall(outbox: DurableOutbox, node_id: str, tickets: set[str]) -> set[str]:
+    """Delete a sender's spans with these tickets, unless they are being delivered. Returns the deleted tickets."""
+    with suppress(JournalError):
+        async with outbox.removing(lambda span: span.origin == node_id and ticket_of(span) in tickets) as rows:
+            removed = set(map(ticket_of, rows))
+        return removed
+    return tickets  # Some may be deleted, and a duplicate is better than a loss.
