@@ -15,9 +15,9 @@ from tests.topics.simulated.test_durable_groups import groups, holds_events, nod
 from zmesh.gateway.services.authorization import ClientRights, Frontend
 from zmesh.gateway.services.durable_groups import delete_durable_group
 from zmesh.messaging.durable import tables
+from zmesh.messaging.durable.assignment import Assigner
 from zmesh.messaging.durable.groups.backlogs import PAGE_ROWS, QueueBacklogs
 from zmesh.messaging.durable.groups.directory import PRESUMED_S
-from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.work_queue import WorkQueue
 
 BACKLOG = 4 * PAGE_ROWS
@@ -192,7 +192,7 @@ async def test_backlog_that_an_earlier_version_has_stored_for_a_member_comes_fir
     mesh.kill("b")
     with monkeypatch.context() as earlier:
         earlier.setattr(QueueBacklogs, "must_wait", lambda *_: False)
-        earlier.setattr(DurableOutbox, "_assign_soon", lambda _: None)
+        earlier.setattr(Assigner, "assign_soon", lambda _: None)
         await pile_up(a)
         assert node_of(a.network).durable.work_of(7) == BACKLOG
     await a.start()

@@ -40,7 +40,8 @@ from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
 from zmesh.messaging.durable.locator import AgentLocator, encode_target
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.durable.sender import DurableOutbox, new_producer_id, resent_span, unsent_span
+from zmesh.messaging.durable.sender import DurableOutbox, new_producer_id
+from zmesh.messaging.durable.submission import resent_span, unsent_span
 from zmesh.messaging.durable.tables import (
     MESSAGES_FILE,
     DeadLetter,
@@ -265,7 +266,7 @@ class DurableMessages:
             with suppress(TimeoutError):
                 # A backlog takes twice as long, because its rows are assigned before they are sent.
                 async with asyncio.timeout(2 * timeout_s if self.outbox.backlogs.all else timeout_s):
-                    await self.outbox.drain_and_transfer()
+                    await self.outbox.assigner.drain_and_transfer()
 
     async def hand_over(self, timeout_s: float) -> None:
         """Before an ephemeral node leaves, give a permanent machine the messages that wait. Log those that remain."""

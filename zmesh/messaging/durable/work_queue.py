@@ -81,8 +81,8 @@ class WorkQueue:
     - It waits behind a slow item while another agent is idle. The sender asks for it (``reclaim``), and moves it only
       after the receiver has released it (``plan_for_released``), so that nothing is handled twice.
 
-    The ``plan_`` methods return a ``Reassignment``, or None. ``DurableOutbox`` stores its items again, calls
-    ``reassigned`` after each commit, and ``end_reassignment`` at the end.
+    The ``plan_`` methods return a ``Reassignment``, or None. ``Assigner`` stores its items again. ``reassigned``
+    is called after each commit, and ``end_reassignment`` at the end.
     """
 
     def __init__(

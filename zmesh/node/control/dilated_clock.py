@@ -75,7 +75,8 @@ class DilatedClock:
         if elapsed_s < self._sample_interval_s:
             return False
         self._sampled_at += elapsed_s
-        sample_s, delay_s = self._sample_latency_s(), take_delay_s()
+        sample_s = self._sample_latency_s()
+        delay_s = take_delay_s()
         if sample_s >= CONTENDED_SHARE * TOLERATED_LATENCY_S:
             sample_s = max(sample_s, TOLERATED_LATENCY_S * delay_s / LATE_S)
         sample_s = min(sample_s, MAX_SLOWDOWN * self._tolerated_s)

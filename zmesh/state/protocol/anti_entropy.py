@@ -9,7 +9,7 @@ it is an **observer** at one of the replicas, its home.
 2. **Copies are compared.** Every 2 s, and on each new connection, two nodes exchange a ``Digest``: the context and the
    hash of each shard that both have. A copy lacks something if the other context has dots that its own has not, or if
    the contexts are equal and the hashes are not. If the shard has many writers, an observer is compared only with the
-   part of it that is in its ``Scope``.
+   part of it that is in its ``ShardScope``.
 3. **Differences are listed.** The copy that lacks something sends a ``PageRequest`` with its context and the hashes of
    its 64 buckets. The other one answers with a ``ShardPage`` that lists all items in the buckets that differ: in full
    if the context does not cover them, else only their dots. A local item that the other copy has seen and does not list
@@ -55,7 +55,7 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ReadAnswer,
     ReadRequest,
     ReplicaIdTransfer,
-    Resend,
+    ResendRequest,
     ShardDigest,
     ShardPage,
     Unobserve,
@@ -84,8 +84,8 @@ from zmesh.state.protocol.crdt import (
 from zmesh.state.protocol.interests import (
     Interests,
     Need,
-    Scope,
     ShardObservers,
+    ShardScope,
     interest_in,
     interest_in_removals,
     needs_in_scope,
@@ -167,7 +167,7 @@ class PeerCopy(Struct):
     epoch: int
     # one of the two may have missed a removal although its context covers it: only a listing shows that
     may_differ: bool
-    scope: Scope | None = None  # That node keeps only this part of the shard.
+    scope: ShardScope | None = None  # That node keeps only this part of the shard.
     is_projected: bool = False  # ``context`` has only the part in this node's scope.
 
 
@@ -177,7 +177,7 @@ class Download(Struct):
     node: str
     deadline: float | None  # for the next page; None while the last one is being committed
     interests: Interests = None  # the copy's ``announced`` interests when the download began
-    scope: Scope | None = None
+    scope: ShardScope | None = None
     requested_at: float = 0.0
     is_late: bool = False  # The page is overdue, so the download does not count towards ``MAX_DOWNLOADS``.
     total: int = 0  # this copy's hash when the page was requested
@@ -251,7 +251,7 @@ class ShardCopy(Struct):
             return None
         return self.interests | {interest_in_removals(self.shard.replica_id)}
 
-    def scope(self, *more_writers: str) -> Scope | None:
+    def scope(self, *more_writers: str) -> ShardScope | None:
         """The part of the shard that this copy needs, or None for all of it.
 
         A new copy does not know yet how many writers there are, so it names its scope even if it asks for all changes.
@@ -261,9 +261,11 @@ class ShardCopy(Struct):
             return None
         own_ids = (self.shard.replica_id, *(last.replica_id for last in self.free_replica_ids))
         tag = 1 + short_hash(repr((own_ids, self.needs)).encode())
-        return Scope(tag, tuple(dict.fromkeys((*own_ids, *self.shard.context.replica_ids, *more_writers))), self.needs)
+        return ShardScope(
+            tag, tuple(dict.fromkeys((*own_ids, *self.shard.context.replica_ids, *more_writers))), self.needs
+        )
 
-    def digest(self, scope: Scope | None = None) -> ShardDigest:
+    def digest(self, scope: ShardScope | None = None) -> ShardDigest:
         """Describe this copy, or its projection for another node's scope."""
         context = self.shard.committed_context
         if scope is None:
@@ -480,7 +482,7 @@ class AntiEntropy:
             ShardPage: self._receive_page,
             Push: self._receive_push,
             PatchedPush: self._receive_patches,
-            Resend: self._receive_resend,
+            ResendRequest: self._receive_resend,
             Ack: self._receive_ack,
             ReadRequest: self._receive_read,
             ReadAnswer: self._receive_answer,
@@ -841,11 +843,11 @@ class AntiEntropy:
             else:
                 self._joined(copy, sender, copy.shard.join((whole,)))
         if rejected:
-            self._reply(sender, Resend(push.shard, tuple(rejected), push.tickets), is_urgent=True)
+            self._reply(sender, ResendRequest(push.shard, tuple(rejected), push.tickets), is_urgent=True)
         else:
             self._receive_push(now, sender, Push(push.shard, (), push.epoch, push.tickets))
 
-    def _receive_resend(self, _now: float, sender: str, resend: Resend) -> None:
+    def _receive_resend(self, _now: float, sender: str, resend: ResendRequest) -> None:
         copy = self.copies.get(resend.shard)
         if copy is None:
             return

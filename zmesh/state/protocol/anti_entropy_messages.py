@@ -17,7 +17,7 @@ from zmesh.state.protocol.crdt import (
     Key,
 )
 from zmesh.state.protocol.interests import (
-    Scope,
+    ShardScope,
 )
 
 ShardNumber = Annotated[int, Meta(ge=0, lt=SHARDS)]
@@ -31,7 +31,7 @@ class ShardDigest(Struct, array_like=True, frozen=True, gc=False):
     shard: ShardNumber
     context: CausalContext
     total: Hash
-    scope: Scope | None = None  # The sender needs only this part of the shard. Since version 0.8.
+    scope: ShardScope | None = None  # The sender needs only this part of the shard. Since version 0.8.
     projected_for: Count | None = None  # The digest describes only the part for the scope with this tag.
 
 
@@ -62,7 +62,7 @@ class PageRequest(Struct, array_like=True, frozen=True, gc=False, tag=1):
     context: CausalContext
     buckets: Annotated[tuple[Hash, ...], Meta(min_length=BUCKETS, max_length=BUCKETS)]
     after: Cursor | None  # list only items after this position
-    scope: Scope | None = None  # Only this part of the shard is to be listed. Since version 0.8.
+    scope: ShardScope | None = None  # Only this part of the shard is to be listed. Since version 0.8.
 
 
 class KeyListing(Struct, array_like=True, frozen=True, gc=False):
@@ -185,7 +185,7 @@ class PatchedPush(Push, frozen=True, tag=13):
     """A ``Push`` in which versioned values may be edits of the values that they replace. Since version 0.8."""
 
 
-class Resend(Struct, array_like=True, frozen=True, gc=False, tag=14):
+class ResendRequest(Struct, array_like=True, frozen=True, gc=False, tag=14):
     """Asks for the changes of a ``PatchedPush`` whose bases the sender lacks: each key, with the dots in its change."""
 
     shard: ShardNumber
@@ -208,5 +208,5 @@ Message = (
     | KeepCopy
     | ObserveSome
     | PatchedPush
-    | Resend
+    | ResendRequest
 )

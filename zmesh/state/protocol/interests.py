@@ -2,7 +2,7 @@
 
 A node that only adds to a counter needs none of the other writers' additions, and a node that reads one key needs no
 other key. An observer therefore names what it needs, as 32-bit hashes. A collision only sends it a needless change.
-When it compares its copy with a replica's, it names the same needs in a ``Scope``.
+When it compares its copy with a replica's, it names the same needs in a ``ShardScope``.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def interest_in_removals(replica_id: str) -> int:
     return interest_in("", replica_id.encode())
 
 
-class Scope(Struct, array_like=True, frozen=True, gc=False):
+class ShardScope(Struct, array_like=True, frozen=True, gc=False):
     """The part of a shard that an observer keeps: all writes of some writers.
 
     Those are the ``replica_ids``, of which the first is the observer's own, and the writers of the items that it

@@ -14,7 +14,7 @@ from tests.state.protocol.crdt.reference import state
 from tests.support.former_writers import COUNTER, KEY, NUMBER, add_former_writers
 from zmesh.state.protocol.anti_entropy import Acked, SendShardMessage
 from zmesh.state.protocol.anti_entropy_deltas import with_patches, without_patches
-from zmesh.state.protocol.anti_entropy_messages import PageRequest, PatchedPush, ReadRequest, Resend, Unobserve
+from zmesh.state.protocol.anti_entropy_messages import PageRequest, PatchedPush, ReadRequest, ResendRequest, Unobserve
 from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, KeyDelta, Shard, put_versioned
 
 
@@ -94,7 +94,7 @@ def test_a_replica_that_lacks_the_base_acknowledges_only_the_full_value() -> Non
     mesh.do("a", mesh.machines["a"].request_acks(7, NUMBER, KEY))
     mesh.settle()
     to_a = [type(message).__name__ for sender, name, message in mesh.sent if (sender, name) == ("b", "a")]
-    assert to_a == ["Resend", "Ack"]
+    assert to_a == ["ResendRequest", "Ack"]
     assert Acked(7, "b", mesh.epoch) in mesh.effects["a"]
     assert mesh.shard("a", NUMBER).items(KEY).items() <= mesh.shard("b", NUMBER).items(KEY).items()
     mesh.run_for(25.0)
@@ -139,7 +139,9 @@ def test_a_node_that_numbers_no_digests_gets_no_patches(monkeypatch: pytest.Monk
     mesh.cut("c")
     mesh.connect("c")
     puts(mesh)
-    assert not [message for _, name, message in mesh.sent if name == "c" and isinstance(message, PatchedPush | Resend)]
+    assert not [
+        message for _, name, message in mesh.sent if name == "c" and isinstance(message, PatchedPush | ResendRequest)
+    ]
     assert mesh.machines["c"].copies[NUMBER].peers["a"].context.includes(aged(40).shard("a", NUMBER).context)
     assert_equal_copies(mesh)
 

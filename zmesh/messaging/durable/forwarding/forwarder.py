@@ -18,8 +18,9 @@ from zmesh.errors import JournalError, NetworkError, PeerLost
 from zmesh.messaging.durable.forwarding.proofs import signed_headers
 from zmesh.messaging.durable.locator import HELD, AgentLocator, GroupQueue, decode_target
 from zmesh.messaging.durable.receipts import DECLINED, KEPT, RETURNED, STORED, SpanProgress
-from zmesh.messaging.durable.sender import DurableOutbox, SubmittedSpan
+from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.spans import RETRY_S, read_payloads, sent_span
+from zmesh.messaging.durable.submission import SubmittedSpan
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE
 from zmesh.messaging.links.receipts import Receipt
@@ -243,7 +244,7 @@ class Forwarder:
         wanted = {receivers for receivers, each in samples.items() if self._stays_here(each)}
         spans = [each for each in self._undelivered.values() if _receivers(each.stored) in wanted]
         self._asked_back = {each.ticket: each for each in spans}
-        self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
+        self._renew_deadline()
         await self._send_recall(self._link, list(self._asked_back))
         await self._wait_for_answers()
         # Until now they have counted as undelivered, so that a server that fails meanwhile loses none.
@@ -294,6 +295,9 @@ class Forwarder:
         if not (is_open and node is not None and self._can_serve(node.record)):
             raise PeerLost(f"node {self._server} stores no more durable messages for this node")
 
+    def _renew_deadline(self) -> None:
+        self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
+
     def _give_up_server(self) -> None:
         recalls = self._recalls.setdefault(self._server, {})
         held = (each for each in self._undelivered.values() if each.ticket and each.ticket not in self._asked_back)
@@ -316,7 +320,7 @@ class Forwarder:
             # A running node distributes its held events itself, and those copies are then forwarded.
             return (self._is_leaving or stored.to_agent != HELD) and self._can_forward(stored)
 
-        async with self._outbox.removing(is_wanted) as rows:
+        async with self._outbox.assigner.removing(is_wanted) as rows:
             for start in range(0, len(rows), MOVED_AT_ONCE):
                 some = rows[start : start + MOVED_AT_ONCE]
                 payloads = await read_payloads(self._outbox.table, [each.row for each in some])
@@ -338,7 +342,7 @@ class Forwarder:
         certificate = self._registry.certificate_of(self._runtime.node_id) or b""
         recalls = self._recalls.get(self._server, {})
         if not self._unconfirmed:
-            self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
+            self._renew_deadline()
         room = BATCH_BYTES
         while queue and (queue[0].cost_bytes <= room or not batch.spans) and not self._stays_here(queue[0]):
             each = queue.popleft()
@@ -397,15 +401,12 @@ class Forwarder:
                 self._avoided[node_id] = self._runtime.clock() + AVOID_S
                 self._wake()
             elif report.outcome in (RETURNED, KEPT):
-                if (each := self._asked_back.pop(report.error, None)) is not None and report.outcome == RETURNED:
-                    each.ticket = ""
-                self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
-                self._wakeup.set()
+                self._recall_answered(report)
             elif report.outcome != STORED:
                 self._forget(key)
             elif node_id not in self._avoided and (each := self._unconfirmed.pop(key, None)) is not None:
                 _confirm(each)
-                self._answer_by = self._runtime.clock() + self._runtime.with_min_wait(ANSWER_S)
+                self._renew_deadline()
                 self._undelivered[key] = each
                 self._undelivered_bytes += each.cost_bytes
                 if report.to_agent == HELD:
@@ -414,6 +415,12 @@ class Forwarder:
                     self._wakeup.set()
         while self._undelivered_bytes > WINDOW_BYTES:
             self._forget(next(iter(self._undelivered)))
+
+    def _recall_answered(self, report: DurableOutcome) -> None:
+        if (each := self._asked_back.pop(report.error, None)) is not None and report.outcome == RETURNED:
+            each.ticket = ""
+        self._renew_deadline()
+        self._wakeup.set()
 
     def _forget(self, key: tuple[int, int, int]) -> None:
         if (each := self._undelivered.pop(key, None)) is not None:

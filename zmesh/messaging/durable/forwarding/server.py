@@ -103,7 +103,6 @@ class ForwardingServer:
 async def _recall(outbox: DurableOutbox, node_id: str, tickets: set[str]) -> set[str]:
     """Delete a sender's spans with these tickets, unless they are being delivered. Returns the deleted tickets."""
     with suppress(JournalError):
-        async with outbox.removing(lambda span: span.origin == node_id and ticket_of(span) in tickets) as rows:
-            removed = set(map(ticket_of, rows))
-        return removed
+        async with outbox.assigner.removing(lambda span: span.origin == node_id and ticket_of(span) in tickets) as rows:
+            return set(map(ticket_of, rows))
     return tickets  # Some may be deleted, and a duplicate is better than a loss.

@@ -77,8 +77,8 @@ class QueueBacklogs:
     deploy, the groups of several patterns may share a backlog. Each has its own cursor, so none holds up another, and
     events that match no pattern are passed only once.
 
-    Held events (``held.py``) are a backlog without heirs. ``DurableOutbox`` commits the rows, and calls
-    ``add`` and ``remove`` afterwards.
+    Held events (``held.py``) are a backlog without heirs. ``DurableOutbox`` and ``Assigner`` commit the rows, and
+    call ``add`` and ``remove`` afterwards.
     """
 
     def __init__(self, spans: OutboxSpans, shipper: Shipper, locator: AgentLocator) -> None:

@@ -76,7 +76,7 @@ class HeldEvents:
             if self._durable.outbox is not None and not self._directory.is_cut_off:
                 self._is_holding = False
                 self._record_losses()
-                await self._durable.outbox.distribute_held(self._missed_targets)
+                await self._durable.outbox.assigner.distribute_held(self._missed_targets)
         self._is_releasing = False
         self._runtime.incidents.end(IncidentKind.GROUPS_CUT_OFF, source=SOURCE)
 

@@ -1,0 +1,244 @@
+"""``Assigner``: moves the messages of the outbox to the agents that take them, or out of the outbox."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Final, Protocol
+
+from zmesh.base.process.loop import wait_for_callback
+from zmesh.base.sqlite.journal import Done
+from zmesh.errors import JournalError
+from zmesh.messaging.durable.groups.backlogs import PAGE_ROWS, QueueBacklog, QueueBacklogs
+from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of, is_queue
+from zmesh.messaging.durable.renumbering import Renumberer
+from zmesh.messaging.durable.shipping import Shipper
+from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
+from zmesh.messaging.durable.submission import SubmittedSpan
+from zmesh.messaging.durable.tables import StoredSpan
+from zmesh.messaging.durable.work_queue import MOVED_AT_ONCE, Reassignment, WorkQueue
+from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.protocol.frames import (
+    GroupState,
+)
+from zmesh.messaging.protocol.work_queue import Reachability
+from zmesh.messaging.runtime import NodeRuntime
+
+ARRIVAL_S: Final = 2.0  # how long a hand-over waits for the acks of messages that were sent directly
+
+
+class SpanWriter(Protocol):
+    """Adds rows to the outbox. ``DurableOutbox`` implements it."""
+
+    def submit_whole(self, stored: StoredSpan) -> asyncio.Future[Receipt]: ...
+    def submit_complete(self, span: SubmittedSpan) -> asyncio.Future[Receipt]: ...
+    def store(self, *, may_wait: bool = True) -> None: ...
+    def number(self, stored: StoredSpan) -> str: ...
+
+
+class Assigner:
+    """Carries out the decisions of ``WorkQueue`` and ``QueueBacklogs``, in one task."""
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        writer: SpanWriter,
+        spans: OutboxSpans,
+        shipper: Shipper,
+        locator: AgentLocator,
+        work: WorkQueue,
+        renumberer: Renumberer,
+    ) -> None:
+        self._runtime = runtime
+        self._writer = writer
+        self._spans = spans
+        self._table = spans.table
+        self._shipper = shipper
+        self._machine = shipper.machine
+        self._backlog = shipper.backlog
+        self._locator = locator
+        self._work = work
+        self._renumberer = renumberer
+        self.backlogs = QueueBacklogs(spans, shipper, locator)
+        self.is_closed = False
+        self._removal = asyncio.Lock()  # While it is held, no work is assigned.
+        self._ack_arrived = asyncio.Event()
+        self._is_assigning = False  # whether ``_assign`` runs
+        self._is_assignment_due = False
+        self._has_mesh_changed = False  # since ``_assign`` has last looked at all backlogs
+
+    def mesh_changed(self) -> None:
+        self._has_mesh_changed = True
+        self.assign_soon()
+
+    def ack_arrived(self) -> None:
+        if self._backlog.awaited:
+            self.assign_soon()
+        self._ack_arrived.set()
+
+    def is_away(self, agent_id: int) -> bool:
+        return self._locator.reachability(agent_id) is not Reachability.PRESENT
+
+    async def drain_and_transfer(self) -> None:
+        """Before this node leaves, wait until every reachable queue member has acknowledged its waiting work."""
+        self._backlog.is_draining = True
+        self.assign_soon()
+        while self._is_assigning or any(
+            not (self.is_away(agent_id) or self._machine.is_all_acked(agent_id))
+            for agent_id, _, target in self._backlog.spans
+            if is_queue(target)
+        ):
+            self._ack_arrived.clear()
+            await self._ack_arrived.wait()
+
+    def assign_soon(self) -> None:
+        self._is_assignment_due = True
+        if not self._is_assigning and (self._backlog.spans or self.backlogs.all):
+            self._is_assigning = True
+            self._runtime.tasks.spawn(self._assign())
+
+    async def _assign(self) -> None:
+        """Give agents the work of lost agents, and then that of backlogs, in steps of limited size."""
+        try:
+            while self._is_assignment_due and not (self.is_closed or self._removal.locked()):
+                self._backlog.awaited.clear()
+                count = len(self._spans.stored)
+                plan = self._work.plan_for_lost_agents()
+                self._is_assignment_due = len(self._spans.stored) < count  # Those of an ended group were dropped.
+                if plan is not None:
+                    await self.store_again(plan)
+                    self._is_assignment_due |= any(span not in self._spans.stored for span, _ in plan.moves)
+                everywhere = self._has_mesh_changed
+                self._has_mesh_changed = False
+                for backlog in self.backlogs.find_heirs(everywhere=everywhere):
+                    try:
+                        await self._assign_from(backlog)
+                    except JournalError:  # The next check tries again.
+                        self.backlogs.retry(backlog)
+                self._writer.store()
+                await asyncio.sleep(0)
+        finally:
+            self._is_assigning = False
+            self._ack_arrived.set()
+
+    async def _assign_from(self, backlog: QueueBacklog) -> None:
+        progress = backlog.progress
+        if backlog.ending is not None:
+            await self.backlogs.drop(backlog, await self.backlogs.heads(backlog, 0, PAGE_ROWS), backlog.ending)
+        for heir in () if backlog.ending else backlog.heirs:
+            if moves := await self.backlogs.choose(backlog, heir):
+                await self._move(backlog, moves)
+        if backlog.count and (backlog.ending or backlog.progress != progress):
+            self._writer.store()
+            await self.backlogs.find_oldest(backlog)
+        self._is_assignment_due = self._is_assignment_due or backlog.progress != progress
+
+    async def _move(self, backlog: QueueBacklog, moves: list[tuple[StoredSpan, StoredSpan]]) -> None:
+        """Replace rows of a backlog by their copies for members in one transaction, and ship those."""
+
+        def committed(done: Done[None], _: None, error: Exception | None) -> None:
+            if error is None:  # This must not wait for the task, because later commits have higher numbers.
+                for stored, copy in moves:
+                    self._spans.held_bytes += copy.payload_bytes
+                    self._shipper.receipts.move(sent_span(stored), self._shipper.add(copy))
+                    self._shipper.receipts.forget(sent_span(stored))
+                    self.backlogs.remove(backlog, stored)
+                self._shipper.locate_new(copy.to_agent for copy in copies)
+                new = [(sent_span(copy), copy.payload_bytes, None) for copy in copies]
+                self._shipper.apply(self._machine.append(self._runtime.clock(), new), sends_now=True)
+            done(None, error)
+
+        copies = [copy for _, copy in moves]
+        try:
+            if self._renumberer.is_running:
+                raise JournalError("no message can be assigned while others are renumbered")
+            for copy in copies:
+                self._writer.number(copy)
+            rows = [stored.row for stored, _ in moves]
+            await wait_for_callback(lambda done: self._table.move(rows, copies, partial(committed, done)))
+        finally:
+            for copy in copies:
+                self._backlog.unreserve(copy.to_agent, len(copy.senders))
+
+    async def store_again(self, plan: Reassignment) -> None:
+        """Store work items in the sequences of their new agents. ``DurableOutbox`` then deletes the old spans."""
+        try:
+            for start in range(0, len(plan.moves), MOVED_AT_ONCE):
+                moves = plan.moves[start : start + MOVED_AT_ONCE]
+                payloads = await self._spans.read(span for span, _ in moves)
+                commits = []
+                for span, new_agent in moves:
+                    stored = self._spans.stored.get(span)
+                    if span not in payloads or stored is None:
+                        continue
+                    for part in self._work.unfinished_parts(span, plan.after):
+                        moved = stored.part(part.first, part.last, payloads[span])
+                        moved.to_agent = new_agent
+                        commits.append(self._writer.submit_complete(SubmittedSpan(moved, replaces=span)))
+                self._writer.store(may_wait=False)
+                await asyncio.gather(*commits, return_exceptions=True)
+        finally:
+            self._work.end_reassignment(plan)
+
+    async def distribute_held(self, targets_of: Callable[[StoredSpan], list[str]]) -> None:
+        """Store the held events for the queues that ``targets_of`` names, and delete them. Raises ``JournalError``."""
+        for backlog in [each for (address, _), each in self.backlogs.all.items() if address == HELD]:
+            while rows := await self.backlogs.heads(backlog, 0, MOVED_AT_ONCE):
+                payloads = await read_payloads(self._table, [stored.row for stored in rows])
+                commits = []
+                for stored in rows:
+                    for target in targets_of(stored) if stored.row in payloads else ():
+                        copy = stored.part(stored.first, stored.last, payloads[stored.row])
+                        copy.to_agent = address_of(target)
+                        copy.target = target
+                        # Each group's copy has an id of its own, which is the same if a crash makes this run again.
+                        copy.message_id = copy.message_id.replace(f":{HELD:x}:", f":{copy.to_agent:x}:")
+                        commits.append(self._writer.submit_whole(copy))
+                await asyncio.gather(*commits)
+                await self.backlogs.drop(backlog, rows, GroupState.REPLACED)
+            await self.backlogs.find_oldest(backlog)
+
+    # -- messages that another node delivers (``forwarding/``) ---------------------------------------------------------
+
+    @asynccontextmanager
+    async def removing(self, is_wanted: Callable[[StoredSpan], bool]) -> AsyncIterator[list[StoredSpan]]:
+        """Yield the wanted rows that no present agent is getting, oldest first. Delete them unless the block raises."""
+        async with self._removal:
+            try:
+                await read_payloads(self._table, [])  # After this barrier, every message with a number is committed.
+                await self._wait_for_present_agents()
+                spans = [
+                    span
+                    for span, stored in self._spans.stored.items()
+                    if self._gets_nothing(span.to_agent) and is_wanted(stored)
+                ]
+                waiting = [
+                    (backlog, row)
+                    for backlog in list(self.backlogs.all.values())
+                    async for row in self.backlogs.rows(backlog)
+                    if is_wanted(row)
+                ]
+                yield [*filter(None, map(self._spans.stored.get, spans)), *(row for _, row in waiting)]
+                for span in spans:
+                    self._work.remove(span)
+                await self.backlogs.delete(waiting)
+            finally:
+                self._runtime.loop.call_soon(self.assign_soon)
+
+    async def _wait_for_present_agents(self) -> None:
+        """Messages that are on their way must arrive before later ones that take another path."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._runtime.with_min_wait(ARRIVAL_S)):
+                while not all(
+                    self._gets_nothing(one) or self._machine.is_all_acked(one) for one in self._machine.agents
+                ):
+                    self._ack_arrived.clear()
+                    await self._ack_arrived.wait()
+        while self._is_assigning:
+            self._ack_arrived.clear()
+            await self._ack_arrived.wait()
+
+    def _gets_nothing(self, agent_id: int) -> bool:
+        return self.is_away(agent_id) or self._locator.home_of(agent_id) in self._shipper.withheld

@@ -1,0 +1,144 @@
+"""``Renumberer``: new numbers for the messages of an outbox whose disk was rolled back."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.process.loop import wait_for_callback
+from zmesh.base.sqlite.journal import Done
+from zmesh.errors import JournalError, ProtocolViolation
+from zmesh.messaging.durable.shipping import Shipper
+from zmesh.messaging.durable.spans import RETRY_S, OutboxSpans, expiry_of, read_payloads, sent_span
+from zmesh.messaging.durable.tables import MAX_NUMBER, StoredSpan
+from zmesh.messaging.protocol.durable import OutboxKey, SentSpan
+from zmesh.messaging.runtime import NodeRuntime
+
+MAX_CONFLICT: Final = MAX_NUMBER - (1 << 40)  # A conflict at a higher number would leave a sequence too few numbers.
+
+
+class Renumberer:
+    """Gives messages new numbers when their receiver has other messages under the present ones.
+
+    That happens after this node's disk was rolled back, to a backup for example: the journal has forgotten numbers that
+    it had used. The receiver reports the conflict. The sequence is then paused, its spans move behind the receiver's
+    last number in one transaction, and it is sent again. The messages keep their ids and their order.
+    """
+
+    def __init__(self, runtime: NodeRuntime, spans: OutboxSpans, shipper: Shipper, producer_id: int) -> None:
+        self._runtime = runtime
+        self._spans = spans
+        self._table = spans.table
+        self._shipper = shipper
+        self._machine = shipper.machine
+        self._producer_id = producer_id
+        self._conflicts: dict[OutboxKey, tuple[int, int]] = {}  # the first and the last number that the receiver has
+        self.is_running = False  # While this is set, no other messages may be numbered.
+        self._waiter: Callable[[], None] | None = None
+
+    def call_when_done(self, waiter: Callable[[], None]) -> None:
+        """Call ``waiter`` in the tick after the running transaction has ended."""
+        self._waiter = waiter
+
+    def resolve_conflict(self, node_id: str, to_agent: int, priority: int, first: int, last: int) -> None:
+        """Renumber a sequence whose numbers ``first`` to ``last`` are taken at a node. Raises ``ProtocolViolation``."""
+        if last > MAX_CONFLICT:
+            raise ProtocolViolation(
+                "impossible_kept",
+                f"the receiver acknowledged durable messages up to sequence number {last}, which this node has not "
+                "sent",
+            )
+        sequence = to_agent, priority
+        if sequence in self._conflicts:
+            return
+        span = next((span for span in self._machine.spans_of(*sequence) if span.last >= first), None)
+        if span is None or span.first > last:
+            # The conflicting spans are gone. Resend the later spans, which the node has ignored.
+            self._set_paused(sequence, is_paused=False)
+            return
+        reason = (
+            f"this node's disk appears to have been rolled back: node {node_id} has received durable messages that "
+            "are missing from this node's journal. Messages stored since the rollback will be renumbered and delivered"
+        )
+        self._runtime.incidents.report(IncidentKind.DISK_SET_BACK, source=node_id, reason=reason)
+        if not self._conflicts:
+            self._runtime.tasks.supervise("new numbers for durable messages", self._renumber_all)
+        self._conflicts[sequence] = first, last
+        self._set_paused(sequence, is_paused=True)
+
+    def _set_paused(self, sequence: OutboxKey, *, is_paused: bool) -> None:
+        self._shipper.apply(self._machine.set_paused(self._runtime.clock(), *sequence, is_paused=is_paused))
+
+    async def _renumber_all(self) -> None:
+        while self._conflicts:
+            sequence = next(iter(self._conflicts))
+            try:
+                await self._renumber(sequence)
+            except JournalError as error:
+                reason = f"durable messages are on hold until their new sequence numbers can be stored: {error}"
+                self._runtime.incidents.begin(IncidentKind.JOURNAL_FAILED, source="new numbers", reason=reason)
+                await asyncio.sleep(RETRY_S)
+        self._runtime.incidents.end(IncidentKind.JOURNAL_FAILED, source="new numbers")
+
+    async def _renumber(self, sequence: OutboxKey) -> None:
+        self.is_running = True
+        try:
+            # An empty read is a barrier: when it returns, every message that has a number is committed.
+            await read_payloads(self._table, [])
+            moved = self._with_new_numbers(sequence)
+            rows = {self._spans.stored[span].row: stored for span, stored in moved.items()}
+
+            def committed(done: Done[None], _: None, error: Exception | None) -> None:
+                if error is None:
+                    # Update the memory immediately, or a reader would miss the old rows and report them as damaged.
+                    self._replace(sequence, moved)
+                done(None, error)
+
+            await wait_for_callback(lambda done: self._table.renumber(rows, partial(committed, done)))
+        finally:
+            self.is_running = False
+            if self._waiter is not None:
+                self._runtime.loop.call_soon(self._waiter)
+                self._waiter = None
+        del self._conflicts[sequence]
+        self._set_paused(sequence, is_paused=False)
+
+    def _with_new_numbers(self, sequence: OutboxKey) -> dict[SentSpan, StoredSpan]:
+        """The spans from the conflict on, each with a copy that has unused numbers."""
+        first, last = self._conflicts[sequence]
+        number = max(last, self._table.last_numbers[sequence])
+        moved = {}
+        for span in self._machine.spans_of(*sequence):
+            if span.last >= first:
+                stored = msgspec.structs.replace(self._spans.stored[span], first=number + 1, last=number + span.length)
+                stored.producer_id = self._producer_id
+                stored.oldest = self._shipper.oldest(*sequence)
+                shift = stored.first - span.first
+                stored.attempts = {at + shift: count for at, count in stored.attempts.items()}
+                moved[span] = stored
+                number = stored.last
+        self._table.last_numbers[sequence] = number
+        return moved
+
+    def _replace(self, sequence: OutboxKey, moved: dict[SentSpan, StoredSpan]) -> None:
+        """Bring the spans in memory into line with the committed rows."""
+        now = self._runtime.clock()
+        wall_ms = self._runtime.wall_ms()
+        shipper = self._shipper
+        self._set_paused(sequence, is_paused=True)
+        for before, stored in moved.items():
+            if before not in self._spans.stored:
+                self._spans.delete_soon(stored)  # it has expired meanwhile
+                continue
+            shipper.receipts.move(before, sent_span(stored))
+            shipper.receipts.forget(before)
+            removed = shipper.remove(before)
+            self._spans.held_bytes += removed.payload_bytes  # the same payloads stay, under their new numbers
+            shipper.apply(self._machine.withdraw(now, before))
+            span = shipper.add(stored)
+            shipper.apply(self._machine.append(now, [(span, stored.payload_bytes, expiry_of(stored, now, wall_ms))]))
