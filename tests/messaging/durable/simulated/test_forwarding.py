@@ -305,7 +305,9 @@ async def test_sender_takes_its_messages_back_for_an_earlier_version_that_appear
     await send(range(5, 8))
     await mesh.until(lambda: len(got) == 8, 60)
     await asyncio.sleep(20)
-    assert [each.value if kind == "group" else each.payload[0] for each in got] == list(range(8))
+    numbers = [each.value if kind == "group" else each.payload[0] for each in got]
+    # Work for a lost agent waits for the takeover, and later work does not.
+    assert (sorted(numbers) if kind == "capability" else numbers) == list(range(8))
     journal_ids = {key.journal_id for key in node_of(old.network).durable.inbox.machine.sequences}
     assert journal_ids == {node_of(web.network).durable.outbox.table.journal.journal_id}
     assert web.statistics.durable_outbox_bytes == server.statistics.durable_outbox_bytes == 0
