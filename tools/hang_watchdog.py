@@ -23,11 +23,8 @@ from typing import Final
 
 from zmesh import AgentMessage, AgentNetwork, NodeStatus
 from zmesh.base.interpreter.patches import stopping_timer_before_exec
+from zmesh.base.interpreter.stacks import add_stacks, format_stack, frame_stack
 from zmesh.base.process.tracebacks import calling_frame, is_user_file
-from zmesh.functions.context import RUNNING_JOB
-from zmesh.functions.jobs.diagnostics.labels import read_label
-from zmesh.functions.jobs.diagnostics.stacks import add_stacks, format_stack, frame_stack
-from zmesh.functions.jobs.replay.arguments import fix_arguments
 from zmesh.node.control.thread import BLOCKED_CHECKS, blocked_loop_callbacks
 from zmesh.node.network import node_of
 from zmesh.node.own_record import REPLACEMENT_S
@@ -43,6 +40,8 @@ MAX_BLOCK_S: Final = 60.0
 # After the hang timeout, the watchdog can grant blocking code extra time, in steps of this length. The watchdog needs
 # the GIL to grant each step, so code that holds the GIL for longer than this is interrupted.
 MAX_GIL_S: Final = 8.0
+# No job can run before this module is loaded. It loads all that the watchdog needs of jobs.
+JOBS_MODULE: Final = "zmesh.functions.jobs.execution"
 
 
 class WorkerHung(Exception):
@@ -128,12 +127,17 @@ class HangWatchdog:
         for frame, _ in walk_stack(innermost):
             if frame.f_code.co_filename.endswith(DEBUGGER_FILES):
                 return inf
-            if frame.f_code is fix_arguments.__code__:  # One argument that hangs a validator must not stop the queue.
-                deadline = self._ticked_at + MAX_BLOCK_S
-            if label := read_label(frame.f_code.co_name):
-                can_move = len(self._registry.agents(label.function, NodeStatus.ACTIVE)) > 1
-                deadline = min(label.deadline, self._ticked_at + MAX_BLOCK_S if can_move else deadline)
-                break
+            if JOBS_MODULE in sys.modules:
+                from zmesh.functions.jobs.diagnostics.labels import read_label
+                from zmesh.functions.jobs.replay.arguments import fix_arguments
+
+                # One argument that hangs a validator must not stop the queue.
+                if frame.f_code is fix_arguments.__code__:
+                    deadline = self._ticked_at + MAX_BLOCK_S
+                if label := read_label(frame.f_code.co_name):
+                    can_move = len(self._registry.agents(label.function, NodeStatus.ACTIVE)) > 1
+                    deadline = min(label.deadline, self._ticked_at + MAX_BLOCK_S if can_move else deadline)
+                    break
             message = None if is_user_file(frame.f_code.co_filename) else frame.f_locals.get("message")
             if isinstance(message, AgentMessage) and (remaining_s := message.remaining_s) is not None:
                 deadline = now + remaining_s
@@ -156,7 +160,7 @@ class HangWatchdog:
             return
         self._cpu_time_s = time.thread_time()
         reason = "this code blocked the event loop for too long: run it in a thread, or raise --hang-timeout-s"
-        job = RUNNING_JOB.get()
+        job = sys.modules["zmesh.functions.context"].RUNNING_JOB.get() if JOBS_MODULE in sys.modules else None
         # Abort the job as well as raising, because the job's code could catch ``WorkerHung`` and block again.
         if job is not None:
             failure = WorkerHung(reason)

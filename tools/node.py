@@ -21,7 +21,6 @@ from typing import TYPE_CHECKING, Any
 from msgspec.structs import replace
 
 import zmesh
-import zmesh.gateway
 import zmesh.security
 from zmesh.base.config import NODE_SETTINGS, NetworkConfig, parse_http_address, parse_zmq_address, user_path
 from zmesh.base.interpreter.patches import stabilize_set_literals
@@ -446,7 +445,9 @@ def _server_settings(settings: NodeSettings) -> ServerSettings | None:
     """The settings of the HTTP server. Raises ``ConfigurationError``, also if the gateway's libraries are missing."""
     if settings.http is None:
         return None
-    with zmesh.gateway.needed():
+    from zmesh.gateway import needed
+
+    with needed():
         from zmesh.gateway.server import ServerSettings  # imports Starlette and uvicorn
     host, port, has_tls = parse_http_address(settings.http)
     return ServerSettings(

@@ -64,9 +64,8 @@ class Application(msgspec.Struct, frozen=True):
     @property
     def has_jobs(self) -> bool:
         """Whether it has a durable function."""
-        from zmesh.functions.decorator import function_options_of  # 'zmesh-node --help' does not import the library
-
-        options = (function_options_of(each.handler) for each in self.definitions if each.is_function)
+        functions = (each.handler for each in self.definitions if each.is_function)
+        options = map(_decorators().function_options_of, functions) if _decorators() else ()
         return any(each is not None and each.durable for each in options)
 
     @property
@@ -95,9 +94,8 @@ def load_application(specs: Sequence[str]) -> Application:
     An object or a lifespan that is reached in several ways is started once. The middleware of each module applies to
     the functions of all modules.
     """
-    from zmesh.functions.decorator import declared_schedules
-
-    declared_schedules.clear()
+    if decorators := _decorators():
+        decorators.declared_schedules.clear()
     definitions: list[AgentDefinition] = []
     lifespans: dict[Lifespan, None] = {}
     middleware: dict[Middleware, None] = {}
@@ -114,7 +112,8 @@ def load_application(specs: Sequence[str]) -> Application:
         _warn_of_undeclared_lifespan(module)
         middleware.update(dict.fromkeys(_middleware(module)))
     definitions = [replace(each, middleware=tuple(middleware)) for each in definitions]
-    _warn_of_unserved_schedules(definitions)
+    if _decorators():
+        _warn_of_unserved_schedules(definitions)
     return Application(tuple(definitions), tuple(lifespans))
 
 
@@ -226,18 +225,20 @@ def _why_nothing_is_served(module: ModuleType, spec: str) -> str:
     )
 
 
+def _decorators() -> Any:
+    """The module of ``@zmesh.function``, or None if no code has loaded it, and so nothing can be decorated."""
+    return sys.modules.get("zmesh.functions.decorator")
+
+
 def _lifespans(module: ModuleType) -> list[Lifespan]:
     """The lifespans that a module defines or imports, in that order."""
-    from zmesh.functions.decorator import is_lifespan
-
-    return [value for value in vars(module).values() if is_lifespan(value)]
+    return [value for value in vars(module).values() if _decorators() and _decorators().is_lifespan(value)]
 
 
 def _middleware(module: ModuleType) -> list[Middleware]:
     """The middleware that a module defines or imports, in that order."""
-    from zmesh.functions.middleware import is_middleware
-
-    return [value for value in vars(module).values() if is_middleware(value)]
+    declared = sys.modules.get("zmesh.functions.middleware")
+    return [value for value in vars(module).values() if declared and declared.is_middleware(value)]
 
 
 def _warn_of_undeclared_lifespan(module: ModuleType) -> None:
@@ -268,16 +269,13 @@ def _warn_of_unserved_schedules(definitions: Sequence[AgentDefinition]) -> None:
 
 
 def _is_marked(value: object) -> bool:
-    from zmesh.functions.decorator import is_decorated  # 'zmesh-node --help' does not import the library
-    from zmesh.topics.decorator import subscriber_options_of
+    from zmesh.topics.decorator import subscriber_options_of  # 'zmesh-node --help' does not import the library
 
-    return is_decorated(value) or subscriber_options_of(value) is not None
+    return bool(_decorators() and _decorators().is_decorated(value)) or subscriber_options_of(value) is not None
 
 
 def _is_actor(value: object) -> bool:
-    from zmesh.functions.decorator import actor_options_of
-
-    return actor_options_of(value) is not None
+    return bool(_decorators() and _decorators().actor_options_of(value))
 
 
 def _marked_methods(target: object) -> list[tuple[str, Any]]:

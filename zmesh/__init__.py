@@ -74,6 +74,7 @@ else:
         "zmesh.functions.jobs.wrappers.functions": "as_step",
         "zmesh.functions.jobs.wrappers.http": "step_transport",
         "zmesh.functions.middleware": "CallInfo middleware",
+        "zmesh.functions.remote": "NamedCall NamedRemote Remote RemoteStream",
         "zmesh.functions.signatures": "FunctionInfo",
         "zmesh.messaging.protocol.progress": "Progress",
         "zmesh.node.context": "Context StepCaller",
@@ -96,6 +97,8 @@ else:
         if module is not None:
             globals()[name] = getattr(_load_small(module), name)
             return globals()[name]
+        if name == "gateway":
+            return _load("zmesh.gateway")
         api = _load("zmesh.api")
         globals().update({each: vars(api)[each] for each in api.__all__ if each in vars(api)}, __all__=api.__all__)
         if name in api.__all__:

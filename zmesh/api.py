@@ -31,8 +31,6 @@ from zmesh.base.version import __version__
 from zmesh.client.areas.agents import AsyncRegistry, BlockingRegistry
 from zmesh.client.async_client import AsyncClient
 from zmesh.client.blocking import BlockingClient, connect
-from zmesh.client.blocking_jobs import BlockingJobs
-from zmesh.client.blocking_remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
 from zmesh.client.topics.blocking import BlockingSubscription, BlockingTopic
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import (
@@ -69,11 +67,6 @@ from zmesh.errors import (
     WrongJobState,
     http_status,
 )
-from zmesh.functions.callee import CallOptions
-from zmesh.functions.decorator import actor, function, lifespan
-from zmesh.functions.middleware import CallInfo, middleware
-from zmesh.functions.remote import NamedCall, NamedRemote, Remote, RemoteStream
-from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.durable.service import StoredDeadLetters, once
 from zmesh.messaging.durable.tables import DeadLetter
@@ -92,7 +85,6 @@ from zmesh.node.admin.pairing import JoinRequest, NearbyMesh
 from zmesh.node.admin.recovery import StoreRecovery
 from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo
-from zmesh.node.context import Context, StepCaller
 from zmesh.node.network import AgentNetwork
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.member_table import RegistryEvent, RegistryEventKind
@@ -116,10 +108,14 @@ if TYPE_CHECKING:
         BlockingStrongValue,
         BlockingTransaction,
     )
+    from zmesh.client.blocking_jobs import BlockingJobs
+    from zmesh.client.blocking_remotes import BlockingJob, BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
     from zmesh.coordinator.coordination import Coordination, Holder
     from zmesh.coordinator.keyed.client import KeyedAgents
     from zmesh.coordinator.keyed.runner import KeyedAgent
     from zmesh.coordinator.singletons import Singleton
+    from zmesh.functions.callee import CallOptions
+    from zmesh.functions.decorator import actor, function, lifespan
     from zmesh.functions.jobs.handle import Job, Jobs
     from zmesh.functions.jobs.status import (
         JobAttempt,
@@ -133,6 +129,10 @@ if TYPE_CHECKING:
     )
     from zmesh.functions.jobs.wrappers.functions import as_step
     from zmesh.functions.jobs.wrappers.http import step_transport
+    from zmesh.functions.middleware import CallInfo, middleware
+    from zmesh.functions.remote import NamedCall, NamedRemote, Remote, RemoteStream
+    from zmesh.functions.signatures import FunctionInfo
+    from zmesh.node.context import Context, StepCaller
     from zmesh.state.api.crdts import Counter, Flag, MultiRegister, Register, SharedMap, SharedSet
     from zmesh.state.api.locks import Lock, Locks
     from zmesh.state.api.shared_state import SharedKey, SharedState
@@ -146,7 +146,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Import the names for shared state, coordination and jobs on first use. See ``zmesh/state/lazy_start.py``."""
+        """Import the names for shared state, coordination and functions on first use."""
         if name not in __all__:
             raise AttributeError(f"module 'zmesh' has no attribute {name!r}")
         return find(name, _LATE_MODULES)
@@ -165,8 +165,13 @@ _LATE_MODULES = (
     "zmesh.coordinator.keyed.runner",
     "zmesh.coordinator.keyed.client",
     "zmesh.coordinator.coordination",
+    "zmesh.functions.decorator",
+    "zmesh.functions.middleware",
+    "zmesh.functions.remote",
+    "zmesh.node.context",
+    "zmesh.client.blocking_remotes",
+    "zmesh.client.blocking_jobs",
     "zmesh.functions.jobs.status",
-    "zmesh.functions.jobs.handle",
     "zmesh.functions.jobs.wrappers.functions",
     "zmesh.functions.jobs.wrappers.http",
 )

@@ -14,9 +14,11 @@ import pytest
 import zmesh
 from tests.support.meshes import simulated
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, link_of, node_of, until
-from zmesh.functions.server import DEFAULT_THREADS, SERVING
-from zmesh.functions.thread_pool import ThreadPool, check_cancelled
+from zmesh.base.process.threads import check_cancelled
+from zmesh.functions.server import DEFAULT_THREADS
+from zmesh.functions.thread_pool import ThreadPool
 from zmesh.messaging.pending_requests import DEADLINE
+from zmesh.node_interface import SERVING
 
 TENANT: ContextVar[str] = ContextVar("tenant", default="")
 

@@ -12,8 +12,8 @@ import pytest
 
 import zmesh
 from tests.support.meshes import simulated
-from zmesh.functions.service import is_serving_here
 from zmesh.node.remote_factory import RemoteFactory
+from zmesh.node_interface import is_serving_here
 
 pytestmark = pytest.mark.computes
 

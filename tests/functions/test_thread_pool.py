@@ -17,8 +17,9 @@ import pytest
 import zmesh
 from tests.support.real_meshes import until
 from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.threads import check_cancelled
 from zmesh.functions import thread_pool
-from zmesh.functions.thread_pool import IDLE_S, PinnedThread, ThreadPool, check_cancelled, raise_as_failure
+from zmesh.functions.thread_pool import IDLE_S, PinnedThread, ThreadPool, raise_as_failure
 
 PATIENCE_S = 20.0
 

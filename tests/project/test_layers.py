@@ -66,6 +66,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "state/strong": frozenset({"*", "msgspec"}),
     "state/strong/etcd_store.py": frozenset({"*"}),
     "coordinator": frozenset({"*", "msgspec"}),
+    "node_interface.py": frozenset({"*"}),
     "functions": frozenset({"*", "cronsim", "msgspec"}),
     "node": frozenset({"*", "msgspec", "zmq"}),
     "node/admin": frozenset({"*", "msgspec"}),
@@ -78,6 +79,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
 MAX_MODULES_IN_FOLDER = 15
 BROKEN_ON_PURPOSE = {
     "a layer imports only lower layers": ("base/planted.py", "import zmesh.messaging"),
+    "the core imports functions only at listed places": ("node/planted.py", "import zmesh.functions.service"),
     "components import only the interfaces of transport": ("registry/planted.py", "import zmesh.transport.tls"),
     "errors, model and config use no event loop, threads, sockets or logging": ("errors.py", "import socket"),
     "a protocol folder does no I/O and reads no clock": ("state/protocol/planted.py", "import time"),

@@ -28,7 +28,9 @@ PRELOADED: Final = (
     "zmesh.node.real_environment",
     "zmesh.state.state",
     "zmesh.coordinator.coordination",
+    "zmesh.functions.backends.calls",
     "zmesh.functions.jobs.service",
+    "zmesh.functions.subscribers",
     "zmesh.tools.workers.worker",
 )
 

@@ -19,8 +19,8 @@ from math import inf
 from typing import Final
 
 from zmesh import AgentNetwork
+from zmesh.base.interpreter.stacks import call_stacks, format_stack, source_lines
 from zmesh.base.process.portability import open_memory_file, resident_bytes
-from zmesh.functions.jobs.diagnostics.stacks import call_stacks, format_stack, source_lines
 from zmesh.tools.debugging import DEBUGGER_FILES
 from zmesh.tools.framework.options import NodeSettings
 from zmesh.tools.hang_watchdog import HANG_SIGNAL, MAX_BLOCK_S, HangWatchdog

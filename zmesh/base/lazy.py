@@ -64,19 +64,20 @@ def find(name: str, modules: Iterable[str]) -> object:
     raise AttributeError(f"no module of zmesh defines {name!r}")
 
 
-def forward_reference(name: str) -> ForwardRef:
-    """For annotations: a public class that is imported only when ``typing.get_type_hints`` asks for it."""
-    return ForwardRef(f"__import__('zmesh').{name}")
+def forward_reference(name: str, module: str = "zmesh") -> ForwardRef:
+    """For annotations: a type that is imported only when ``typing.get_type_hints`` asks for it."""
+    return ForwardRef(f"__import__('importlib').import_module({module!r}).{name}")
 
 
 class GenericReference:
     """Like ``forward_reference``, for a class that annotations use with type arguments."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name: str, module: str = "zmesh") -> None:
         self._name = name
+        self._module = module
 
     def __getitem__(self, arguments: object) -> object:
-        return getattr(import_module("zmesh"), self._name)[arguments]
+        return getattr(import_module(self._module), self._name)[arguments]
 
 
 def _without_collector(name: str) -> ModuleType:

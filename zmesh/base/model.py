@@ -24,6 +24,7 @@ _MAX_ID_DIGITS = len(str(_MAX_U64))
 _STATE_KEY_BYTES = 500  # the Raft store allows 512, and zmesh puts a prefix before some keys
 RESERVED_KEYS = "~"  # the prefix of zmesh's own keys in the shared state
 STORE_NODE = "store"  # MACHINE/store runs no user code, so the machine's other nodes leave the Raft replica to it
+DESCRIPTION_HASH_KEY = "function"  # in the metadata of a function's agent: the hash of its description
 ECHO = "echo"  # the capability of the built-in agent of ``zmesh-node``
 
 
@@ -44,6 +45,9 @@ class NodeStatus(enum.Enum):
     """The node was declared dead, or has left the mesh."""
     MAINTENANCE = "maintenance"
     """The node is alive, but is not chosen for new work."""
+
+
+UNRESPONSIVE = (NodeStatus.INACTIVE, NodeStatus.DISCONNECTED)
 
 
 @exported_from("zmesh")

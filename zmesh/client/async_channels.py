@@ -19,7 +19,7 @@ from zmesh.base.process.threads import in_thread
 from zmesh.client.attachment import Attachment, PendingRequest, Search
 from zmesh.client.connection import CHECK_S, LATE_S, READ_BYTES, Connection, MustResend, OpenCall, TimeLimits
 from zmesh.errors import NotJoined, PeerLost, ProtocolViolation, UsageError
-from zmesh.functions.callee import OnProgress
+from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.node.clients.messages import MAX_OPEN_REQUESTS, Request
 
 CLOSED: Final = "this client is closed: create a new one with zmesh.AsyncClient()"

@@ -1,27 +1,18 @@
-"""``AsyncClient``, and the backend of its remotes."""
+"""``AsyncClient``, the client for asyncio."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Coroutine
-from contextlib import aclosing
-from math import inf
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from zmesh.base.config import NetworkConfig
-from zmesh.base.lazy import GenericReference, forward_reference, load
+from zmesh.base.lazy import GenericReference, forward_reference, load, load_small
 from zmesh.base.public import exported_from
 from zmesh.client.areas.agents import AsyncRegistry, AttachedMessages
-from zmesh.client.areas.jobs import AttachedJob, attached_jobs, spawn_job
 from zmesh.client.async_channels import AttachedChannel, Dispatcher
 from zmesh.client.attachment import checked_config
-from zmesh.client.stub import Stub
-from zmesh.errors import HandlerFailed, UsageError
-from zmesh.functions.callee import Callee, CallOptions
-from zmesh.functions.exceptions import Classes
-from zmesh.functions.jobs.handle import Jobs
-from zmesh.functions.remote import BaseRemote, PackLater, remote_for
-from zmesh.functions.signatures import FunctionInfo
-from zmesh.node.clients.messages import Op, Request, decode
+from zmesh.errors import UsageError
+from zmesh.node.clients.messages import Op, Request
+from zmesh.node.function_types import CallOptions, FunctionInfo, Jobs, Target
 from zmesh.node.messenger import Messenger
 from zmesh.node.remote_factory import RemoteFactory
 
@@ -55,14 +46,16 @@ class AsyncClient(RemoteFactory, Messenger):
         self._dispatcher = Dispatcher(checked_config(config, "AsyncClient"))
         self._topics: AsyncClientTopics | None = None
 
-    def _remote_for(self, callee: Callee, options: CallOptions) -> BaseRemote:
-        return remote_for(AttachedCalls(self._dispatcher, callee, options))
+    def _remote_for(self, function: Target, key: str | None, options: CallOptions) -> object:
+        return load_small("zmesh.client.async_remotes").attached_remote_for(self._dispatcher, function, key, options)
 
     async def functions(self, name: str | None = None) -> list[FunctionInfo]:
         """List the functions of the mesh, or only the one with ``name``. Raises ``UnknownFunction`` without a node."""
+        from zmesh.client.stub import decode_functions
+
         if name is not None and not isinstance(name, str):
             raise UsageError(f"functions() takes the name of a function, not {name!r:.100}")
-        return decode(await self._dispatcher.perform(Request(Op.FUNCTIONS, name or "")), type=list[FunctionInfo])
+        return decode_functions(await self._dispatcher.perform(Request(Op.FUNCTIONS, name or "")))
 
     @overload
     def topic(self, name: str, kind: type[T]) -> Topic[T]: ...
@@ -108,7 +101,8 @@ class AsyncClient(RemoteFactory, Messenger):
     @property
     def jobs(self) -> Jobs:
         """The jobs of all functions, by their names."""
-        return attached_jobs(self._dispatcher)
+        jobs: Jobs = load_small("zmesh.client.areas.jobs").attached_jobs(self._dispatcher)
+        return jobs
 
     async def close(self) -> None:
         """Detach, or leave the mesh. Open calls are cancelled and raise ``NotJoined``, as later ones do."""
@@ -133,60 +127,3 @@ class AsyncClient(RemoteFactory, Messenger):
         if channel is None or not channel.is_usable:
             return "<AsyncClient, not joined yet>"
         return "<AsyncClient, attached>" if isinstance(channel, AttachedChannel) else "<AsyncClient, joined>"
-
-
-class AttachedCalls:
-    """The ``CallBackend`` of a client. Each method sends a request, for which the node uses ``LocalCalls``."""
-
-    def __init__(self, dispatcher: Dispatcher, callee: Callee, options: CallOptions) -> None:
-        self._dispatcher = dispatcher
-        self._stub = Stub(callee, options)
-        self._info: FunctionInfo | None = None
-        self.callee = self._stub.callee
-        self.options = self._stub.given
-
-    async def _ask(self, op: Op, payload: bytes, read: Callable[[bytes], Any]) -> Any:
-        stub = self._stub
-        try:
-            reply = await self._dispatcher.perform(stub.request(op, payload), stub.on_progress)
-        except HandlerFailed as failure:
-            raise stub.own_error(failure) from None
-        return read(reply)
-
-    def outage_limit_s(self, elapsed_s: float) -> float:
-        options = self._stub.options
-        return min(options.timeout_s or inf, options.idle_timeout_s or inf) - elapsed_s
-
-    async def parameters(self) -> list[str]:
-        return decode(await self._dispatcher.perform(self._stub.request(Op.PARAMETERS)), type=list[str])
-
-    async def description(self) -> FunctionInfo | None:
-        if self._info is None:
-            found = await self._dispatcher.perform(self._stub.request(Op.FUNCTIONS))
-            self._info = next(iter(decode(found, type=list[FunctionInfo])), None)
-        return self._info
-
-    def call(self, payload: bytes) -> Coroutine[Any, Any, Any]:
-        return self._ask(Op.CALL, payload, self._stub.read)
-
-    def call_in_map(self, payload: bytes) -> Coroutine[Any, Any, Any]:
-        return self._ask(Op.MAP, payload, self._stub.read_mapped)
-
-    def call_all(self, payload: bytes) -> Coroutine[Any, Any, Any]:
-        return self._ask(Op.ALL, payload, self._stub.read_all)
-
-    async def stream(self, payload: bytes | PackLater) -> AsyncGenerator[Any]:
-        stub = self._stub
-        request = stub.request(Op.STREAM, payload if isinstance(payload, bytes) else await payload())
-        try:
-            async with aclosing(self._dispatcher.items(request, stub.on_progress)) as items:
-                async for item in items:
-                    yield stub.read(item)
-        except HandlerFailed as failure:
-            raise stub.own_error(failure) from None
-
-    async def spawn(self, job_id: str | None, payload: bytes, _as_step: object) -> tuple[str, bool]:
-        return await spawn_job(self._dispatcher, self._stub.spawn_request(job_id, payload))
-
-    def job(self, function: str, job_id: str, raises: Classes) -> AttachedJob:
-        return AttachedJob(self._dispatcher, function, job_id, raises)

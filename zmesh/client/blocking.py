@@ -16,19 +16,19 @@ from zmesh.base.lazy import GenericReference, forward_reference, load, load_smal
 from zmesh.base.model import AgentMessage, Capability, Encoding, MessagePriority
 from zmesh.base.public import exported_from
 from zmesh.client.attachment import Attachment, PendingRequest, checked_config, green_library
-from zmesh.client.blocking_remotes import BlockingNamedRemote, BlockingRemote, BlockingRemoteStream, blocking_remote_for
 from zmesh.client.pool import CLOSED, AttachedSession, ConnectionPool
 from zmesh.client.sender import BlockingSender, NodeSession, result_of, run_blocking, shorten
 from zmesh.errors import NotJoined, UsageError
-from zmesh.functions.callee import CallOptions, ContextT, MethodTakesAnything, OnProgress, TakesAnything, Target
-from zmesh.functions.signatures import FunctionInfo
+from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.node.clients.local_nodes import LocalNodes
-from zmesh.node.clients.messages import Op, Request, decode
+from zmesh.node.clients.messages import Op, Request
+from zmesh.node.function_types import CallOptions, ContextT, FunctionInfo, MethodTakesAnything, TakesAnything, Target
 
 if TYPE_CHECKING:  # an attached client imports no node
     from zmesh.client.areas.agents import AttachedMessages, BlockingRegistry
     from zmesh.client.areas.blocking_state import BlockingLocks, BlockingSharedState
     from zmesh.client.blocking_jobs import BlockingJobs
+    from zmesh.client.blocking_remotes import BlockingNamedRemote, BlockingRemote, BlockingRemoteStream
     from zmesh.client.node_thread import NodeHandle
     from zmesh.client.portal import LoopPortal
     from zmesh.client.topics.blocking import BlockingClientTopics, BlockingTopic
@@ -40,7 +40,8 @@ else:
     BlockingTopic = GenericReference("BlockingTopic")
     AgentNetwork = forward_reference("AgentNetwork")
     BlockingRegistry = forward_reference("BlockingRegistry")
-    BlockingJobs = forward_reference("BlockingJobs")
+    BlockingJobs, BlockingNamedRemote = map(forward_reference, ["BlockingJobs", "BlockingNamedRemote"])
+    BlockingRemote, BlockingRemoteStream = map(GenericReference, ["BlockingRemote", "BlockingRemoteStream"])
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -231,17 +232,19 @@ class BlockingClient:
             UsageError: The function, the key or an option is invalid.
         """
         try:
-            return blocking_remote_for(self, function, options, key)
+            return load_small("zmesh.client.blocking_remotes").blocking_remote_for(self, function, options, key)
         except UsageError as error:
             shorten(error)
             raise
 
     def functions(self, name: str | None = None) -> list[FunctionInfo]:
         """List the functions of the mesh, or only the one with ``name``. Raises ``UnknownFunction`` without a node."""
+        from zmesh.client.stub import decode_functions
+
         try:
             if name is not None and not isinstance(name, str):
                 raise UsageError(f"functions() takes the name of a function, not {name!r:.100}")
-            found = decode(result_of(self, Request(Op.FUNCTIONS, name or "")), type=list[FunctionInfo])
+            found = decode_functions(result_of(self, Request(Op.FUNCTIONS, name or "")))
         except BaseException as error:
             shorten(error)
             raise

@@ -19,8 +19,7 @@ import msgspec
 from zmesh.base.lazy import load
 from zmesh.base.model import Capability
 from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, PeerLost, RequestTimeout, UsageError
-from zmesh.functions.callee import OnProgress
-from zmesh.messaging.protocol.progress import Progress
+from zmesh.messaging.protocol.progress import OnProgress, Progress
 from zmesh.node.clients.local_nodes import LocalNodes
 from zmesh.node.clients.messages import (
     CALLS,

@@ -19,14 +19,13 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.interpreter.internals import running_loop
 from zmesh.base.lazy import load
 from zmesh.base.process.loop import loop_factory
-from zmesh.base.process.threads import new_runner, use_daemon_threads
+from zmesh.base.process.threads import SERVED, check_cancelled, new_runner, use_daemon_threads
 from zmesh.client.connection import FORKED
 from zmesh.client.own_node import client_network
 from zmesh.client.portal import LEFT, LoopPortal
 from zmesh.errors import NotJoined, UsageError
-from zmesh.functions.service import is_serving_here
-from zmesh.functions.thread_pool import SERVED, check_cancelled
 from zmesh.node.network import AgentNetwork
+from zmesh.node_interface import is_serving_here
 
 CLOSE_S: Final = 10.0  # for a graceful shutdown at ``close``: twice what a node waits for acknowledgements
 EXIT_S: Final = 2.0  # the same when the program ends

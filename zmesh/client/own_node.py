@@ -11,7 +11,7 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.incidents import IncidentKind
 from zmesh.client.topics.rendezvous import meet_other_clients
 from zmesh.errors import UnknownFunction
-from zmesh.messaging.pending_requests import OnProgress
+from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.node.clients.messages import Op, Request, encode
 from zmesh.node.clients.operations import Operations
 from zmesh.node.network import AgentNetwork
@@ -43,7 +43,7 @@ class LocalOperations:
 
     def __init__(self, network: AgentNetwork) -> None:
         self._network = network
-        self._operations = Operations(network, network._functions)
+        self._operations = Operations(network, network._reference)
         self._must_meet_clients = isinstance(network, ClientNetwork)
         self._meeting = asyncio.Lock()
 

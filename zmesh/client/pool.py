@@ -18,7 +18,7 @@ from zmesh.base.process.portability import NO_SIGPIPE
 from zmesh.client.attachment import Search
 from zmesh.client.connection import CHECK_S, READ_BYTES, Connection, MustResend, OpenCall, TimeLimits, disown_inherited
 from zmesh.errors import NotJoined, ProtocolViolation
-from zmesh.functions.callee import OnProgress
+from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.node.clients.messages import Request
 
 MAX_IDLE_CONNECTIONS: Final = 32  # each costs the node a file descriptor

@@ -18,11 +18,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
+from zmesh.base.process.threads import SERVED, check_cancelled
 from zmesh.client.own_node import LocalOperations
 from zmesh.errors import NotJoined
-from zmesh.functions.thread_pool import SERVED, check_cancelled
-from zmesh.messaging.pending_requests import OnProgress
-from zmesh.messaging.protocol.progress import Progress
+from zmesh.messaging.protocol.progress import OnProgress, Progress
 from zmesh.node.clients.messages import Request, window_of
 from zmesh.node.network import AgentNetwork
 

@@ -13,14 +13,17 @@ from collections.abc import AsyncGenerator, Coroutine, Generator
 from math import inf
 from typing import Any, Protocol, TypeVar
 
+from zmesh.base.model import Capability, Choice, MessagePriority
 from zmesh.base.process.tracebacks import own_lines
 from zmesh.client.attachment import Attachment, PendingRequest
 from zmesh.client.connection import MustResend, TimeLimits
 from zmesh.errors import InternalError, NetworkError, UsageError
-from zmesh.functions.callee import OnProgress
-from zmesh.node.clients.messages import Request
+from zmesh.messaging.protocol.progress import OnProgress
+from zmesh.messaging.validation import in_utc
+from zmesh.node.clients.messages import Options, Request
 
 T = TypeVar("T")
+_SECONDS = ("timeout_s", "idle_timeout_s", "hedge_after_s", "delay_s", "time_limit_s")
 
 
 class ReplyStream(Protocol):
@@ -281,3 +284,21 @@ def shorten(error: BaseException, *expected: type[BaseException]) -> None:
     """Leave only the program's own lines in the traceback, unless zmesh is at fault. A bare ``raise`` adds no line."""
     if isinstance(error, (NetworkError, KeyboardInterrupt, *expected)) and not isinstance(error, InternalError):
         error.__traceback__ = own_lines(error.__traceback__)
+
+
+def plain_options(given: dict[str, Any]) -> Options:
+    """The options in types that the node's decoder takes: it closes a connection for any other."""
+    priority = given.get("priority", MessagePriority.NORMAL)
+    if type(priority) is not MessagePriority:
+        raise UsageError(f"priority={priority!r} must be a zmesh.MessagePriority")
+    to = given.get("to")
+    if isinstance(to, Capability) and not (type(to.choice) is Choice and type(to.key) is str):
+        raise UsageError(f"a Capability's choice must be a zmesh.Choice, and its key must be a string, not {to!r:.200}")
+    converted: dict[str, Any] = {name: float(given[name]) for name in _SECONDS if name in given}
+    if "start_at" in given:
+        converted["start_at"] = in_utc("start_at", given["start_at"])
+    if "resume" in given:
+        converted["resume"] = bool(given["resume"])
+    if to is not None and not isinstance(to, Capability):
+        converted["to"] = int(to)
+    return Options(**given | converted)

@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from zmesh.base.model import Capability, Choice, MessagePriority
+from zmesh.client.sender import plain_options
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.callee import Callee, CallOptions, checked_call_options
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.exceptions import own_error
 from zmesh.functions.jobs.options import call_refusal, spawn_options
-from zmesh.functions.jobs.queries.filters import in_utc
-from zmesh.node.clients.messages import CALLS, Failure, Op, Options, Outcomes, Request, decode
-
-_SECONDS = ("timeout_s", "idle_timeout_s", "hedge_after_s", "delay_s", "time_limit_s")
+from zmesh.functions.signatures import FunctionInfo
+from zmesh.node.clients.messages import CALLS, Failure, Op, Outcomes, Request, decode
 
 
 class Stub:
@@ -72,19 +70,5 @@ class Stub:
         return own_error(failure, self.callee.marks.raises)
 
 
-def plain_options(given: dict[str, Any]) -> Options:
-    """The options in types that the node's decoder takes: it closes a connection for any other."""
-    priority = given.get("priority", MessagePriority.NORMAL)
-    if type(priority) is not MessagePriority:
-        raise UsageError(f"priority={priority!r} must be a zmesh.MessagePriority")
-    to = given.get("to")
-    if isinstance(to, Capability) and not (type(to.choice) is Choice and type(to.key) is str):
-        raise UsageError(f"a Capability's choice must be a zmesh.Choice, and its key must be a string, not {to!r:.200}")
-    converted: dict[str, Any] = {name: float(given[name]) for name in _SECONDS if name in given}
-    if "start_at" in given:
-        converted["start_at"] = in_utc("start_at", given["start_at"])
-    if "resume" in given:
-        converted["resume"] = bool(given["resume"])
-    if to is not None and not isinstance(to, Capability):
-        converted["to"] = int(to)
-    return Options(**given | converted)
+def decode_functions(data: bytes) -> list[FunctionInfo]:
+    return decode(data, type=list[FunctionInfo])

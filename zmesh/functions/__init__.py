@@ -11,6 +11,7 @@ goes from ``Remote`` through ``Agent.request`` to ``FunctionServer``. A durable 
 - ``remote``: the caller's side: ``Remote`` and its variants, with ``map``, ``all`` and ``spawn``.
 - ``backends/``: the implementations of ``Remote`` and ``Job`` on a node.
 - ``server``: the serving side: the handler of a function's agent.
+- ``subscribers``: the handler of the agent that calls a ``@zmesh.subscriber``.
 - ``middleware``: ``@zmesh.middleware``, and how it runs around calls, jobs and steps.
 - ``thread_pool``: the threads in which a plain ``def`` runs.
 - ``context``: the call or job behind a ``Context``: progress, cancellation, and the steps of a job.

@@ -21,13 +21,12 @@ from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of, is_unbound
 from zmesh.functions.jobs.options import JOB_ONLY_OPTIONS, checked_job_options
 from zmesh.functions.signatures import ContextParameter, FunctionInfo, Signature, pack_named
-from zmesh.messaging.protocol.progress import Progress
+from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.validation import check_ahead, check_destination, check_hedge, check_progress, check_seconds
 from zmesh.serialization.encoding import UNREADABLE, read_untyped, write
 from zmesh.serialization.sending import accepts_class_names, has_instances, with_likely_names, write_with_class_names
 from zmesh.serialization.wire import NAMES_CLASSES
 
-OnProgress = Callable[[Progress], object]
 Target = Callable[..., Any] | FunctionInfo | str
 MAP_AHEAD: Final = 64  # calls of ``map`` that are open, or whose results are not read yet
 _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()

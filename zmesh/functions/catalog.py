@@ -15,12 +15,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from zmesh.base.model import Capability, NodeStatus
+from zmesh.base.model import DESCRIPTION_HASH_KEY, UNRESPONSIVE, Capability, NodeStatus
 from zmesh.errors import InvalidArguments, NetworkError, RequestTimeout, UnknownAgent, UnknownFunction, UsageError
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.denials import why_denied
-from zmesh.messaging.pending_requests import DEADLINE, without_deadline
+from zmesh.messaging.pending_requests import DEADLINE, timed_out, without_deadline
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
@@ -30,7 +30,6 @@ logger = logging.getLogger("zmesh.functions")
 ACTOR_KEY: Final = "function.actor"
 DESCRIBE: Final = b"?"
 AS_JSON: Final = b"??"  # before the arguments of a job in MessagePack
-DESCRIPTION_HASH_KEY: Final = "function"  # in an agent's metadata: the hash of its description
 LIST_WAIT_S: Final = 1.0  # how long a list waits for a description; a later one is in the next list
 FETCH_S: Final = 10.0  # for the answer of one agent
 CHECK_S: Final = 0.5  # for a worker to check the arguments of a job; without its answer, they are checked at the start
@@ -41,7 +40,7 @@ PARAMETERS_S: Final = 0.1  # for which calls by name rely on a description, with
 MAX_ASKED: Final = 4  # agents, for one description
 MAX_DESCRIPTION_BYTES: Final = 1024 * 1024
 MAX_NAMED: Final = 10  # known functions in the text of an error
-UNRESPONSIVE: Final = (NodeStatus.INACTIVE, NodeStatus.DISCONNECTED)
+
 
 Version = tuple[str, str]  # a function's name, and the hash of its description
 
@@ -76,11 +75,6 @@ def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
         advice = ", nor any other: start a worker with 'zmesh-node --agent MODULE', or run 'zmesh doctor' if you have"
         return UnknownFunction.with_ending(summary, advice)
     return UnknownFunction(summary + advice)
-
-
-def timed_out(what: str, timeout_s: float) -> str:
-    """The beginning of every error about a call that has timed out."""
-    return f"{what} timed out after {round(timeout_s, 3) or timeout_s:g} s"
 
 
 def _discovery_timeout(name: str, timeout_s: float, nodes: Collection[str], *, is_served: bool) -> RequestTimeout:

@@ -19,6 +19,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.functions.jobs.diagnostics.visibility import register_source
 from zmesh.functions.jobs.options import checked_retry_policy
+from zmesh.messaging.validation import check_served_concurrency
 
 Marked = TypeVar("Marked", bound=Callable[..., object])
 Class = TypeVar("Class", bound=type)
@@ -27,7 +28,6 @@ Network = TypeVar("Network")
 OPTIONS_ATTRIBUTE: Final = "_zmesh_function"
 ACTOR_ATTRIBUTE: Final = "__zmesh_actor__"
 LIFESPAN_ATTRIBUTE: Final = "_zmesh_lifespan"
-MAX_CONCURRENCY: Final = 10_000  # a plain function needs a thread for each call
 MAX_DURABLE_NAME_CHARS: Final = 200  # it is a part of keys in the Raft store
 
 
@@ -295,12 +295,10 @@ def is_lifespan(value: object) -> bool:
 def check_function_options(options: FunctionOptions) -> None:
     """Raises ``UsageError``."""
     name = options.name
-    concurrency = options.concurrency
     durable = options.durable
     if name is not None and (type(name) is not str or not name):
         raise UsageError(f"name={name!r:.100} must be a non-empty string")
-    if concurrency is not None and (type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY):
-        raise UsageError(f"concurrency={concurrency!r:.100} must be an integer from 1 to {MAX_CONCURRENCY:,}")
+    check_served_concurrency(options.concurrency)
     if options.read_only not in (True, False):
         raise UsageError(f"read_only={options.read_only!r:.60} must be True or False")
     if durable not in (True, False):

@@ -7,16 +7,17 @@ import inspect
 import logging
 from collections.abc import AsyncGenerator, AsyncIterable, Awaitable, Callable
 from contextlib import aclosing
-from contextvars import Context, ContextVar
+from contextvars import Context
 from functools import partial
 from typing import Any, Final, Protocol
 
 import msgspec
 
-from zmesh.base.model import MessageType
+from zmesh.base.model import DESCRIPTION_HASH_KEY, MessageType
+from zmesh.base.process.threads import SERVED
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.errors import InvalidArguments, MessageTooLarge, UsageError
-from zmesh.functions.catalog import AS_JSON, DESCRIBE, DESCRIPTION_HASH_KEY, hash_of
+from zmesh.functions.catalog import AS_JSON, DESCRIBE, hash_of
 from zmesh.functions.context import Invocation, PlainCall
 from zmesh.functions.decorator import JOB_OPTIONS, FunctionOptions, check_durable_name
 from zmesh.functions.exceptions import expected_error
@@ -24,7 +25,7 @@ from zmesh.functions.jobs.diagnostics.visibility import register_source
 from zmesh.functions.jobs.options import checked_retry_policy
 from zmesh.functions.middleware import CallInfo, MiddlewareChain
 from zmesh.functions.signatures import Signature
-from zmesh.functions.thread_pool import SERVED, PinnedThread, ThreadPool, outcome_of, raise_as_failure
+from zmesh.functions.thread_pool import PinnedThread, ThreadPool, outcome_of, raise_as_failure
 from zmesh.messaging.mailboxes.handlers import (
     EARLY_S,
     DeferredReply,
@@ -39,6 +40,7 @@ from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.routes.router import CONCURRENCY_KEY
 from zmesh.messaging.rpc.slots import Slots
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.node_interface import SERVING
 from zmesh.serialization.encoding import Mismatch, is_json
 
 logger = logging.getLogger("zmesh.handlers")
@@ -46,9 +48,6 @@ logger = logging.getLogger("zmesh.handlers")
 DEFAULT_THREADS: Final = 32
 BROADCAST: Final = MessageType.BROADCAST
 _END: Final = object()
-# If the mesh has an access policy, this variable holds the ``FunctionServer`` of the running function. Nested calls are
-# then sent from that function's agent, so that they are authorized with the agent's rights.
-SERVING: Final[ContextVar[FunctionServer | None]] = ContextVar("zmesh_serving", default=None)
 
 
 class JobWorker(Protocol):

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
-import threading
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
-from weakref import WeakKeyDictionary, WeakSet
+from typing import TYPE_CHECKING, Any
 
 from zmesh.base.lazy import load
-from zmesh.base.model import ECHO, caller_ids, is_builtin_echo
+from zmesh.base.model import DESCRIPTION_HASH_KEY, ECHO, is_builtin_echo
 from zmesh.errors import UsageError
-from zmesh.functions.backends.node_interface import NodeParts
-from zmesh.functions.catalog import DESCRIPTION_HASH_KEY, Catalog
+from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import (
     ActorOptions,
     FunctionOptions,
@@ -24,10 +19,10 @@ from zmesh.functions.decorator import (
     is_unbound,
 )
 from zmesh.functions.middleware import Middleware, MiddlewareChain
-from zmesh.functions.server import SERVING, FunctionServer
-from zmesh.functions.signatures import layers_of
+from zmesh.functions.server import FunctionServer
 from zmesh.messaging.agent import Agent
-from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.definitions import FunctionOrigin, origin_of
+from zmesh.node_interface import NodeReference
 from zmesh.registry.health import HealthCheck
 
 if TYPE_CHECKING:  # they need shared state: see ``zmesh/state/lazy_start.py``
@@ -36,31 +31,6 @@ if TYPE_CHECKING:  # they need shared state: see ``zmesh/state/lazy_start.py``
     from zmesh.functions.jobs.store import JobStore
 
 logger = logging.getLogger("zmesh.handlers")
-_in_thread = threading.local()
-
-
-def is_serving_here() -> bool:
-    """Whether a node whose event loop runs in this thread now serves functions."""
-    loop = asyncio.get_running_loop()
-    serving = getattr(_in_thread, "serving", ())
-    return any(server.threads.loop is loop for functions in serving for server in functions._servers)
-
-
-class _Origin(NamedTuple):
-    """Where a served function is defined."""
-
-    module: str
-    qualified_name: str
-
-    def __str__(self) -> str:
-        return f"{self.module}.{self.qualified_name}"
-
-
-def _origin_of(function: Any) -> _Origin:
-    while isinstance(function, partial):
-        function = function.func
-    named = function if hasattr(function, "__qualname__") else type(function)
-    return _Origin(getattr(named, "__module__", ""), named.__qualname__)
 
 
 def _options_for_serving(function: Any) -> FunctionOptions:
@@ -71,45 +41,35 @@ def _options_for_serving(function: Any) -> FunctionOptions:
     if options.actor:
         raise UsageError(f"{options.name} is a method of an actor: serve its class, which must have @zmesh.actor")
     if options.read_only:
-        raise UsageError(f"{_origin_of(function)} has read_only=True, which needs a class with @zmesh.actor")
+        raise UsageError(f"{origin_of(function)} has read_only=True, which needs a class with @zmesh.actor")
     if is_unbound(function):
         raise UsageError(f"{function.__qualname__} needs an instance: write serve(instance.{function.__name__})")
     return options
 
 
 class FunctionService:
-    """The functions that one network serves, and the agent from which it calls those of the mesh.
+    """The functions that one network serves, and what it knows of those of the mesh.
 
-    ``AgentNetwork`` creates this object once, and every remote refers to it. It survives leaving and joining again:
-    the caller's agent, the catalog and the jobs belong to one node, so each is created on first use and dropped by
-    ``close``.
+    Every remote refers to this object, which survives leaving and joining again. The catalog and the jobs belong to one
+    node, so each is created on first use and dropped by ``close``.
     """
 
-    def __init__(self, node: Callable[[], NodeParts], network: object) -> None:
-        """``node`` raises ``NotJoined``, and ``UsageError`` outside the node's event loop."""
-        self.node = node
-        self._network = network
-        self.agent: Agent | None = None  # the caller, from the first call on
-        self.clock: Callable[[], float] = time.monotonic  # that of the caller's node, from the first call on
+    def __init__(self, reference: NodeReference) -> None:
+        self.reference = reference
+        self.node = reference.node
+        self.caller = reference.caller
         # By name: until when calls assume that only functions have this capability.
         self.checked_until: dict[str, float] = {}
         self._catalog: Catalog | None = None
         self._jobs: JobService | None = None
-        self._servers: dict[FunctionServer, Agent] = {}
-        self._origins: dict[FunctionServer, _Origin] = {}
-        self._latest_code: dict[_Origin, object] = {}
-        self._definitions: WeakKeyDictionary[Mailbox, tuple[object, object]] = WeakKeyDictionary()  # names and code
+        self._servers: dict[FunctionServer, Agent] = reference.serving_agents
+        self._origins: dict[FunctionServer, FunctionOrigin] = {}
 
-    def caller(self) -> Agent:
-        """The agent that this task's calls come from."""
-        node = self.node()
-        server = SERVING.get()
-        if self.agent is None:
-            ids = caller_ids(node.plane.runtime.node_id)  # The agent's handler ignores broadcasts.
-            self.agent = node.agent_manager.register(None, (), lambda _: None, None, None, 1, random_ids=ids)
-            self.clock = node.plane.runtime.clock
-        own = None if server is None else self._servers.get(server)
-        return own if own is not None and own.agent_id in node.plane.mailboxes else self.agent
+    @classmethod
+    def of(cls, reference: NodeReference) -> FunctionService:
+        """The only service of a reference, which is created on first use. Any thread may call this."""
+        service: FunctionService = reference.services.get(cls) or reference.services.setdefault(cls, cls(reference))
+        return service
 
     @property
     def servers(self) -> list[FunctionServer]:
@@ -155,7 +115,7 @@ class FunctionService:
         )
         check_function_options(options)
         chain = MiddlewareChain.of(middleware)
-        server = FunctionServer(function, options, node.plane.runtime, self._network, chain)
+        server = FunctionServer(function, options, node.plane.runtime, self.reference.network, chain)
         if server.name in ("", "<lambda>", "__call__"):
             raise UsageError(f"{function!r:.100} has no name that callers could use: write serve(function, name=...)")
         settings = self.jobs.checked_settings(options, server) if server.is_durable else None
@@ -186,46 +146,30 @@ class FunctionService:
             del self._servers[closed]
             del self._origins[closed]
         self._servers[server] = agent
-        self._origins[server] = _origin_of(function)
+        self._origins[server] = origin_of(function)
         if settings is not None:
             self.jobs.serve(server, settings, agent.agent_id)
-        vars(_in_thread).setdefault("serving", WeakSet()).add(self)
-        return self.note_definition(function, agent)
+        self.reference.note_serving()
+        return agent
 
     async def serve_actor(self, cls: Any, options: ActorOptions, middleware: Iterable[Middleware]) -> ActorHost:
         """See ``AgentNetwork.serve``."""
         load("zmesh.functions.actors.host")  # imports it faster
         from zmesh.functions.actors.host import ActorHost
 
-        host = ActorHost(cls, options, self.node(), self._network, MiddlewareChain.of(middleware))
+        host = ActorHost(cls, options, self.node(), self.reference.network, MiddlewareChain.of(middleware))
         await host.start()
         self._servers.update(host.agents)
-        self._origins.update(dict.fromkeys(host.agents, _origin_of(cls)))
-        vars(_in_thread).setdefault("serving", WeakSet()).add(self)
+        self._origins.update(dict.fromkeys(host.agents, origin_of(cls)))
+        self.reference.note_serving()
         return host
-
-    def note_definition(self, function: object, agent: Agent) -> Agent:
-        """Warn if an earlier definition of a new agent's function has the same work, as when a cell runs again."""
-        *_, inner = layers_of(function)
-        origin = _origin_of(inner)
-        code = getattr(inner, "__code__", None)
-        names = (origin, agent.metadata.get("name"), agent.capabilities)
-        if self._latest_code.get(origin, code) is not code and not origin.qualified_name.endswith("<lambda>"):
-            for mailbox, (other_names, other_code) in self._definitions.items():
-                if other_names == names and other_code is not code and not mailbox.closed:
-                    advice = f"to stop it, await network.unregister_agent({mailbox.agent_id})"
-                    logger.warning("an earlier definition of %s is still served beside the new: %s", origin, advice)
-        self._latest_code[origin] = code
-        if (own := self.node().plane.mailboxes.get(agent.agent_id)) is not None:
-            self._definitions[own] = names, code
-        return agent
 
     def _check_namesakes(self, server: FunctionServer, function: object) -> None:
         """Two functions that have one name by accident would share their calls and jobs. Raises ``UsageError``.
 
         Methods of two classes only get a warning, since they may be two implementations of one interface.
         """
-        origin = _origin_of(function)
+        origin = origin_of(function)
         mailboxes = self.node().plane.mailboxes
         for other, agent in self._servers.items():
             if other.name != server.name or self._origins[other] == origin or agent.agent_id not in mailboxes:
@@ -246,10 +190,8 @@ class FunctionService:
         """Forget the node, which has left. Threads end when their calls do."""
         for server in self._servers:
             server.close()
-        self.agent = None
         self.checked_until = {}
         self._catalog = None
         self._jobs = None
-        self._servers = {}
+        self._servers.clear()
         self._origins = {}
-        self._definitions.clear()

@@ -6,7 +6,7 @@ import collections.abc
 import inspect
 import sys
 import typing
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
@@ -21,6 +21,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of
 from zmesh.functions.jobs.options import JobOptions
+from zmesh.messaging.definitions import layers_of
 from zmesh.serialization import graph, wire
 from zmesh.serialization.checks import check_constraints
 from zmesh.serialization.constraints import is_field_info
@@ -411,24 +412,6 @@ def _fields_of(resolved: graph.Type) -> list[graph.RecordField]:
     if isinstance(core, graph.Alternatives):
         return [field for member in core.members for field in _fields_of(member)]
     return core.fields if isinstance(core, graph.Record) else []
-
-
-def layers_of(function: Any) -> Iterator[Any]:
-    """The function, and what it wraps: decorators, ``partial``, bound methods and objects that can be called."""
-    if not callable(function):
-        raise UsageError(f"{function!r:.100} is not a function")
-    for _ in range(100):  # a wrapper may name itself
-        yield function
-        if hasattr(function, "__wrapped__"):
-            function = function.__wrapped__
-        elif isinstance(function, partial):
-            function = function.func
-        elif inspect.ismethod(function):
-            function = function.__func__
-        elif inspect.isfunction(type(function).__call__):
-            function = type(function).__call__
-        else:
-            return
 
 
 def _enclosed(function: Any) -> dict[str, Any]:

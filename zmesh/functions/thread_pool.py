@@ -24,38 +24,13 @@ from weakref import WeakSet
 import msgspec
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.threads import SERVED
 from zmesh.base.process.tracebacks import release_locals
 
 IDLE_S: Final = 10.0  # without a call, after which a thread ends
 OVERDUE_S: Final = 10.0  # for which a thread may keep running after its call was cancelled, before that is reported
-
-
-class Cancellable(Protocol):
-    """The part of a future by which a thread follows its call."""
-
-    def cancelled(self) -> bool: ...
-
-    def get_loop(self) -> asyncio.AbstractEventLoop: ...
-
-
-# Within a plain function: the network that serves it, and what is cancelled with its call.
-SERVED: Final[contextvars.ContextVar[tuple[object, Cancellable] | None]] = contextvars.ContextVar(
-    "zmesh_served", default=None
-)
-_already_raised: Final[WeakSet[Cancellable]] = WeakSet()  # by ``check_cancelled``
 # A supervised worker checks whether the abandoned calls of these pools keep other work waiting.
 pools_with_abandoned_calls: Final[WeakSet[ThreadPool]] = WeakSet()
-
-
-def check_cancelled() -> None:
-    """Raise ``CancelledError`` in a plain function whose call is cancelled. As in a task, that happens only once."""
-    served = SERVED.get()
-    if served is None:
-        return
-    _, future = served
-    if future.cancelled() and future not in _already_raised:
-        _already_raised.add(future)
-        raise asyncio.CancelledError
 
 
 def outcome_of(result: Any, error: BaseException | None) -> Any:

@@ -15,6 +15,7 @@ Modules:
 - ``job_work``: the flag of requests that a job is waiting for, which a full store admits.
 - ``runtime``: ``NodeRuntime``, the clocks, limits and counters that all messaging code shares.
 - ``validation``: checks of users' arguments, and ``SendOptions``, a message's validated options.
+- ``definitions``: where a handler is defined, and the warning when a notebook defines it again.
 - ``denials``: what the access policy forbids this node to serve is paused, reported, and resumed.
 - ``losses``: accounting for messages that were not delivered or not handled.
 - ``explain``: ``AgentNetwork.why``, which finds out what happened to a message.

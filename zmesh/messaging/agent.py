@@ -61,9 +61,10 @@ from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joi
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route, message_route
 from zmesh.messaging.pacing import SendPacer
-from zmesh.messaging.pending_requests import DEADLINE, OnProgress
+from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.routes.cache import MessageRoutes
 from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
 from zmesh.messaging.routes.router import COUNTED, RouteInfo, Router, has_room

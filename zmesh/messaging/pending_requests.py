@@ -50,6 +50,7 @@ from zmesh.messaging.protocol.frames import (
     encode_watch,
     failure_details,
 )
+from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.protocol.streams import StreamSink
 
 logger = logging.getLogger("zmesh.requests")
@@ -85,7 +86,6 @@ STALL_CHECK_S: Final = 0.1
 # A caller asks for this many keepalives per idle timeout, so that one late keepalive does not fail the request.
 KEEPALIVES_PER_TIMEOUT: Final = 4
 T = TypeVar("T")
-OnProgress = Callable[[Progress], object]
 DEADLINE: Final[ContextVar[float | None]] = ContextVar("zmesh_deadline", default=None)
 
 
@@ -463,3 +463,8 @@ def _failure(reply: ReceivedMessage) -> NetworkError:
 def is_callers_error(error: BaseException) -> bool:
     """Whether the request itself caused the error, so that any other agent would fail in the same way."""
     return isinstance(error, InvalidArguments) or (isinstance(error, HandlerFailed) and error.is_expected)
+
+
+def timed_out(what: str, timeout_s: float) -> str:
+    """The beginning of every error about a call that has timed out."""
+    return f"{what} timed out after {round(timeout_s, 3) or timeout_s:g} s"

@@ -7,6 +7,7 @@ method, and with ``assembly`` to see what depends on what.
 
 - ``network``: ``AgentNetwork``, which forwards each public method to a component.
 - ``remote_factory``: the typed method ``remote``, which ``AgentNetwork`` shares with ``AsyncClient``.
+- ``function_types``: the types in the signatures of ``remote`` and ``serve``, which must not load functions.
 - ``messenger``: ``send``, ``request`` and ``broadcast``, which those two classes share as well.
 - ``context``: ``Context``, the first parameter of a served function.
 - ``state_codec``: typed values in shared state, with the serialization of functions.

@@ -27,6 +27,7 @@ from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.shutdown import GracePeriod
 from zmesh.errors import KeystoreError, PeerLost, RequestTimeout, UsageError
 from zmesh.messaging.agent import AgentManager
+from zmesh.messaging.definitions import Definitions
 from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.groups.listing import GroupListing
 from zmesh.messaging.durable.service import DurableMessages, report_messages_elsewhere
@@ -229,6 +230,7 @@ class Node:
         self._retained: RetainedValues | None = None
         self._state_host = None if is_state_lazy else self._make_state_host()
         self.agent_manager = self._make_agent_manager()
+        self.definitions = Definitions(self.plane.mailboxes)
         self._partitions = Partitions(self.plane.runtime, self.registry, self._has_majority)
         self._coordination = None if is_state_lazy else self._make_coordination()
         self.drainer = self._make_drainer()

@@ -13,8 +13,8 @@ from zmesh.errors import RequestTimeout
 from zmesh.messaging.validation import check_seconds
 
 if TYPE_CHECKING:  # An attached client imports no node.
-    from zmesh.functions.service import FunctionService
     from zmesh.messaging.links.receipts import Receipt
+    from zmesh.node_interface import NodeReference
 
 
 class MessageBackend(Protocol):
@@ -110,27 +110,27 @@ class Messenger(ABC):
 class LocalMessages:
     """The ``MessageBackend`` of a node."""
 
-    def __init__(self, functions: FunctionService) -> None:
-        self._functions = functions
+    def __init__(self, reference: NodeReference) -> None:
+        self._reference = reference
 
     async def send(self, to: int | Capability, payload: bytes, timeout_s: float | None, **options: Any) -> str:
-        send = partial(self._functions.caller().send, to, payload, **options)
+        send = partial(self._reference.caller().send, to, payload, **options)
         return await self._deliver(send, timeout_s, needs_acknowledgement=not options["durable"])
 
     async def request(
         self, to: int | Capability, payload: bytes, timeout_s: float | None, **options: Any
     ) -> AgentMessage:
-        return await self._functions.caller().request(to, payload, timeout_s=timeout_s, **options)
+        return await self._reference.caller().request(to, payload, timeout_s=timeout_s, **options)
 
     async def broadcast(self, payload: bytes, timeout_s: float | None, **options: Any) -> str:
-        send = partial(self._functions.caller().broadcast, payload, **options)
+        send = partial(self._reference.caller().broadcast, payload, **options)
         return await self._deliver(send, timeout_s, needs_acknowledgement=True)
 
     async def _deliver(
         self, send: Callable[[], Awaitable[Receipt]], timeout_s: float | None, *, needs_acknowledgement: bool
     ) -> str:
         check_seconds(timeout_s=timeout_s)
-        limit_s = timeout_s or self._functions.node().config.request_timeout_s
+        limit_s = timeout_s or self._reference.node().config.request_timeout_s
         try:
             async with asyncio.timeout(limit_s):
                 receipt = await send()

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from zmesh.base.config import NetworkConfig, parse_peer_addresses
 from zmesh.base.function_history import FunctionHistory
 from zmesh.base.incidents import Incident
-from zmesh.base.lazy import load
+from zmesh.base.lazy import load, load_small
 from zmesh.base.model import AgentMessage, Capability, DistributedState, Encoding, Overflow, message_sources
 from zmesh.base.process.loop import finished
 from zmesh.base.process.startup_watchdog import starting
@@ -24,13 +24,6 @@ from zmesh.base.public import exported_from
 from zmesh.base.statistics import NodeActivity, Statistics
 from zmesh.coordinator.drain import Unfinished
 from zmesh.errors import ConfigurationError, NotJoined, UsageError
-from zmesh.functions.backends.calls import LocalCalls
-from zmesh.functions.callee import Callee, CallOptions
-from zmesh.functions.decorator import actor_options_of
-from zmesh.functions.middleware import Middleware
-from zmesh.functions.remote import BaseRemote, remote_for
-from zmesh.functions.service import FunctionService
-from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.durable.tables import DeadLetter
 from zmesh.messaging.explain import Explanation, explain
@@ -49,8 +42,10 @@ from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo, Node
 from zmesh.node.clients.local_nodes import LocalNodes
 from zmesh.node.environment import Environment
+from zmesh.node.function_types import CallOptions, FunctionInfo, Jobs, Middleware, Target
 from zmesh.node.messenger import LocalMessages, Messenger
 from zmesh.node.remote_factory import RemoteFactory
+from zmesh.node_interface import NodeReference
 from zmesh.registry.event_stream import EventStream
 from zmesh.registry.health import HealthCheck
 from zmesh.registry.registry import Registry
@@ -63,13 +58,12 @@ from zmesh.security.crypto.sealing import Unsealed, purpose_of_data
 from zmesh.security.propagation import Reach, Unreached
 from zmesh.topics.decorator import subscriber_options_of
 from zmesh.topics.local import LocalTopics
-from zmesh.topics.server import SubscriberServer, serve_subscribers_of_actor
 from zmesh.topics.topic import Topic
 
 # These modules are imported on first use, so that short-lived nodes start faster.
 if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination
-    from zmesh.functions.jobs.handle import Jobs
+    from zmesh.functions.service import FunctionService
     from zmesh.state.state import State
     from zmesh.topics.handover import Handover
 
@@ -129,7 +123,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         self.config = _checked(config) if config is not None else NetworkConfig()
         """The settings of this node."""
         self._node: Node | None = None
-        self._functions = FunctionService(lambda: self._node_on_loop, self)
+        self._reference = NodeReference(lambda: self._node_on_loop, self)
         self._joining = asyncio.Lock()
         self._incidents: EventStream[Incident] = EventStream()
         self._past_incidents: deque[Incident] = deque(maxlen=MAX_INCIDENTS)
@@ -195,7 +189,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             await node.start(addresses)
         except BaseException:
             self._node = None
-            self._functions.close()
+            self._reference.close()
             await finished(node.abandon())
             raise
         return node
@@ -208,7 +202,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             await node.finish(leaving)
         finally:
             self._node = None
-            self._functions.close()
+            self._reference.close()
             await finished(node.close(leaving))
 
     async def leave_network(self) -> None:
@@ -239,6 +233,11 @@ class AgentNetwork(RemoteFactory, Messenger):
         await self.leave_network()
 
     # -- functions -----------------------------------------------------------------------------------------------------
+
+    @property
+    def _functions(self) -> FunctionService:
+        service: FunctionService = load_small("zmesh.functions.service").FunctionService.of(self._reference)
+        return service
 
     async def serve(
         self,
@@ -271,18 +270,23 @@ class AgentNetwork(RemoteFactory, Messenger):
         Raises:
             UsageError: An option is invalid, or the type of a parameter cannot be serialized.
         """
+        functions = self._functions
+        from zmesh.functions.decorator import actor_options_of
+        from zmesh.functions.subscribers import serve_subscribers_of_actor
+
         if (actor := actor_options_of(function)) is not None:
             if any(option is not None for option in (name, concurrency, agent_id, health)):
                 raise UsageError(f"{actor.name} is an actor, for which serve() has only the option middleware=")
-            host = await self._functions.serve_actor(function, actor, middleware)
+            host = await functions.serve_actor(function, actor, middleware)
             host.subscribers = await serve_subscribers_of_actor(function, self)
             return host.agent
         if subscriber_options_of(function) is not None:
             return await serve_subscriber(self, function, agent_id, health, middleware, name, concurrency)
-        return self._functions.serve(function, name, concurrency, agent_id, health, middleware)
+        agent = functions.serve(function, name, concurrency, agent_id, health, middleware)
+        return self._joined.definitions.note(function, agent)
 
-    def _remote_for(self, callee: Callee, options: CallOptions) -> BaseRemote:
-        return remote_for(LocalCalls(self._functions, callee, options))
+    def _remote_for(self, function: Target, key: str | None, options: CallOptions) -> object:
+        return load_small("zmesh.functions.backends.calls").local_remote_for(self._functions, function, key, options)
 
     async def functions(self, name: str | None = None) -> list[FunctionInfo]:
         """The functions of the mesh, sorted by name; with ``name``, only that one. Raises ``NotJoined``.
@@ -361,7 +365,7 @@ class AgentNetwork(RemoteFactory, Messenger):
             payload_views=payload_views,
             concurrency=concurrency,
         )
-        return self._functions.note_definition(handler, agent) if handler is not None and capabilities else agent
+        return self._joined.definitions.note(handler, agent) if handler is not None and capabilities else agent
 
     async def unregister_agent(self, agent_id: int) -> None:
         """Remove an agent of this node from the mesh. Raises ``UnknownAgent``, ``NotJoined``."""
@@ -369,7 +373,7 @@ class AgentNetwork(RemoteFactory, Messenger):
 
     @property
     def _messages(self) -> LocalMessages:
-        return LocalMessages(self._functions)
+        return LocalMessages(self._reference)
 
     async def send_message(self, message: AgentMessage) -> Receipt:
         """Queue a message that you have built, with its own id, timestamp and ``ttl`` in ms, and return its receipt.
@@ -398,7 +402,7 @@ class AgentNetwork(RemoteFactory, Messenger):
         Raises:
             UsageError: The name is invalid, or the type cannot be serialized.
         """
-        return Topic(LocalTopics(self._functions), name, kind)
+        return Topic(LocalTopics(self._reference), name, kind)
 
     def retain(self, group: str, retention: Retention | None = _LAST_VALUE) -> None:
         """Retain messages that this node publishes to a group, or to all groups that match a pattern, for late joiners.
@@ -1030,8 +1034,11 @@ async def serve_subscriber(
     handover: Handover | None = None,
 ) -> Agent:
     """``AgentNetwork.serve`` for a function with ``@zmesh.subscriber``. A worker also passes its ``handover``."""
-    server = SubscriberServer(function, name, middleware, network._node_on_loop, network, handover)
-    return network._functions.note_definition(function, await server.start(concurrency, agent_id, health))
+    from zmesh.functions.subscribers import SubscriberServer
+
+    node = network._node_on_loop
+    server = SubscriberServer(function, name, middleware, node, network, handover)
+    return node.definitions.note(function, await server.start(concurrency, agent_id, health))
 
 
 def node_of(network: AgentNetwork) -> Node:

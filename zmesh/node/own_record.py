@@ -11,9 +11,9 @@ from msgspec.structs import replace
 
 from zmesh.base.config import NetworkConfig
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import DESCRIPTION_HASH_KEY
 from zmesh.base.records import AgentRecord, NodeRecord, RecordChanges, StrongPart, VoterPreference
 from zmesh.errors import KeystoreError
-from zmesh.functions.catalog import DESCRIPTION_HASH_KEY
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.node.admin.auditor import Auditor
 from zmesh.node.admin.one_way import OneWayDiagnosis

@@ -6,9 +6,17 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from typing import Any, Concatenate, ParamSpec, TypeVar, Unpack, overload
 
-from zmesh.functions.callee import Callee, CallOptions, ContextT, MethodTakesAnything, TakesAnything, Target
-from zmesh.functions.remote import BaseRemote, NamedRemote, Remote, RemoteStream
-from zmesh.functions.signatures import FunctionInfo
+from zmesh.node.function_types import (
+    CallOptions,
+    ContextT,
+    FunctionInfo,
+    MethodTakesAnything,
+    NamedRemote,
+    Remote,
+    RemoteStream,
+    TakesAnything,
+    Target,
+)
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -151,8 +159,8 @@ class RemoteFactory(ABC):
         Raises:
             UsageError: The function, the key or an option is invalid.
         """
-        return self._remote_for(Callee.of(function, key), options)
+        return self._remote_for(function, key, options)
 
     @abstractmethod
-    def _remote_for(self, callee: Callee, options: CallOptions) -> BaseRemote:
+    def _remote_for(self, function: Target, key: str | None, options: CallOptions) -> object:
         """The remote of ``remote``. Raises ``UsageError``."""

@@ -23,6 +23,9 @@ programs, and docs/design/02-simulator.md has the design.
 - ``__main__``: ``python -m zmesh.testing``.
 """
 
+from typing import TYPE_CHECKING
+
+from zmesh.base.lazy import load
 from zmesh.testing.conditions import (
     EVERYONE,
     LAN,
@@ -37,7 +40,6 @@ from zmesh.testing.conditions import (
     derive_seed,
     stream,
 )
-from zmesh.testing.fake_context import FakeContext
 from zmesh.testing.inspection import (
     GroupsSnapshot,
     MailboxSnapshot,
@@ -76,6 +78,16 @@ from zmesh.testing.world import (
     World,
     WorldStatistics,
 )
+
+if TYPE_CHECKING:
+    from zmesh.testing.fake_context import FakeContext
+else:
+
+    def __getattr__(name: str) -> object:
+        if name != "FakeContext":
+            raise AttributeError(f"module 'zmesh.testing' has no attribute {name!r}")
+        return load("zmesh.testing.fake_context").FakeContext
+
 
 __all__ = [
     "EVERYONE",

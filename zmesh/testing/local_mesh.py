@@ -13,9 +13,8 @@ from zmesh.base.public import exported_from
 from zmesh.client.blocking import BlockingClient
 from zmesh.client.node_thread import CLOSE_S, NodeThread, leave, run_in
 from zmesh.errors import UsageError
-from zmesh.functions.decorator import is_lifespan
-from zmesh.functions.middleware import Middleware
 from zmesh.node.clients.server import accepting_clients
+from zmesh.node.function_types import Middleware
 from zmesh.node.network import AgentNetwork
 
 Lifespan = Callable[[AgentNetwork], AbstractAsyncContextManager[object]]
@@ -54,6 +53,8 @@ class LocalMesh(BlockingClient):
             middleware: ``@zmesh.middleware`` functions that surround each call, job and step.
             lifespan: A ``@zmesh.lifespan``, whose startup code runs first. Its shutdown code runs at ``close``.
         """
+        from zmesh.functions.decorator import is_lifespan
+
         if lifespan is not None:
             if not is_lifespan(lifespan):
                 raise UsageError(f"lifespan={lifespan!r:.100} must be a function with @zmesh.lifespan")

@@ -6,8 +6,7 @@ from collections.abc import AsyncIterator
 from functools import partial
 
 from zmesh.base.public import exported_from
-from zmesh.functions.jobs.execution import current_scope
-from zmesh.functions.middleware import CallInfo
+from zmesh.node.function_types import CallInfo
 
 
 @exported_from("zmesh.testing")
@@ -24,6 +23,8 @@ async def restart_after_every_step(call: CallInfo) -> AsyncIterator[None]:
     Args:
         call: The call, job or step that the middleware surrounds. zmesh supplies it.
     """
+    from zmesh.functions.jobs.execution import current_scope
+
     current = current_scope()
     if call.kind == "job" and current is not None:
         current.scope.attempt.restart = partial(current.execution.hand_over, 0, waits_for_threads=False)

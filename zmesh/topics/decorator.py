@@ -5,13 +5,14 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable
 from types import MethodType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
-from zmesh.functions.decorator import FunctionOptions, Marked, check_function_options
+from zmesh.messaging.validation import check_served_concurrency
 from zmesh.topics.backend import SubscribeOptions
 
+Marked = TypeVar("Marked", bound=Callable[..., object])
 SUBSCRIBER_ATTRIBUTE: Final = "_zmesh_subscriber"
 
 
@@ -58,7 +59,7 @@ def subscriber(
     if callable(topic):
         raise UsageError('@zmesh.subscriber needs the name of a topic, as in @zmesh.subscriber("sensors.*")')
     options = SubscriberOptions(SubscribeOptions(topic, queue, newest, last_values, durable), concurrency)
-    check_function_options(FunctionOptions(concurrency=concurrency))
+    check_served_concurrency(concurrency)
 
     def mark(target: Any) -> Any:
         inner = target.__func__ if isinstance(target, staticmethod | classmethod) else target

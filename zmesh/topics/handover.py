@@ -18,9 +18,9 @@ from msgspec import Struct
 from zmesh.base.model import Encoding, MessagePriority, MessageType
 from zmesh.base.wildcards import matches
 from zmesh.errors import NetworkError
-from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.outbox import Origin, ReceivedMessage
+from zmesh.node_interface import NodeParts
 from zmesh.topics.backend import SubscribeOptions
 from zmesh.topics.local import join_when_allowed
 

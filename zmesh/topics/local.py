@@ -13,12 +13,11 @@ from msgspec.structs import astuple
 
 from zmesh.base.model import Encoding, MissedMessages
 from zmesh.errors import NO_JOURNAL, JournalError, NotJoined
-from zmesh.functions.backends.node_interface import NodeParts
-from zmesh.functions.service import FunctionService
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.durable.groups.table import LOOP_PREFIX
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
+from zmesh.node_interface import NodeParts, NodeReference
 from zmesh.security.policy.rules import Act
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
@@ -51,37 +50,37 @@ def _no_journal() -> JournalError:
 
 
 def _retained_of(node: Any) -> RetainedValues:
-    """``NodeParts`` cannot name this part, because functions are in a lower layer than topics."""
+    """``NodeParts`` cannot name this part, because the part itself depends on ``NodeParts``."""
     return cast("RetainedValues", node.retained)
 
 
 class LocalTopics:
-    """Publishes from the agent that also calls functions, and registers one agent for each subscription."""
+    """Publishes from the caller's agent, and registers one agent for each subscription."""
 
-    def __init__(self, functions: FunctionService) -> None:
-        self._functions = functions
+    def __init__(self, reference: NodeReference) -> None:
+        self._reference = reference
 
     def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> Awaitable[object]:
-        if options is PLAIN or (options is RETAIN and _retained_of(self._functions.node()).writer.is_retaining(topic)):
-            return self._functions.caller().publish(topic, payload, key=key, encoding=_PACKED)
+        if options is PLAIN or (options is RETAIN and _retained_of(self._reference.node()).writer.is_retaining(topic)):
+            return self._reference.caller().publish(topic, payload, key=key, encoding=_PACKED)
         return self.publish_batch(PublishBatch(topic, [PackedEvent(payload, key)], options))
 
     async def publish_batch(self, batch: PublishBatch) -> None:
-        agent = self._functions.caller()
+        agent = self._reference.caller()
         topic = batch.topic
         options = batch.options
         durable = options.durable
         sealed = options.sealed
         if options.clear:
-            node = self._functions.node()
+            node = self._reference.node()
             node.plane.runtime.access.check(Act.PUBLISH, topic, agent.agent_id)
             for event in batch.events:
                 await _retained_of(node).writer.clear(topic, event.key, agent.agent_id)
             return
-        if options.retain and not _retained_of(self._functions.node()).writer.is_retaining(topic):
-            await _retained_of(self._functions.node()).writer.retain(topic)
+        if options.retain and not _retained_of(self._reference.node()).writer.is_retaining(topic):
+            await _retained_of(self._reference.node()).writer.retain(topic)
         if durable:
-            node = self._functions.node()
+            node = self._reference.node()
             if node.config.client:
                 raise _no_journal()
             await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
@@ -93,10 +92,10 @@ class LocalTopics:
             else:
                 receipt = await agent.publish(topic, payload, key=key, sealed=sealed, encoding=_PACKED)
             if options.ttl_s:
-                _retained_of(self._functions.node()).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
+                _retained_of(self._reference.node()).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
 
     async def reject(self, rejection: EventRejection) -> None:
-        mailbox = self._functions.node().plane.mailboxes.get(rejection.agent_id)
+        mailbox = self._reference.node().plane.mailboxes.get(rejection.agent_id)
         if mailbox is not None:
             mailbox.reader.reject_durable(rejection.durable_id, rejection.reason)
 
@@ -108,7 +107,7 @@ class LocalTopics:
 
     async def batches(self, options: SubscribeOptions) -> AsyncGenerator[EventBatch]:
         """Subscribe until the generator is closed. Unread events stay in the agent's mailbox, which is bounded."""
-        node = self._functions.node()
+        node = self._reference.node()
         if options.durable and node.config.client:
             await asyncio.sleep(NO_JOURNAL_DELAY_S)
             raise _no_journal()

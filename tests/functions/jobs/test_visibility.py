@@ -4,13 +4,8 @@ from functools import cache, partial
 
 import pytest
 
-from zmesh.functions.jobs.diagnostics.visibility import (
-    OMISSION,
-    WITHHELD,
-    register_source,
-    with_headings,
-    without_hidden,
-)
+from zmesh.base.process.tracebacks import OMISSION
+from zmesh.functions.jobs.diagnostics.visibility import WITHHELD, register_source, with_headings, without_hidden
 
 START = "Traceback (most recent call last):\n"
 

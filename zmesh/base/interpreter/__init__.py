@@ -2,4 +2,5 @@
 
 patches.py     installs and removes every patch of the standard library and of an event loop
 internals.py   reads asyncio's private names, and refuses jobs on a Python that lacks one that replay needs
+stacks.py      formats the traceback of a failure, and the stacks of tasks and threads that are stuck
 """

@@ -14,7 +14,8 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final, ParamSpec, Protocol, TypeVar
+from weakref import WeakSet
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -103,3 +104,29 @@ def new_runner(make_loop: Callable[[], asyncio.AbstractEventLoop] | None = None)
     finally:
         with contextlib.suppress(RuntimeError):
             runner.close()
+
+
+class Cancellable(Protocol):
+    """The part of a future by which a thread follows its call."""
+
+    def cancelled(self) -> bool: ...
+
+    def get_loop(self) -> asyncio.AbstractEventLoop: ...
+
+
+# Within a plain function: the network that serves it, and what is cancelled with its call.
+SERVED: Final[contextvars.ContextVar[tuple[object, Cancellable] | None]] = contextvars.ContextVar(
+    "zmesh_served", default=None
+)
+_already_raised: Final[WeakSet[Cancellable]] = WeakSet()  # by ``check_cancelled``
+
+
+def check_cancelled() -> None:
+    """Raise ``CancelledError`` in a plain function whose call is cancelled. As in a task, that happens only once."""
+    served = SERVED.get()
+    if served is None:
+        return
+    _, future = served
+    if future.cancelled() and future not in _already_raised:
+        _already_raised.add(future)
+        raise asyncio.CancelledError

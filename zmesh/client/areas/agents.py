@@ -7,11 +7,9 @@ from typing import Any
 
 from zmesh.base.model import AgentMessage, AgentNode, Capability, NodeInfo, NodeStatus, check_timeout
 from zmesh.base.public import exported_from
-from zmesh.client.sender import RequestSender, run_blocking
-from zmesh.client.stub import plain_options
+from zmesh.client.sender import RequestSender, plain_options, run_blocking
 from zmesh.errors import UsageError
-from zmesh.functions.callee import checked_call_options
-from zmesh.messaging.validation import check_destination, check_encoding, checked_payload
+from zmesh.messaging.validation import check_destination, check_encoding, check_hedge, check_seconds, checked_payload
 from zmesh.node.clients.messages import Op, Request, decode
 
 
@@ -131,8 +129,11 @@ class AttachedMessages:
 
     async def _ask(self, op: Op, payload: bytes, **arguments: Any) -> bytes:
         check_encoding(arguments["encoding"])
-        given: Any = {name: arguments.pop(name, None) for name in ("to", "timeout_s", "priority", "idempotent")}
-        options = plain_options(checked_call_options(given))
+        popped = {name: arguments.pop(name, None) for name in ("to", "timeout_s", "priority", "idempotent")}
+        given = {name: value for name, value in popped.items() if value is not None}
+        check_seconds(timeout_s=given.get("timeout_s"))
+        check_hedge(given.get("idempotent", False), None)
+        options = plain_options(given)
         capability = options.to.name if isinstance(options.to, Capability) else ""
         data = checked_payload(payload, sys.maxsize)  # The connection and the node check its size.
         return await self._sender.perform(Request(op, capability, data, options, arguments=arguments))

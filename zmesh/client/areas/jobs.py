@@ -12,8 +12,7 @@ from typing import Any, TypeVar
 import msgspec
 
 from zmesh.base.model import check_timeout
-from zmesh.client.sender import BlockingSender, RequestSender
-from zmesh.client.stub import plain_options
+from zmesh.client.sender import BlockingSender, RequestSender, plain_options
 from zmesh.errors import HandlerFailed
 from zmesh.functions.callee import Callee
 from zmesh.functions.exceptions import Classes, own_error

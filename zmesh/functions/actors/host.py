@@ -38,7 +38,6 @@ from zmesh.functions.actors.deadlocks import PROBE, key_of
 from zmesh.functions.actors.events import check_event, publish_events
 from zmesh.functions.actors.server import MethodServer
 from zmesh.functions.actors.state import ActorState, Draft, StateCodec
-from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.catalog import ACTOR_KEY, DESCRIBE
 from zmesh.functions.context import ActorCall, PlainCall
 from zmesh.functions.decorator import ActorOptions
@@ -49,6 +48,7 @@ from zmesh.messaging.denials import mark_denied
 from zmesh.messaging.mailboxes.handlers import CANCELLED
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.pending_requests import STORE_FULL_DETAILS
+from zmesh.node_interface import NodeParts
 from zmesh.security.policy.rules import Act
 from zmesh.serialization.encoding import PACKED_MARK
 from zmesh.state.api.timeouts import TIMEOUT_S

@@ -4,5 +4,4 @@ A node carries out the requests of its clients with the same classes. ``zmesh.cl
 
 - ``calls``: ``LocalCalls``, the backend of ``Remote``.
 - ``job``: ``LocalJob``, the backend of ``Job``. The backend of ``Jobs`` is ``JobService``, in ``jobs/service.py``.
-- ``node_interface``: the parts of a node that functions, jobs and topics use.
 """

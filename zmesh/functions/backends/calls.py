@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from zmesh.base.config import REQUEST_TIMEOUT_S
 from zmesh.base.lazy import load_small
-from zmesh.base.model import Capability, Choice, Encoding, NodeStatus
+from zmesh.base.model import DESCRIPTION_HASH_KEY, Capability, Choice, Encoding, NodeStatus
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.coordinator.keyed.turns import TURN
@@ -25,20 +25,20 @@ from zmesh.errors import (
     UsageError,
 )
 from zmesh.functions.actors.deadlocks import wait_for_actor
-from zmesh.functions.callee import Callee, CallOptions, checked_call_options
-from zmesh.functions.catalog import ACTOR_KEY, DESCRIPTION_HASH_KEY, timed_out
+from zmesh.functions.callee import Callee, CallOptions, Target, checked_call_options
+from zmesh.functions.catalog import ACTOR_KEY
 from zmesh.functions.context import RUNNING_JOB
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.handle import JobBackend
 from zmesh.functions.jobs.options import JobOptions, call_refusal, spawn_options
-from zmesh.functions.remote import PackLater, retry_in_job
-from zmesh.functions.server import SERVING
+from zmesh.functions.remote import BaseRemote, PackLater, remote_for, retry_in_job
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.functions.steps import Step
-from zmesh.messaging.pending_requests import DEADLINE
+from zmesh.messaging.pending_requests import DEADLINE, timed_out
 from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S
 from zmesh.messaging.rpc.slot_requests import NO_SLOT, RESTARTS_TIMEOUT
+from zmesh.node_interface import SERVING
 from zmesh.serialization.encoding import is_json
 
 T = TypeVar("T")
@@ -76,6 +76,7 @@ class LocalCalls:
         given = checked_call_options(options)
         self.name = callee.name
         self._functions = functions
+        self._reference = functions.reference
         self.callee = callee
         self.options = given
         self._call_refusal = call_refusal(self.name, given)
@@ -132,17 +133,17 @@ class LocalCalls:
         """The options for repeating a call after an outage, which has used a part of its timeout."""
         if "timeout_s" not in options or RESTARTS_TIMEOUT.get():
             return options
-        return options | {"timeout_s": max(options["timeout_s"] - (self._functions.clock() - began), MIN_TIMEOUT_S)}
+        return options | {"timeout_s": max(options["timeout_s"] - (self._reference.clock() - began), MIN_TIMEOUT_S)}
 
     async def call(self, payload: bytes, agent_id: int | None = None) -> Any:
         if self._call_refusal:
             raise UsageError(self._call_refusal)
         to = self._to if agent_id is None else agent_id
-        agent = self._functions.agent
+        agent = self._reference.agent
         if agent is None or SERVING.get() is not None:
             agent = self._functions.caller()
         options = self._request_options
-        began = self._functions.clock()
+        began = self._reference.clock()
         if began >= self._functions.checked_until.get(self.name, 0.0):
             options = options | self._label(payload)
         first_error = None
@@ -160,7 +161,7 @@ class LocalCalls:
                 return self._read(answer.payload)
             if retry_options is None:
                 repeat = partial(self._repeat, to, payload, began)
-                return await retry_in_job(self, failure, to, self._functions.clock() - began, repeat)
+                return await retry_in_job(self, failure, to, self._reference.clock() - began, repeat)
             options = retry_options
 
     def _label(self, payload: bytes) -> dict[str, Any]:
@@ -172,7 +173,7 @@ class LocalCalls:
         table = self._functions.node().registry.table
         agents = [table.nodes[node_id].agents[agent_id] for agent_id, node_id in table.index.offering(self.name)]
         if agents and all(DESCRIPTION_HASH_KEY in agent.metadata for agent in agents):
-            self._functions.checked_until[self.name] = self._functions.clock() + RECHECK_S
+            self._functions.checked_until[self.name] = self._reference.clock() + RECHECK_S
             return {}
         return {} if is_json(payload) else {"encoding": Encoding.PACKED}
 
@@ -216,7 +217,7 @@ class LocalCalls:
             payload = await payload()
         options = self._stream_options
         agent = self._functions.caller()
-        began = self._functions.clock()
+        began = self._reference.clock()
         first_error = None
         has_waited = False
         while True:
@@ -243,7 +244,7 @@ class LocalCalls:
                         raise (self._blame_outage(failure) if has_waited else failure) from None
                     finally:
                         del failure, items  # The traceback keeps this frame, and that of the reader.
-                await retry_in_job(self, failure, to, self._functions.clock() - began, self._check_served)
+                await retry_in_job(self, failure, to, self._reference.clock() - began, self._check_served)
                 has_waited = True
             options = retry_options or self._shortened(self._stream_options, began)
 
@@ -260,9 +261,9 @@ class LocalCalls:
         A call that has found no worker waits for discovery and for slow nodes. An idempotent call to an actor needs a
         second round of failover: the hosts that survive the key's owner may all have forwarded the call to it.
         """
-        if not isinstance(to, Capability) or self._functions.agent is None:
+        if not isinstance(to, Capability) or self._reference.agent is None:
             return None
-        clock = self._functions.clock
+        clock = self._reference.clock
         timeout_s = self._timeout_s(options)
         if isinstance(error, UnknownAgent):
             try:
@@ -291,17 +292,17 @@ class LocalCalls:
         if isinstance(error, HandlerFailed):
             error.args = (f"{self.name} raised {error.error_type}: {error.error_text}".removesuffix(": "),)
             return own_error(error, self._raises)
-        if isinstance(error, UnknownAgent) and isinstance(to, Capability) and self._functions.agent is not None:
+        if isinstance(error, UnknownAgent) and isinstance(to, Capability) and self._reference.agent is not None:
             if self._functions.node().registry.is_offered(to.name):
                 return self._functions.catalog.unavailable(to.name, error)
             return self._functions.catalog.unknown(to.name)
-        if isinstance(error, RequestTimeout) and error.waited_s is not None and self._functions.agent is not None:
+        if isinstance(error, RequestTimeout) and error.waited_s is not None and self._reference.agent is not None:
             error.args = (self._describe_timeout(error.agent_id, error.waited_s),)
             return error
         if type(error) is PeerLost:
             lost = PeerLost(f"{self.name}: {error}")
             lost.missing_function = self.name
-            if self._functions.agent is not None and self._changes_actor():
+            if self._reference.agent is not None and self._changes_actor():
                 lost.may_repeat = self.options.get("idempotent", False)
             return lost
         return RequestTimeout(f"{self.name}: {error}") if type(error) is RequestTimeout else error
@@ -311,7 +312,7 @@ class LocalCalls:
         worker = None if agent_id is None else self._functions.node().registry.home_of(agent_id)
         what = self.name if worker is None else f"{self.name} on {worker}"
         inherited = DEADLINE.get()
-        if inherited is not None and self._functions.clock() >= inherited - MIN_QUEUED_S:
+        if inherited is not None and self._reference.clock() >= inherited - MIN_QUEUED_S:
             return f"{what} timed out: the deadline that it inherited from the calling function has passed"
         timeout_s = self._timeout_s(self._request_options)
         if agent_id is None:
@@ -376,3 +377,7 @@ class LocalCalls:
         from zmesh.functions.backends.job import LocalJob
 
         return LocalJob(self._functions.job_store, function, job_id, raises)
+
+
+def local_remote_for(functions: FunctionService, function: Target, key: str | None, options: CallOptions) -> BaseRemote:
+    return remote_for(LocalCalls(functions, Callee.of(function, key), options))

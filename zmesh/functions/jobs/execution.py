@@ -15,6 +15,14 @@ import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.interpreter.stacks import (
+    Frames,
+    add_stacks,
+    call_stacks,
+    format_traceback,
+    source_lines,
+    task_stack,
+)
 from zmesh.base.process.tasks import is_cancelled
 from zmesh.base.process.tracebacks import causes_of, release_locals
 from zmesh.coordinator.retry import retry_until_available
@@ -23,14 +31,6 @@ from zmesh.functions.context import RUNNING_JOB, JobInvocation, Question, StoreJ
 from zmesh.functions.exceptions import expected_error
 from zmesh.functions.jobs.diagnostics.attempts import JOB_ATTEMPT, latest_attempt, put_attempt
 from zmesh.functions.jobs.diagnostics.labels import labelled, run_awaitable, run_call, set_label
-from zmesh.functions.jobs.diagnostics.stacks import (
-    Frames,
-    add_stacks,
-    format_traceback,
-    source_lines,
-    task_stack,
-    thread_stacks,
-)
 from zmesh.functions.jobs.diagnostics.timeline import TIMELINE_STEPS
 from zmesh.functions.jobs.diagnostics.visibility import with_headings
 from zmesh.functions.jobs.options import attempt_time_limit
@@ -64,7 +64,7 @@ from zmesh.functions.jobs.settings import KeyLimit
 from zmesh.functions.jobs.status import JobState
 from zmesh.functions.jobs.workers.subprocesses import Subprocess, awaited_subprocesses, kill_with_descendants
 from zmesh.functions.steps import Step
-from zmesh.functions.thread_pool import ThreadPool, as_failure
+from zmesh.functions.thread_pool import ThreadCall, ThreadPool, as_failure
 from zmesh.messaging.job_work import JobWork
 from zmesh.messaging.mailboxes.handlers import describe_error
 from zmesh.messaging.protocol.frames import encodable
@@ -502,7 +502,8 @@ class Execution(JobInvocation):
             self._storing_timeout = self._context.tasks.spawn(storing, "job time limit")
 
     def _stacks(self) -> list[Frames]:
-        return [*map(task_stack, self._lifecycle.tasks()), *thread_stacks(CURRENT_LOG, self._log)]
+        threads = call_stacks(lambda call: isinstance(call, ThreadCall) and call.context.get(CURRENT_LOG) is self._log)
+        return [*map(task_stack, self._lifecycle.tasks()), *threads]
 
     def _note_subprocesses(self) -> None:
         # Finding the job's subprocesses requires reading the stacks of all threads. That is slow, so skip it if the job

@@ -21,7 +21,6 @@ from zmesh.coordinator.coordination import processes_of
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import InvalidArguments, NetworkError, Refused, UnknownJob, UsageError
 from zmesh.functions.backends.job import LocalJob
-from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.catalog import Catalog
 from zmesh.functions.decorator import FunctionOptions
 from zmesh.functions.jobs.children import spawn_child
@@ -40,6 +39,7 @@ from zmesh.functions.jobs.status import ID_SUFFIX_CHARS, JobCounts, JobSchedule,
 from zmesh.functions.jobs.store import JobStore
 from zmesh.functions.jobs.workers.supervisor import WorkerSupervisor
 from zmesh.functions.server import FunctionServer
+from zmesh.node_interface import NodeParts
 from zmesh.security.policy.rules import Act
 from zmesh.serialization.encoding import Mismatch, is_json, reader_of
 from zmesh.state.budget import StoreUsage

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 import msgspec
 from msgspec import Meta, Struct
 
-from zmesh.base.model import AgentMessage
+from zmesh.base.model import DESCRIPTION_HASH_KEY, AgentMessage
 from zmesh.errors import ExpectedError, InvalidArguments, UsageError
-from zmesh.functions.catalog import DESCRIBE, DESCRIPTION_HASH_KEY, MAX_DESCRIPTION_BYTES, hash_of
+from zmesh.functions.catalog import DESCRIBE, MAX_DESCRIPTION_BYTES, hash_of
 from zmesh.gateway.errors import ClientError, ExternalWorkerLost
 from zmesh.gateway.json_input import decode_json
 from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated
 
 from msgspec import Meta, Struct
@@ -18,3 +19,6 @@ class Progress(Struct, array_like=True, frozen=True):
     """The completed fraction from 0 to 1, or None if it is unknown."""
     text: Annotated[str, Meta(max_length=MAX_PROGRESS_CHARS)] = ""
     """A description of the progress, of up to 1,024 characters."""
+
+
+OnProgress = Callable[[Progress], object]

@@ -20,9 +20,10 @@ from zmesh.errors import HandlerFailed, PeerLost, RequestTimeout, UnknownAgent
 from zmesh.messaging.job_work import JOB_WORK, is_job_work
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.outbox import OpenRequest, Outbox, Route
-from zmesh.messaging.pending_requests import FollowedRequest, OnProgress, is_callers_error, ttl_of
+from zmesh.messaging.pending_requests import FollowedRequest, is_callers_error, ttl_of
 from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS, RequestPlan
 from zmesh.messaging.protocol.frames import Kind
+from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.routes.router import Destination, Router
 from zmesh.messaging.rpc.failover import HedgedRequest
 from zmesh.messaging.rpc.slot_requests import ANY_AGENT, SlotRequester

@@ -19,8 +19,9 @@ from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, NetworkError, PeerLost, RequestTimeout, UnknownAgent, UsageError
 from zmesh.messaging.mailboxes.handlers import NOT_RESUMABLE
 from zmesh.messaging.outbox import OpenRequest
-from zmesh.messaging.pending_requests import FollowedRequest, OnProgress
+from zmesh.messaging.pending_requests import FollowedRequest
 from zmesh.messaging.protocol.frames import Kind, encode_credit
+from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.protocol.streams import StreamSink
 from zmesh.messaging.routes.router import Destination
 from zmesh.messaging.rpc.requester import MIN_TIMEOUT_S, Requester, RequestSettings

@@ -17,10 +17,9 @@ import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.function_history import MAX_SERIES, MINUTE_MS, FunctionHistory, HistoryTotals, MinuteRecord, SeriesKey
-from zmesh.base.model import NodeInfo, NodeStatus
+from zmesh.base.model import DESCRIPTION_HASH_KEY, UNRESPONSIVE, NodeInfo, NodeStatus
 from zmesh.base.process.tasks import MAX_QUERIED, QueryTurns
 from zmesh.errors import NetworkError
-from zmesh.functions.catalog import DESCRIPTION_HASH_KEY, UNRESPONSIVE
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox

@@ -8,9 +8,9 @@ import msgspec
 
 from zmesh.base.model import AgentMessage, AgentNode, Encoding, MessagePriority, NodeStatus
 from zmesh.errors import UsageError
-from zmesh.functions.service import FunctionService
 from zmesh.node.clients.messages import Op, Request, encode
 from zmesh.node.messenger import LocalMessages
+from zmesh.node_interface import NodeReference
 
 
 class _Arguments(msgspec.Struct):
@@ -28,9 +28,9 @@ class _Arguments(msgspec.Struct):
 class AgentOperations:
     """Messages come from the agent that makes the clients' calls, so the policy treats both alike."""
 
-    def __init__(self, _network: object, functions: FunctionService) -> None:
-        self._functions = functions
-        self._messages = LocalMessages(functions)
+    def __init__(self, _network: object, reference: NodeReference) -> None:
+        self._reference = reference
+        self._messages = LocalMessages(reference)
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
         try:
@@ -58,7 +58,7 @@ class AgentOperations:
         return {name: getattr(reply, name) for name in AgentMessage.__struct_fields__} | {"node_id": reply.sender_node}
 
     async def _query(self, op: Op, arguments: _Arguments) -> object:
-        node = self._functions.node()
+        node = self._reference.node()
         await node.initial_sync.wait_until_complete()
         if op is Op.REGISTRY_NODES:
             return node.registry.nodes(arguments.status)
@@ -67,7 +67,7 @@ class AgentOperations:
         return None if arguments.agent_id is None else node.registry.agent(arguments.agent_id)
 
     async def _wait(self, arguments: _Arguments) -> AgentNode | None:
-        registry = self._functions.node().registry
+        registry = self._reference.node().registry
         if arguments.agent_id is not None:
             return await registry.wait_for_agent(arguments.agent_id, arguments.timeout_s)
         if arguments.capability is not None:

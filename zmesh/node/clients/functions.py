@@ -12,9 +12,10 @@ from zmesh.functions.backends.calls import LocalCalls
 from zmesh.functions.callee import Callee, CallOptions
 from zmesh.functions.service import FunctionService
 from zmesh.functions.signatures import FunctionInfo
-from zmesh.messaging.pending_requests import OnProgress
+from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.node.clients.messages import Failure, Op, Options, Request, encode
 from zmesh.node.network import AgentNetwork
+from zmesh.node_interface import NodeReference
 
 MAX_CACHED_BACKENDS: Final = 256
 
@@ -22,9 +23,9 @@ MAX_CACHED_BACKENDS: Final = 256
 class FunctionOperations:
     """A function's own exception stays a ``HandlerFailed`` until it reaches the client, which knows its class."""
 
-    def __init__(self, network: AgentNetwork, functions: FunctionService) -> None:
+    def __init__(self, network: AgentNetwork, reference: NodeReference) -> None:
         self._network = network
-        self._functions = functions
+        self._functions = FunctionService.of(reference)
         self._backends: dict[tuple[str, bool, Options], LocalCalls] = {}
 
     def perform(self, request: Request, on_progress: OnProgress | None) -> Awaitable[bytes]:

@@ -20,6 +20,7 @@ from zmesh.functions.remote import NamedRemote
 from zmesh.functions.service import FunctionService
 from zmesh.functions.steps import Step
 from zmesh.node.clients.messages import Op, Request, encode
+from zmesh.node_interface import NodeReference
 from zmesh.serialization.encoding import is_json, read_untyped
 
 _FILTERS: Final = ("function", "state", "owner", "since", "until")
@@ -28,8 +29,8 @@ _FILTERS: Final = ("function", "state", "owner", "since", "until")
 class JobOperations:
     """A job's own exception stays a ``HandlerFailed`` until it reaches the client, which knows its class."""
 
-    def __init__(self, _network: object, functions: FunctionService) -> None:
-        self._functions = functions
+    def __init__(self, _network: object, reference: NodeReference) -> None:
+        self._functions = FunctionService.of(reference)
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
         if request.op is Op.JOB_RESULT:

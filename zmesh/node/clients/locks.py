@@ -10,10 +10,10 @@ from typing import Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.errors import LockLost, UsageError
-from zmesh.functions.service import FunctionService
 from zmesh.node.clients.messages import Request, decode, encode
 from zmesh.node.clients.state_messages import StateArguments
 from zmesh.node.network import AgentNetwork
+from zmesh.node_interface import NodeReference
 from zmesh.state.api.locks import LOCK, Lock, Locks, describe_lock
 from zmesh.state.api.strong_keys import Fence
 from zmesh.state.api.timeouts import TIMEOUT_S
@@ -34,8 +34,8 @@ class LockOperations:
     client asks the next node to renew it. A crash has the same effect.
     """
 
-    def __init__(self, _network: AgentNetwork, functions: FunctionService) -> None:
-        self._functions = functions
+    def __init__(self, _network: AgentNetwork, reference: NodeReference) -> None:
+        self._reference = reference
         self._is_closing = False
 
     def shut_down(self) -> None:
@@ -44,8 +44,8 @@ class LockOperations:
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
         """Acquire or resume a lock. Yield its fence and its lease's end, also after each renewal, until it is lost."""
         given = decode(request.payload, type=StateArguments)
-        store = self._functions.node().state_host.backend.strong
-        locks = Locks(store, self._functions.node().plane.runtime.node_id, given.pid)
+        store = self._reference.node().state_host.backend.strong
+        locks = Locks(store, self._reference.node().plane.runtime.node_id, given.pid)
         lock = locks.lock(request.function, ttl_s=given.ttl_s, timeout_s=given.timeout_s)
         if given.fence is None:
             await lock.acquire()
@@ -78,7 +78,7 @@ class LockOperations:
         """Release a lock, which the client may have acquired through another node. Returns whether it was held."""
         given = decode(request.payload, type=StateArguments)
         fence = _checked_fence(request.function, given.fence)
-        node = self._functions.node()
+        node = self._reference.node()
         store = node.state_host.backend.strong
         if given.is_lost:
             name = describe_lock(f"{LOCK}/{request.function}/")

@@ -7,10 +7,10 @@ from functools import cache
 from typing import Any, Final, Protocol
 
 from zmesh.base.lazy import load
-from zmesh.functions.service import FunctionService
-from zmesh.messaging.pending_requests import OnProgress
+from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.node.clients.messages import Request
 from zmesh.node.network import AgentNetwork
+from zmesh.node_interface import NodeReference
 
 # The ``Area`` class in each module of this package that ``OpRules.area`` can name. A module is loaded on first use.
 AREA_CLASSES: Final = {
@@ -42,10 +42,10 @@ class Operations:
     Attached clients and clients with a node of their own both use this class, so they behave alike.
     """
 
-    def __init__(self, network: AgentNetwork, functions: FunctionService) -> None:
-        """``functions.caller()`` is the agent that acts for the clients."""
+    def __init__(self, network: AgentNetwork, reference: NodeReference) -> None:
+        """``reference.caller()`` is the agent that acts for the clients."""
         self._network = network
-        self._functions = functions
+        self._reference = reference
         self._areas: dict[str, Area] = {}
 
     def perform(self, request: Request, on_progress: OnProgress | None) -> Awaitable[bytes]:
@@ -62,7 +62,7 @@ class Operations:
 
     def _area(self, name: str) -> Area:
         if name not in self._areas:
-            self._areas[name] = _area_class(name)(self._network, self._functions)
+            self._areas[name] = _area_class(name)(self._network, self._reference)
         return self._areas[name]
 
 

@@ -18,11 +18,9 @@ from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.open_files import file_limit
 from zmesh.base.process.private_sockets import bind_privately, is_of_this_user
 from zmesh.errors import InternalError, NetworkError, ProtocolViolation, RequestTimeout, UnknownFunction
-from zmesh.functions.catalog import timed_out
-from zmesh.functions.service import FunctionService
 from zmesh.messaging.job_work import JobWork
-from zmesh.messaging.pending_requests import DEADLINE, OnProgress
-from zmesh.messaging.protocol.progress import Progress
+from zmesh.messaging.pending_requests import DEADLINE, timed_out
+from zmesh.messaging.protocol.progress import OnProgress, Progress
 from zmesh.node.clients.local_nodes import LocalNodes
 from zmesh.node.clients.messages import (
     HEARTBEAT_S,
@@ -48,6 +46,7 @@ from zmesh.node.clients.messages import (
 )
 from zmesh.node.clients.operations import Operations
 from zmesh.node.network import AgentNetwork
+from zmesh.node_interface import NodeReference
 from zmesh.registry.initial_sync import SUBSCRIBERS_STARTUP_S
 from zmesh.transport.acceptor import Acceptor
 
@@ -104,8 +103,8 @@ class ClientServer:
         self.runtime = network._node_on_loop.plane.runtime
         self.is_closing = False
         self.cancelled_tasks: set[asyncio.Task[None]] = set()  # until they have ended
-        self._functions = FunctionService(lambda: network._node_on_loop, network)
-        self.operations = Operations(network, self._functions)
+        self._reference = NodeReference(lambda: network._node_on_loop, network)
+        self.operations = Operations(network, self._reference)
         self._connections: dict[ClientConnection, None] = {}
         self._all_closed = asyncio.Event()
         self._has_warned = False
@@ -195,7 +194,7 @@ class ClientServer:
         names = [name for name, differs in differences.items() if differs]
         if names:
             return f"this node's configuration differs from the client's in {', '.join(names)}"
-        self.runtime.access.guests.add(self._functions.caller().agent_id)
+        self.runtime.access.guests.add(self._reference.caller().agent_id)
         return ""
 
     def shut_down(self) -> None:
@@ -227,7 +226,7 @@ class ClientServer:
         self.operations.shut_down()
         for connection in list(self._connections):
             connection.abort()
-        self._functions.close()
+        self._reference.close()
 
 
 class ClientWindow:

@@ -9,10 +9,10 @@ from typing import Any, Final
 
 from zmesh.base.model import ConsistencyLevel, check_state_key
 from zmesh.errors import ConcurrentWrites, UsageError
-from zmesh.functions.service import FunctionService
 from zmesh.node.clients.messages import Op, Request, ResendRule, decode, encode
 from zmesh.node.clients.state_messages import StateArguments
 from zmesh.node.network import AgentNetwork
+from zmesh.node_interface import NodeReference
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout
 from zmesh.state.protocol.kv_codec import decode_command
 from zmesh.state.protocol.kv_store import Txn
@@ -25,12 +25,12 @@ RETRY_WATCH_S: Final = 0.5
 class StateOperations:
     """A write is answered only when it is on disk, because the client may outlive this node."""
 
-    def __init__(self, network: AgentNetwork, functions: FunctionService) -> None:
-        self._functions = functions
+    def __init__(self, network: AgentNetwork, reference: NodeReference) -> None:
+        self._reference = reference
 
     @property
     def _state(self) -> LocalState:
-        return self._functions.node().state_host.backend
+        return self._reference.node().state_host.backend
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
         given = decode(request.payload, type=StateArguments)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from zmesh.functions.service import FunctionService
 from zmesh.node.clients.messages import Op, Request, decode, encode
+from zmesh.node_interface import NodeReference
 from zmesh.topics.backend import EventRejection, PublishBatch, SubscribeOptions
 from zmesh.topics.local import LocalTopics
 
@@ -14,8 +14,8 @@ from zmesh.topics.local import LocalTopics
 class TopicOperations:
     """The ``Area`` of the operations that begin with ``topic.``."""
 
-    def __init__(self, _network: object, functions: FunctionService) -> None:
-        self._topics = LocalTopics(functions)
+    def __init__(self, _network: object, reference: NodeReference) -> None:
+        self._topics = LocalTopics(reference)
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
         if request.op is Op.TOPIC_REJECT:

@@ -10,7 +10,7 @@ from math import ceil, inf
 from typing import Any, Final
 
 from zmesh.base.backoff import Backoff
-from zmesh.functions.backends.node_interface import NodeParts
+from zmesh.node_interface import NodeParts
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.state.channel import Service
 from zmesh.topics.retained.messages import RetainedServiceMessage, ServerReply, decode_message, encode

@@ -15,8 +15,8 @@ from msgspec.structs import replace
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.wildcards import matches
 from zmesh.errors import NetworkError
-from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.messaging.groups.retention import NEARLY_FULL
+from zmesh.node_interface import NodeParts
 from zmesh.security.policy.rules import Act
 from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, Shard, shard_of
 from zmesh.topics.retained.channel import RetainedChannel

@@ -8,8 +8,8 @@ from contextlib import asynccontextmanager
 from typing import Final
 from weakref import WeakValueDictionary
 
-from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.messaging.validation import checked_group
+from zmesh.node_interface import NodeParts
 from zmesh.topics.retained.channel import RetainedChannel
 from zmesh.topics.retained.follower import RetainedFollower
 from zmesh.topics.retained.server import RetainedServer

@@ -11,10 +11,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
-from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.messaging.groups.publisher import MAX_GROUPS
 from zmesh.messaging.groups.retention import MAX_KEYS, report_retained_topics
 from zmesh.messaging.protocol.topics import RetainedMessage, RetainedStore
+from zmesh.node_interface import NodeParts
 from zmesh.topics.retained.channel import RetainedChannel
 from zmesh.topics.retained.messages import (
     CORRECTION_MS,

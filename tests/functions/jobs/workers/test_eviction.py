@@ -8,8 +8,9 @@ import pytest
 import zmesh
 from tests.functions.jobs.test_jobs import serving
 from tests.support.meshes import simulated
+from zmesh.base.process.tracebacks import OMISSION
 from zmesh.functions.jobs.diagnostics.labels import read_label
-from zmesh.functions.jobs.diagnostics.visibility import OMISSION, WITHHELD, without_hidden
+from zmesh.functions.jobs.diagnostics.visibility import WITHHELD, without_hidden
 from zmesh.functions.jobs.workers.eviction import Hang, evict_jobs
 from zmesh.node.network import node_of
 

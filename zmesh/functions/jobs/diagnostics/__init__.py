@@ -3,7 +3,6 @@
 - ``attempts``: the keys and values of a job's attempts and their logs.
 - ``differences``: the arguments in which a blocked job differs from its history.
 - ``labels``: stack frames that name their job, so that the stack dump of a hung worker identifies the job.
-- ``stacks``: the traceback of a failure, and the stacks of a job that is stuck.
 - ``timeline``: the latest steps of a job, without their results.
 - ``visibility``: which functions a traceback shows, and what a restricted token may read of it.
 """

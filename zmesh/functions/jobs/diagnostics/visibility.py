@@ -16,7 +16,8 @@ from collections.abc import Callable, Container
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-OMISSION: Final = "\n[... truncated ...]\n"
+from zmesh.base.process.tracebacks import OMISSION
+
 WITHHELD: Final = "[the rest is withheld, because it may show a function that this token is not allowed to call]"
 MAX_ALIASES: Final = 10  # in one heading; a factory can serve the same code under any number of names
 

@@ -6,14 +6,13 @@ Attached clients import this module, so it must stay free of asyncio and of the 
 from __future__ import annotations
 
 from collections.abc import Collection
-from datetime import UTC, datetime, timedelta
-from typing import Final, NamedTuple
+from datetime import datetime
+from typing import NamedTuple
 
 from zmesh.errors import UsageError
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.jobs.status import JobState
-
-_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+from zmesh.messaging.validation import in_utc
 
 
 class JobFilter(NamedTuple):
@@ -60,13 +59,3 @@ def unknown_function_warning(function: str, known: Collection[str]) -> str:
         return ""
     advice = nearest(function, known) if known else ": check its name"
     return f"unknown function {function!r}: this mesh has never had a job or a job worker for it{advice}"
-
-
-def in_utc(name: str, moment: object) -> datetime:
-    """A plain ``datetime``, since subclasses such as those of pandas cannot be serialized. Raises ``UsageError``."""
-    if not isinstance(moment, datetime) or moment.utcoffset() is None:
-        raise UsageError(f"{name}={moment!r:.100} must be a datetime with a time zone, such as datetime.now(UTC)")
-    try:
-        return _EPOCH + timedelta(seconds=moment.timestamp())
-    except OverflowError:  # ``datetime.min`` or ``datetime.max``
-        return (datetime.min if moment < _EPOCH else datetime.max).replace(tzinfo=UTC)

@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 
 import msgspec
 
+from zmesh.base.interpreter.stacks import INNER_FRAMES, SourceLine, frames_of
 from zmesh.base.lazy import load_small
 from zmesh.base.process.tracebacks import text_of
 from zmesh.functions.exceptions import MAX_CLASSES, attribute_hints, attributes_of, blank, is_substitute, with_text
-from zmesh.functions.jobs.diagnostics.stacks import INNER_FRAMES, SourceLine, frames_of
 from zmesh.functions.jobs.replay.classes import ClassName, find_class, is_local, is_private_to, placeholder_class
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.serialization.encoding import Mismatch, reader_of

@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 
 from zmesh.base.interpreter.patches import observe_log_records
+from zmesh.base.interpreter.stacks import format_traceback, truncate
 from zmesh.functions.jobs.diagnostics.attempts import put_log
-from zmesh.functions.jobs.diagnostics.stacks import format_traceback, truncate
 from zmesh.functions.jobs.diagnostics.visibility import with_headings
 from zmesh.functions.jobs.replay.attempt import AttemptContext
 from zmesh.functions.jobs.status import JobLogRecord, JobState

@@ -17,6 +17,7 @@ import msgspec
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.process.tasks import sliding_timeout
+from zmesh.base.process.threads import SERVED
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.coordinator.retry import retry_until_available
 from zmesh.errors import MessageTooLarge, MinorityPartition, NetworkError, PeerLost, UnknownAgent
@@ -28,7 +29,6 @@ from zmesh.functions.jobs.replay.names import Call
 from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.steps import Step
-from zmesh.functions.thread_pool import SERVED
 from zmesh.messaging.protocol.frames import encodable
 from zmesh.serialization.encoding import Mismatch, is_json
 from zmesh.serialization.recording.contents import ContentsCheckpoint

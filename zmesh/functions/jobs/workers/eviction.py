@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from zmesh.base.process.tracebacks import OMISSION
 from zmesh.functions.jobs.diagnostics.attempts import latest_attempt, put_attempt
-from zmesh.functions.jobs.diagnostics.visibility import OMISSION
 from zmesh.functions.jobs.options import RetryPolicy
 from zmesh.functions.jobs.records import DIRECTORY, JobKeys, JobRecord, read_record, unchanged, without_worker_fields
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S

@@ -13,7 +13,6 @@ from zmesh.base.process.logs import escape_logs
 from zmesh.base.process.tasks import Tasks
 from zmesh.coordinator.coordination import add_drainable, processes_of
 from zmesh.errors import NetworkError, NotJoined, PeerLost
-from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.jobs.children import StoreOf
 from zmesh.functions.jobs.dispatch.messages import DispatchChannel
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, WorkerContext
@@ -24,6 +23,7 @@ from zmesh.functions.jobs.workers.worker import SharedByWorkers, Worker, inciden
 from zmesh.functions.server import DEFAULT_THREADS, FunctionServer
 from zmesh.messaging.pending_requests import without_deadline
 from zmesh.messaging.rpc.slots import Slots
+from zmesh.node_interface import NodeParts
 
 logger = logging.getLogger("zmesh.jobs")
 CLEANUP_S: Final = 1.0  # for cancelled jobs to clean up, before their node leaves

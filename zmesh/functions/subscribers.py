@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from zmesh.base.model import MissedMessages
 from zmesh.errors import HandledElsewhere, NetworkError, UsageError
-from zmesh.functions.backends.node_interface import NodeParts
 from zmesh.functions.context import PlainCall
 from zmesh.functions.decorator import FunctionOptions, check_function_options, is_decorated, is_unbound
 from zmesh.functions.middleware import CallInfo, Middleware, MiddlewareChain
@@ -26,6 +25,7 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.mailboxes.handlers import Handler, is_coroutine_function
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.protocol.durable import UNDECODABLE
+from zmesh.node_interface import NodeParts
 from zmesh.registry.health import HealthCheck
 from zmesh.serialization.encoding import name_of, reader_of
 from zmesh.topics.backend import FORBIDDEN_GAP

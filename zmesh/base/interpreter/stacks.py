@@ -1,4 +1,4 @@
-"""Where a job's code has failed or is stuck: tracebacks and stacks, without the frames of zmesh and asyncio."""
+"""Where a user's code has failed or is stuck: tracebacks and stacks, without the frames of zmesh and asyncio."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import contextlib
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
 from itertools import dropwhile
 from os import sep
 from pathlib import Path
@@ -17,9 +16,7 @@ from types import FrameType
 from typing import Any, Final
 
 from zmesh.base.interpreter.internals import argument_of_wait_for, call_of_to_thread
-from zmesh.base.process.tracebacks import is_user_file, text_of
-from zmesh.functions.jobs.diagnostics.visibility import OMISSION
-from zmesh.functions.thread_pool import ThreadCall
+from zmesh.base.process.tracebacks import OMISSION, is_user_file, text_of
 
 # A parent records its child's traceback as a note, so this must stay below ``replay.errors.MAX_VALUE_BYTES``.
 MAX_TRACEBACK_BYTES: Final = 12 * 1024
@@ -27,7 +24,7 @@ MAX_RECORDED_FRAMES: Final = 20  # of one exception in a history
 MAX_STACKS: Final = 5  # that are shown for a job that is stuck
 INNER_FRAMES: Final = "__zmesh_inner_frames__"  # an attribute of exceptions: frames that continue their traceback
 _HIDDEN_PATHS: Final = (
-    f"{Path(__file__).parents[3]}{sep}",
+    f"{Path(__file__).parents[2]}{sep}",
     f"{Path(asyncio.__file__).parent}{sep}",
     f"{Path(concurrent.futures.__file__).parent}{sep}",
     contextlib.__file__,
@@ -110,11 +107,6 @@ def _executor_stack(work: Any) -> Frames:
     """The stack of the thread that runs this ``partial`` of a job's ``asyncio.to_thread``."""
     # The thread runs a copy of the partial. Their function is the ``run`` method of a context of their own.
     return next(call_stacks(lambda call: getattr(call, "func", None) is work.func), [])
-
-
-def thread_stacks(variable: ContextVar[Any], value: object) -> Iterator[Frames]:
-    """The stacks of the pool threads in whose context the variable has this value."""
-    return call_stacks(lambda call: isinstance(call, ThreadCall) and call.context.get(variable) is value)
 
 
 def call_stacks(is_wanted: Callable[[object], bool]) -> Iterator[Frames]:

@@ -1,0 +1,77 @@
+"""Where a handler or a served function is defined. Clients import this module, so it imports no node."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator, Mapping
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+from zmesh.base.lazy import load
+from zmesh.errors import UsageError
+
+if TYPE_CHECKING:
+    from zmesh.messaging.agent import Agent
+    from zmesh.messaging.mailboxes.mailbox import Mailbox
+
+
+class FunctionOrigin(NamedTuple):
+    """Where a served function is defined."""
+
+    module: str
+    qualified_name: str
+
+    def __str__(self) -> str:
+        return f"{self.module}.{self.qualified_name}"
+
+
+def origin_of(function: Any) -> FunctionOrigin:
+    while isinstance(function, partial):
+        function = function.func
+    named = function if hasattr(function, "__qualname__") else type(function)
+    return FunctionOrigin(getattr(named, "__module__", ""), named.__qualname__)
+
+
+def layers_of(function: Any) -> Iterator[Any]:
+    """The function, and what it wraps: decorators, ``partial``, bound methods and objects that can be called."""
+    if not callable(function):
+        raise UsageError(f"{function!r:.100} is not a function")
+    for _ in range(100):  # a wrapper may name itself
+        yield function
+        if hasattr(function, "__wrapped__"):
+            function = function.__wrapped__
+        elif isinstance(function, partial):
+            function = function.func
+        elif inspect.ismethod(function):
+            function = function.__func__
+        elif inspect.isfunction(type(function).__call__):
+            function = type(function).__call__
+        else:
+            return
+
+
+class Definitions:
+    """The code behind each agent of a node."""
+
+    def __init__(self, mailboxes: Mapping[int, Mailbox]) -> None:
+        self._mailboxes = mailboxes
+        self._latest_code: dict[FunctionOrigin, object] = {}
+        self._definitions: WeakKeyDictionary[Mailbox, tuple[object, object]] = WeakKeyDictionary()  # names and code
+
+    def note(self, function: object, agent: Agent) -> Agent:
+        """Warn if an earlier definition of a new agent's function has the same work, as when a cell runs again."""
+        *_, inner = layers_of(function)
+        origin = origin_of(inner)
+        code = getattr(inner, "__code__", None)
+        names = (origin, agent.metadata.get("name"), agent.capabilities)
+        if self._latest_code.get(origin, code) is not code and not origin.qualified_name.endswith("<lambda>"):
+            for mailbox, (other_names, other_code) in self._definitions.items():
+                if other_names == names and other_code is not code and not mailbox.closed:
+                    advice = f"to stop it, await network.unregister_agent({mailbox.agent_id})"
+                    logger = load("logging").getLogger("zmesh.handlers")
+                    logger.warning("an earlier definition of %s is still served beside the new: %s", origin, advice)
+        self._latest_code[origin] = code
+        if (own := self._mailboxes.get(agent.agent_id)) is not None:
+            self._definitions[own] = names, code
+        return agent

@@ -1,0 +1,90 @@
+"""How topics, functions and the requests of clients reach a running node."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any, Final, Protocol
+from weakref import WeakSet
+
+from zmesh.base.config import NetworkConfig
+from zmesh.base.model import caller_ids
+from zmesh.messaging.agent import Agent, AgentManager
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.registry.initial_sync import InitialSync
+from zmesh.registry.registry import Registry
+
+if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+    from zmesh.coordinator.coordination import Coordination
+    from zmesh.state.state import StateHost
+
+# If the mesh has an access policy, this variable holds the ``FunctionServer`` of the running function. Nested calls are
+# then sent from that function's agent, so that they are authorized with the agent's rights.
+SERVING: Final[ContextVar[Any]] = ContextVar("zmesh_serving", default=None)
+_in_thread = threading.local()
+
+
+class NodeParts(Protocol):
+    """The parts of ``Node`` that lower layers need. They cannot import that class."""
+
+    config: NetworkConfig
+    plane: DataPlane
+    registry: Registry
+    agent_manager: AgentManager
+    initial_sync: InitialSync
+
+    @property
+    def coordination(self) -> Coordination: ...
+
+    @property
+    def state_host(self) -> StateHost: ...
+
+    def is_revoked(self, node_id: str, incarnation: int, at_ms: int) -> bool: ...
+
+
+class NodeReference:
+    """The current node of a network, and the agent that sends for code that has no agent of its own.
+
+    Topics and remotes keep this object, so they survive leaving and joining again. The caller's agent belongs to one
+    node: it is created on first use, and dropped by ``close``.
+    """
+
+    def __init__(self, node: Callable[[], NodeParts], network: object) -> None:
+        """``node`` raises ``NotJoined``, and ``UsageError`` outside the node's event loop."""
+        self.node = node
+        self.network = network
+        self.agent: Agent | None = None  # the caller, from the first call on
+        self.clock: Callable[[], float] = time.monotonic  # that of the caller's node, from the first call on
+        self.serving_agents: dict[Any, Agent] = {}  # by their value of ``SERVING``
+        self.services: dict[type, Any] = {}  # what higher layers keep for the node, by class; each has ``close``
+
+    def caller(self) -> Agent:
+        """The agent that this task's calls come from."""
+        node = self.node()
+        server = SERVING.get()
+        if self.agent is None:
+            ids = caller_ids(node.plane.runtime.node_id)  # The agent's handler ignores broadcasts.
+            self.agent = node.agent_manager.register(None, (), lambda _: None, None, None, 1, random_ids=ids)
+            self.clock = node.plane.runtime.clock
+        own = None if server is None else self.serving_agents.get(server)
+        return own if own is not None and own.agent_id in node.plane.mailboxes else self.agent
+
+    def note_serving(self) -> None:
+        """Let ``is_serving_here`` find the ``serving_agents`` from this thread."""
+        vars(_in_thread).setdefault("serving", WeakSet()).add(self)
+
+    def close(self) -> None:
+        """Forget the node, which has left."""
+        self.agent = None
+        for service in list(self.services.values()):
+            service.close()
+
+
+def is_serving_here() -> bool:
+    """Whether a node whose event loop runs in this thread now serves functions."""
+    loop = asyncio.get_running_loop()
+    serving = getattr(_in_thread, "serving", ())
+    return any(server.threads.loop is loop for reference in serving for server in reference.serving_agents)
