@@ -22,7 +22,7 @@ from zmesh.base.process.private_sockets import bind_privately, is_of_this_user
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.process.threads import in_thread
 from zmesh.errors import NetworkError
-from zmesh.gateway.services.authorization import AuthorizedRequest
+from zmesh.frontend.authorization import AuthorizedRequest
 from zmesh.tools.admin.audit import audited_async
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.command_socket import command_socket_path

@@ -16,8 +16,8 @@ import zmesh.security
 import zmesh.tools.cli  # imported for its commands
 from zmesh.base.config import nearest
 from zmesh.errors import NetworkError, UsageError
-from zmesh.gateway.errors import api_name_of
-from zmesh.gateway.services.authorization import AuthorizedRequest
+from zmesh.frontend.authorization import AuthorizedRequest
+from zmesh.frontend.errors import api_name_of
 from zmesh.tools.admin.audit import NOT_AUDITED, audited_async
 from zmesh.tools.debugging import debugging_at_prompt
 from zmesh.tools.framework.console import Console, Incomplete, Report, read_input

@@ -18,8 +18,8 @@ from tests.gateway.support.gateways import gateway, new_token, served, shown
 from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
 from zmesh.base.model import now_ms
+from zmesh.frontend.errors import Overloaded
 from zmesh.gateway import app
-from zmesh.gateway.errors import Overloaded
 from zmesh.gateway.http.dashboard import FILES
 from zmesh.gateway.http.rest import BODY_IDLE_TIMEOUT_S
 from zmesh.gateway.limits import Limits, LoadLimiter

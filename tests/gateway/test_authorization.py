@@ -17,10 +17,10 @@ from tests.gateway.support.office import report as durable
 from tests.gateway.support.press import report as pausing
 from tests.gateway.support.simulated import at_desk
 from zmesh import Capability, NetworkError
+from zmesh.frontend.authorization import TOKEN_POLL_S, AuthorizedRequest
 from zmesh.gateway.a2a.endpoint import METHODS
 from zmesh.gateway.mcp.assistant import TOOLS
 from zmesh.gateway.mcp.jsonrpc import TASK_METHODS
-from zmesh.gateway.services.authorization import TOKEN_POLL_S, AuthorizedRequest
 from zmesh.gateway.websocket import messages as protocol
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.framework.context import CommandContext

@@ -12,7 +12,7 @@ from tests.gateway.http.test_jobs import open_office
 from tests.gateway.support.simulated import at_desk
 from tests.gateway.test_a2a import Partner
 from tests.gateway.test_authorization import Attempt
-from zmesh.gateway.json_input import decode_json
+from zmesh.frontend.json_input import decode_json
 from zmesh.gateway.mcp import jsonrpc as mcp
 from zmesh.gateway.websocket.messages import JsonCodec, RequestOp
 

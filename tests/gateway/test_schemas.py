@@ -6,12 +6,12 @@ import jsonschema
 import pytest
 
 from zmesh import FunctionInfo
+from zmesh.frontend.schemas import alternatives, linked
 from zmesh.gateway.a2a.messages import Part, arguments_in
 from zmesh.gateway.coercion import coerce_text
 from zmesh.gateway.http.openapi import add_functions
 from zmesh.gateway.http.operations import OPERATIONS, openapi_document
 from zmesh.gateway.mcp.function_tools import described_tool
-from zmesh.gateway.schemas import alternatives, linked
 from zmesh.tools.commands.functions import members_of, signature_of
 from zmesh.tools.framework.value_parser import arguments_of, parse_assignment
 

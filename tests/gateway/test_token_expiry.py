@@ -10,9 +10,9 @@ from tests.gateway.mcp.test_mcp import call_of, use_tool
 from tests.gateway.support.simulated import at_desk
 from tests.gateway.test_metrics import samples
 from zmesh.base.model import now_ms
+from zmesh.frontend.token_expiry import CHECK_S
 from zmesh.gateway.metrics import exposition
 from zmesh.gateway.services.gateway import TOKEN_CHECK_S
-from zmesh.gateway.token_expiry import CHECK_S
 from zmesh.security import Tokens
 from zmesh.tools.commands.doctor import short_lived_tokens
 

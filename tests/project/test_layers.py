@@ -71,6 +71,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "node": frozenset({"*", "msgspec", "zmq"}),
     "node/admin": frozenset({"*", "msgspec"}),
     "client": frozenset({"*", "msgspec"}),
+    "frontend": frozenset({"*", "msgspec"}),
     "gateway": frozenset({"*", "h11", "msgpack", "msgspec", "prometheus_client", "starlette", "uvicorn"}),
     "patterns": frozenset({"*", "msgspec", "zmq"}),
     "tools": frozenset({"*", "msgpack", "msgspec", "watchfiles"}),
@@ -154,13 +155,13 @@ def test_the_architecture_page_has_the_layers_and_rules_that_are_checked() -> No
     assert drawn == _contracts()["a layer imports only lower layers"]["layers"].strip().splitlines()
 
 
-@pytest.mark.parametrize("user", ["gateway", "tools"])
-def test_the_gateway_and_the_programs_share_only_the_foundations(user: str) -> None:
+@pytest.mark.parametrize(("contract_name", "more"), [("the gateway uses", {"gateway"}), ("the programs use", set())])
+def test_the_gateway_and_the_programs_share_only_the_foundations(contract_name: str, more: set[str]) -> None:
     """A new package must be forbidden to them, or be named here. The layers keep the gateway from the programs."""
-    (contract,) = [each for each in _contracts().values() if each.get("source_modules") == f"zmesh.{user}"]
+    (contract,) = [each for each in _contracts().values() if each["name"].startswith(contract_name)]
     forbidden = {name.removesuffix(".*") for name in contract["forbidden_modules"].split()}
     free = {name.removeprefix("zmesh.") for name in _graph().find_children("zmesh") - forbidden}
-    assert free == {"base", "errors", "serialization", "gateway", "tools"}
+    assert free == {"base", "errors", "serialization", "frontend", "tools"} | more
 
 
 def _folders() -> list[Path]:
@@ -219,9 +220,11 @@ def test_state_machines_use_only_the_structures_of_msgspec() -> None:
     assert taken == {"Meta", "Struct", "field", "replace"}
 
 
-def test_no_module_below_the_gateway_imports_the_package_itself() -> None:
+def test_no_module_below_the_frontends_imports_the_package_itself() -> None:
     """The names of ``zmesh`` are those of ``zmesh.api``, which imports everything: from below that is a cycle."""
-    assert _graph().find_modules_that_directly_import("zmesh") - _modules("gateway") - _modules("tools") == set()
+    assert _graph().find_modules_that_directly_import("zmesh") <= _modules("frontend") | _modules("gateway") | _modules(
+        "tools"
+    )
 
 
 def test_no_modules_import_each_other_in_a_circle() -> None:

@@ -57,7 +57,7 @@ AWAITED_TASKS = {
     "zmesh/gateway/http/sse.py": 3,
     "zmesh/gateway/services/functions.py": 1,
     "zmesh/gateway/services/mesh_view.py": 1,
-    "zmesh/gateway/services/authorization.py": 1,
+    "zmesh/frontend/authorization.py": 1,
     "zmesh/gateway/websocket/endpoint.py": 1,
     "zmesh/messaging/rpc/failover.py": 1,
     "zmesh/messaging/mailboxes/handlers.py": 1,

@@ -557,7 +557,7 @@ async def other_policies(network: AgentNetwork) -> list[Finding]:
 
 async def unserved_groups(network: AgentNetwork) -> list[Finding]:
     """Name the durable queue groups that nobody serves. That alone is no fault: a subscriber may run only at times."""
-    from zmesh.gateway.services.durable_groups import list_durable_groups  # It imports the node.
+    from zmesh.frontend.durable_groups import list_durable_groups  # It imports the node.
 
     groups = [each for each in await list_durable_groups(network, ANSWER_TIMEOUT_S) if not each.is_served]
     groups.sort(key=lambda group: -group.backlog)
@@ -569,7 +569,7 @@ async def unserved_groups(network: AgentNetwork) -> list[Finding]:
 
 def short_lived_tokens(network: AgentNetwork) -> list[Finding]:
     """Name this node's short-lived tokens that are in use and expire soon. The others are among its problems."""
-    from zmesh.gateway.token_expiry import expiring_tokens  # It imports the node.
+    from zmesh.frontend.token_expiry import expiring_tokens  # It imports the node.
 
     return [Finding(None, each.reason) for each in expiring_tokens(network) if each.is_short_lived][:MAX_LISTED]
 

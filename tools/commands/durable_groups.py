@@ -13,8 +13,8 @@ from zmesh.tools.framework.options import Argument
 from zmesh.tools.framework.output import first_rows, table
 
 if TYPE_CHECKING:
-    from zmesh.gateway.services.durable_groups import DurableGroupSummary
-    from zmesh.gateway.services.topics import TopicSummary
+    from zmesh.frontend.durable_groups import DurableGroupSummary
+    from zmesh.frontend.topics import TopicSummary
 
 DELETE = Argument("--delete", "delete the durable queue group of TOPIC with this name, and its waiting events", "QUEUE")
 COLUMNS = ("DURABLE GROUP", "QUEUE", "RUNNING", "BACKLOG", "OLDEST EVENT", "AGE")

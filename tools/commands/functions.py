@@ -28,9 +28,7 @@ from zmesh.errors import (
     UnknownFunction,
     UsageError,
 )
-from zmesh.gateway.schemas import alternatives, linked
-from zmesh.gateway.services.functions import denial_of, describe_timeout
-from zmesh.gateway.services.jobs import ClientJobs, SpawnOptions
+from zmesh.frontend.schemas import alternatives, linked
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.framework.json_arguments import arguments_json
@@ -49,6 +47,7 @@ from zmesh.tools.framework.value_parser import (
 
 if TYPE_CHECKING:
     from zmesh import FunctionInfo
+    from zmesh.gateway.services.jobs import SpawnOptions
 
 SHOWN_NODES: Final = 5
 SHOWN_CHOICES: Final = 8
@@ -153,7 +152,7 @@ async def call(
             line = "--idle-timeout does not apply to jobs: use --time-limit"
             yield Report("", [line], beside_output=True, is_for_logs=True)
         level = None if priority is None else MessagePriority[priority.upper()]
-        options = SpawnOptions(priority=level, delay_s=delay, start_at=start_at, time_limit_s=time_limit)
+        options: SpawnOptions = {"priority": level, "delay_s": delay, "start_at": start_at, "time_limit_s": time_limit}
         reports = _spawn(context, name, assignments, files, job_id, options)
     else:
         job_flags = {"--priority": priority, "--delay": delay, "--start-at": start_at, "--time-limit": time_limit}
@@ -193,6 +192,8 @@ async def _call(
                 async for item in items:
                     yield result_report("item", info.result, item)
     except RequestTimeout as error:
+        from zmesh.gateway.services.functions import describe_timeout
+
         worker = None if error.agent_id is None else context.network.registry.home_of(error.agent_id)
         text = describe_timeout(name if worker is None else f"{name} on {worker}", error, limit.get("timeout_s"))
         raise RequestTimeout(f"{text} (to wait longer, use 'zmesh call --timeout SECONDS')") from None
@@ -211,6 +212,8 @@ async def _spawn(
     options: SpawnOptions,
 ) -> Reports:
     """Start a job. Only its id goes to standard output, for scripts."""
+    from zmesh.gateway.services.jobs import ClientJobs
+
     check_job_files(files)
     jobs = ClientJobs(context.rights)
     try:
@@ -261,6 +264,9 @@ def _without_worker(name: str, assignments: Sequence[Assignment]) -> Schema:
 
 async def _described(context: CommandContext, name: str) -> FunctionInfo:
     """The description of a function. Raises ``Refused``, and ``UnknownFunction`` with the nearest names."""
+    from zmesh.functions.catalog import unknown_function
+    from zmesh.gateway.services.functions import denial_of
+
     context.network.check_roles(None, zmesh.security.Act.ASK, name)
     if not context.has_agent(Capability(name)):
         await context.wait_for_sync()
@@ -274,8 +280,6 @@ async def _described(context: CommandContext, name: str) -> FunctionInfo:
         raise UnknownAgent(
             f"{name!r} is not a function, but a capability of agents that take bytes: use 'zmesh request {name} TEXT'"
         )
-    from zmesh.functions.catalog import unknown_function  # 'zmesh --help' does not import the library
-
     error = unknown_function(name, [info.name for info in await context.network.functions()])
     raise UnknownFunction(f"{error}{context.why_missing()}")
 

@@ -24,8 +24,7 @@ from zmesh.errors import (
     UsageError,
     WrongJobState,
 )
-from zmesh.gateway.schemas import alternatives, linked
-from zmesh.gateway.services.jobs import BulkAction, ClientFilters, ClientJob, ClientJobs
+from zmesh.frontend.schemas import alternatives, linked
 from zmesh.tools.commands.functions import check_job_files, members_of, result_report, type_name
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext
@@ -37,6 +36,7 @@ from zmesh.tools.framework.value_parser import Assignment, Schema, arguments_of,
 
 if TYPE_CHECKING:
     from zmesh import JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep
+    from zmesh.gateway.services.jobs import BulkAction, ClientFilters, ClientJob, ClientJobs
 
 STATES: Final = ("queued", "running", "asking", "done", "failed", "cancelled", "blocked")  # without importing JobState
 LISTED: Final = 20
@@ -84,6 +84,8 @@ JOB_OR_FILTERS: Final = (
 
 async def _jobs(context: CommandContext) -> ClientJobs:
     await context.wait_for_sync()
+    from zmesh.gateway.services.jobs import ClientJobs
+
     return ClientJobs(context.rights)
 
 

@@ -15,17 +15,13 @@ from functools import partial
 from importlib import import_module
 from itertools import chain
 from math import inf
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 import zmesh
 from zmesh.base.config import CLIENT_SETTINGS, LISTEN, NAME_FORM, NetworkConfig
 from zmesh.errors import UsageError
-from zmesh.gateway.mcp.assistant import Assistant, parse_group
-from zmesh.gateway.mcp.function_tools import parse_patterns
-from zmesh.gateway.mcp.jsonrpc import LISTEN as LISTEN_METHOD
-from zmesh.gateway.mcp.jsonrpc import Message, Notify, RpcError, changes, read, respond
 from zmesh.tools.framework.console import ExitCode, Report, discard_output, run_program
 from zmesh.tools.framework.options import (
     SWITCH,
@@ -38,6 +34,10 @@ from zmesh.tools.framework.options import (
     local_addresses,
 )
 from zmesh.tools.framework.terminal import StopRequest, reading, stop_on_signals
+
+if TYPE_CHECKING:  # zmesh-node lists this command without loading the gateway.
+    from zmesh.gateway.mcp.assistant import Assistant
+    from zmesh.gateway.mcp.jsonrpc import Message, Notify
 
 
 def _name(text: str) -> str:
@@ -60,14 +60,14 @@ ARGUMENTS: Final = (
         "--group",
         "also subscribe to this group (topic); may be repeated",
         "GROUP",
-        parse_group,
+        lambda group: import_module("zmesh.messaging.validation").checked_group(group),
         options={"dest": "groups", "action": "append", "default": []},
     ),
     Argument(
         "--functions",
         "expose these functions as tools; * matches any text",
         "NAME,...",
-        parse_patterns,
+        lambda text: import_module("zmesh.gateway.mcp.function_tools").parse_patterns(text),
         options={"action": "append", "default": []},
     ),
     Argument("--no-builtin-tools", "offer only the tools of --functions", options=SWITCH),
@@ -133,6 +133,8 @@ async def _until_stopped(serve: Callable[[], Coroutine[object, object, None]], s
 async def _serve(
     settings: ClientSettings, name: str, groups: Sequence[str], functions: Sequence[str], has_builtin_tools: bool
 ) -> None:
+    from zmesh.gateway.mcp.assistant import Assistant
+
     assistant = Assistant(name, has_builtin_tools=has_builtin_tools)
     serving = assistant.tasks.spawn(_serve_standard_streams(assistant, functions), "the assistant's standard streams")
     try:
@@ -213,11 +215,13 @@ class StdioServer:
 
     def receive(self, line: bytes) -> None:
         """Receive a message or a batch, and start to answer it."""
+        from zmesh.gateway.mcp import jsonrpc
+
         if not line.strip():
             return
         try:
-            received = read(line)
-        except RpcError as error:
+            received = jsonrpc.read(line)
+        except jsonrpc.RpcError as error:
             self._write(error.response())
             return
         for cancelled_id in received.cancelled:
@@ -232,7 +236,7 @@ class StdioServer:
             self._open[message["id"]] = task
             task.add_done_callback(partial(self._forget, message["id"]))
             tasks.append(task)
-            if message["method"] == LISTEN_METHOD and self._functions:
+            if message["method"] == jsonrpc.LISTEN and self._functions:
                 self._keep_open(task)
             elif message["method"] == "initialize" and self._functions and not self._is_initialized:
                 self._is_initialized = True
@@ -252,7 +256,9 @@ class StdioServer:
 
     async def _notify_changes(self) -> None:
         """Send changes of the tool list. Clients that begin with ``initialize`` get them without subscribing."""
-        async for change in changes(self._assistant, self._functions):
+        from zmesh.gateway.mcp import jsonrpc
+
+        async for change in jsonrpc.changes(self._assistant, self._functions):
             self._write(change)
 
     def _forget(self, request: object, task: asyncio.Task[None]) -> None:
@@ -260,7 +266,9 @@ class StdioServer:
             del self._open[request]
 
     async def _answer(self, message: Message, emit: Notify) -> None:
-        response = await respond(self._assistant, message, self._write, functions=self._functions)
+        from zmesh.gateway.mcp import jsonrpc
+
+        response = await jsonrpc.respond(self._assistant, message, self._write, functions=self._functions)
         if message["params"].get("name") == "read":
             self._last_read = message
         emit(response)

@@ -18,7 +18,7 @@ from zmesh.base.config import positive
 from zmesh.base.model import AgentMessage, Capability, Encoding, MissedMessages, destination, payload_fields, show_count
 from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import JournalError, RequestTimeout, UsageError
-from zmesh.gateway.services.summaries import summarize
+from zmesh.frontend.summaries import summarize
 from zmesh.serialization.json_syntax import describe_json_error
 from zmesh.tools.commands.durable_groups import DELETE, group_reports
 from zmesh.tools.framework.console import Report
@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from zmesh import (
         Explanation,
     )
-    from zmesh.gateway.services.topics import TopicSummary
+    from zmesh.frontend.topics import TopicSummary
 
 
 # -- messages ----------------------------------------------------------------------------------------------------------
@@ -337,7 +337,7 @@ async def listen(
     pattern: str = "",
 ) -> Reports:
     """Print messages until interrupted, or until ``count`` have arrived. Retained messages come first, if requested."""
-    from zmesh.gateway.services.topics import join_topic, observing  # It imports the node.
+    from zmesh.frontend.topics import join_topic, observing  # It imports the node.
 
     group = [pattern, *group] if pattern and pattern not in group else group
     _show_hints(context, group)
@@ -387,8 +387,8 @@ async def topics(
     context: CommandContext, pattern: str = ">", every: bool = False, delete: str | None = None
 ) -> Reports:
     # These modules import the node.
-    from zmesh.gateway.services.durable_groups import delete_durable_group
-    from zmesh.gateway.services.topics import add_durable_groups, list_topics
+    from zmesh.frontend.durable_groups import delete_durable_group
+    from zmesh.frontend.topics import add_durable_groups, list_topics
 
     _show_hints(context, [pattern])
     await context.wait_for_sync()

@@ -9,8 +9,8 @@ from typing import Any
 
 from zmesh.base.model import DistributedState, payload_fields
 from zmesh.errors import UsageError
-from zmesh.gateway.json_input import for_json
-from zmesh.gateway.services.state import ClientState
+from zmesh.frontend.json_input import for_json
+from zmesh.frontend.state import ClientState
 from zmesh.tools.framework.console import NoSuchKey, Report
 from zmesh.tools.framework.context import CommandContext, table_reports
 from zmesh.tools.framework.options import SWITCH, Argument, Reports, network_command, parse_as, seconds, whole_number

@@ -19,7 +19,7 @@ import msgspec
 from zmesh.base.config import NetworkConfig
 from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, derived_agent_id
 from zmesh.errors import UnknownAgent
-from zmesh.gateway.services.authorization import ClientRights, Frontend
+from zmesh.frontend.authorization import ClientRights, Frontend
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.output import table
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from zmesh.gateway.schemas import alternatives
+from zmesh.frontend.schemas import alternatives
 
 Schema = dict[str, Any]
 

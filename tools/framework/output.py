@@ -24,7 +24,7 @@ from zmesh.base.model import (
     clean,
     payload_fields,
 )
-from zmesh.gateway.services.summaries import summarize
+from zmesh.frontend.summaries import summarize
 from zmesh.tools.framework.console import Incomplete, Report
 
 if TYPE_CHECKING:

@@ -22,7 +22,7 @@ import msgspec
 
 from zmesh.base.config import nearest
 from zmesh.errors import InvalidArguments
-from zmesh.gateway.schemas import alternatives, linked
+from zmesh.frontend.schemas import alternatives, linked
 from zmesh.serialization.json_syntax import (
     INSPECTED_CHARS,
     LEADING_COMMENTS,

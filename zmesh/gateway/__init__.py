@@ -9,15 +9,11 @@ so it is the same for all frontends. ``app(network)`` returns an ASGI applicatio
 - ``application.py``: assembles the routes and the middleware, and maps errors to HTTP statuses.
 - ``server.py``: serves the application with uvicorn, with TLS and with limits on connections.
 - ``limits.py``: rate limits, and limits on open requests and their memory.
-- ``errors.py``: the gateway's own errors, and their names in responses.
-- ``json_input.py``: handles JSON that is nested too deeply, or has lone surrogates.
 - ``raw_json.py``: takes a request apart without decoding the arguments in it.
-- ``schemas.py``: reads the unions and references of JSON schemas.
 - ``validation.py``: validates values against the JSON schemas that clients declare.
 - ``coercion.py``: typed values from the free text that language models write.
 - ``metrics.py``: the node's Prometheus metrics.
-- ``token_expiry.py``: reports the tokens that are in use and about to expire.
-- ``services/``: authorization, and the operations that all frontends share.
+- ``services/``: the operations that all frontends share, beside those of ``zmesh.frontend``.
 - ``http/``, ``websocket/``, ``zeromq/``, ``mcp/``, ``a2a/``: the frontends.
 - ``static/``: the dashboard, the JavaScript client ``zmesh.js``, a Grafana dashboard and Prometheus alerts.
 

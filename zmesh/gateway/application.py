@@ -30,15 +30,15 @@ from zmesh import (
     Refused,
 )
 from zmesh.base.public import exported_from
+from zmesh.frontend.authorization import AuthorizedRequest
+from zmesh.frontend.errors import Overloaded, Unauthenticated, status_of
 from zmesh.gateway.a2a import endpoint as a2a
-from zmesh.gateway.errors import Overloaded, Unauthenticated, status_of
 from zmesh.gateway.http import dashboard, jobs, rest
 from zmesh.gateway.http.context import authenticate, gateway_of
 from zmesh.gateway.http.operations import OPERATIONS
 from zmesh.gateway.http.sse import TEMPORARY_STATUSES, is_event_source, reconnect_later
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.mcp import endpoint as mcp
-from zmesh.gateway.services.authorization import AuthorizedRequest
 from zmesh.gateway.services.functions import problem_of
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.websocket import endpoint as websocket

@@ -13,8 +13,8 @@ import msgspec
 from msgspec import Raw
 
 from zmesh.errors import InvalidArguments
+from zmesh.frontend.schemas import alternatives
 from zmesh.gateway.raw_json import raw_of, validated
-from zmesh.gateway.schemas import alternatives
 from zmesh.serialization.json_syntax import looks_like_json
 
 _BOOLEANS: Final = {"yes": True, "true": True, "no": False, "false": False}

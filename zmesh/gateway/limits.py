@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.public import exported_from
-from zmesh.gateway.errors import Overloaded
+from zmesh.frontend.errors import Overloaded
 
 MIB: Final = 1024 * 1024
 

@@ -26,7 +26,7 @@ from zmesh.base.records import NodeRecord
 from zmesh.base.statistics import Counters, Durations, NodeActivity, Statistics
 from zmesh.base.version import __version__
 from zmesh.errors import ConfigurationError, KeystoreError, NetworkError
-from zmesh.gateway.token_expiry import expiring_tokens
+from zmesh.frontend.token_expiry import expiring_tokens
 from zmesh.node.network import node_of
 from zmesh.security import Keystore
 

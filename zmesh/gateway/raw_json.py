@@ -15,7 +15,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import Raw
 
-from zmesh.gateway.json_input import decode_json
+from zmesh.frontend.json_input import decode_json
 
 MAX_DECODED_BYTES: Final = 1024 * 1024  # of a list or an object; a string takes only its own size
 CACHED_DECODERS: Final = 256

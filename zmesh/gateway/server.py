@@ -33,8 +33,8 @@ from zmesh.base.process.memory import rare_collections
 from zmesh.base.process.network_interfaces import mdns_host_names
 from zmesh.base.process.portability import limit_unacknowledged
 from zmesh.base.process.tasks import Tasks, cancel_and_wait
+from zmesh.frontend.errors import BUSY_S
 from zmesh.gateway.application import app
-from zmesh.gateway.errors import BUSY_S
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.registry.discovery.addresses import is_loopback

@@ -14,7 +14,7 @@ import msgspec
 from msgspec import UNSET, Struct, field
 
 from zmesh.errors import UsageError
-from zmesh.gateway.schemas import DEFINITIONS
+from zmesh.frontend.schemas import DEFINITIONS
 from zmesh.serialization.mismatch import MISSING, SHOWN_CHOICES, UNKNOWN, Mismatch, not_among, shown
 from zmesh.serialization.references import subschemas
 

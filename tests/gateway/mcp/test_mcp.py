@@ -19,6 +19,7 @@ import zmesh
 from tests.gateway.support.gateways import gateway, new_token, shown
 from tests.gateway.support.simulated import at_desk
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
+from zmesh.frontend.authorization import ClientRights, Frontend
 from zmesh.gateway.mcp.assistant import (
     CLIENT_TIMEOUT_S,
     MAX_HELD,
@@ -29,7 +30,6 @@ from zmesh.gateway.mcp.assistant import (
     Assistant,
 )
 from zmesh.gateway.mcp.jsonrpc import CAPABILITIES, CURRENT, MAX_BATCH_MESSAGES, SUPPORTED, VERSION
-from zmesh.gateway.services.authorization import ClientRights, Frontend
 from zmesh.gateway.services.gateway import TOKEN_CHECK_S
 from zmesh.tools.commands.mcp import StdioServer
 

@@ -10,7 +10,7 @@ import zmesh
 from tests.gateway.zeromq.test_frontend import ERROR, with_frontend
 from tests.support.real_meshes import Mesh, until
 from zmesh import AgentMessage, Capability, Encoding, MessagePriority, MessageType
-from zmesh.gateway.services.state import KeyState
+from zmesh.frontend.state import KeyState
 from zmesh.gateway.zeromq import agents, operations, session
 
 HEARTBEAT = {"heartbeat": True}

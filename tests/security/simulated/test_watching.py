@@ -9,9 +9,9 @@ from tests.security.simulated.test_denials import paused, reader
 from tests.security.simulated.test_policy_changes import HUB, OPEN, pair, phone_may, soon
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
-from zmesh.gateway.services.authorization import ClientRights, Frontend
-from zmesh.gateway.services.durable_groups import delete_durable_group
-from zmesh.gateway.services.topics import list_topics, observing
+from zmesh.frontend.authorization import ClientRights, Frontend
+from zmesh.frontend.durable_groups import delete_durable_group
+from zmesh.frontend.topics import list_topics, observing
 
 WATCH = phone_may('may.watch = ["news"]', 'may.publish-to = ["news"]')
 

@@ -13,7 +13,7 @@ import pytest
 import zmesh
 from tests.tools.programs import PATIENCE_S, Program, command, environment, node_here, run_via_node
 from zmesh import Encoding, pack
-from zmesh.gateway.services.summaries import summarize
+from zmesh.frontend.summaries import summarize
 from zmesh.tools.cli import shell_parser
 from zmesh.tools.commands.recordings import read_recording
 from zmesh.tools.framework.output import value_fields

@@ -12,8 +12,8 @@ import zmesh
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from tests.topics.simulated.test_durable_groups import groups, holds_events, nodes, publish, serve
-from zmesh.gateway.services.authorization import ClientRights, Frontend
-from zmesh.gateway.services.durable_groups import delete_durable_group
+from zmesh.frontend.authorization import ClientRights, Frontend
+from zmesh.frontend.durable_groups import delete_durable_group
 from zmesh.messaging.durable import tables
 from zmesh.messaging.durable.assignment import Assigner
 from zmesh.messaging.durable.groups.backlogs import PAGE_ROWS, QueueBacklogs

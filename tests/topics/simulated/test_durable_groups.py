@@ -13,8 +13,8 @@ from msgspec.structs import replace
 import zmesh
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
-from zmesh.gateway.services.authorization import ClientRights, Frontend
-from zmesh.gateway.services.durable_groups import delete_durable_group, list_durable_groups
+from zmesh.frontend.authorization import ClientRights, Frontend
+from zmesh.frontend.durable_groups import delete_durable_group, list_durable_groups
 from zmesh.messaging.durable.groups import directory, held, table
 from zmesh.messaging.durable.locator import HELD
 from zmesh.messaging.protocol.frames import DurableGroup, GroupState

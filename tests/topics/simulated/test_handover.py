@@ -8,7 +8,7 @@ import pytest
 
 import zmesh
 from tests.support.meshes import simulated
-from zmesh.gateway.services.durable_groups import list_durable_groups
+from zmesh.frontend.durable_groups import list_durable_groups
 from zmesh.node.network import serve_subscriber
 from zmesh.testing import Delay, Rule
 from zmesh.tools.workers.handover import TemporarySubscribers, former_patterns, hand_over, hand_over_state, perform

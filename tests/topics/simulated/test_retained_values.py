@@ -12,7 +12,7 @@ import zmesh
 from tests.support.directed import directed
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of, until
-from zmesh.gateway.services.topics import join_topic, observing
+from zmesh.frontend.topics import join_topic, observing
 from zmesh.state.channel import Service
 from zmesh.testing import inspect_node
 from zmesh.topics.retained.messages import ReadValues, RetainedValue, ServerReply, WriteValues, shard_of_topic

@@ -22,6 +22,9 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from zmesh import FunctionInfo, InvalidArguments, NetworkError, Refused, UsageError
+from zmesh.frontend.authorization import TOKEN_ADVICE
+from zmesh.frontend.errors import Overloaded
+from zmesh.frontend.schemas import linked
 from zmesh.gateway.a2a.messages import (
     A2AError,
     A2AErrorCode,
@@ -40,13 +43,10 @@ from zmesh.gateway.a2a.messages import (
 )
 from zmesh.gateway.a2a.tasks import FunctionTasks, TaskFilter, TaskParams
 from zmesh.gateway.coercion import accepts_string
-from zmesh.gateway.errors import Overloaded
 from zmesh.gateway.http.context import authenticate, caller_of, gateway_of
 from zmesh.gateway.http.rest import json_response, payload_response, read_body
 from zmesh.gateway.http.sse import Events, event, event_stream, while_connected
 from zmesh.gateway.mcp.function_tools import MAX_COLLECTED_BYTES
-from zmesh.gateway.schemas import linked
-from zmesh.gateway.services.authorization import TOKEN_ADVICE
 from zmesh.gateway.services.functions import (
     ASK,
     Problem,

@@ -14,8 +14,9 @@ import msgspec
 from msgspec import Raw
 
 from zmesh import FunctionInfo, InvalidArguments
+from zmesh.frontend.json_input import decode_json, outline
+from zmesh.frontend.schemas import alternatives, linked
 from zmesh.gateway.coercion import accepts_string, coerce_text, json_or_string
-from zmesh.gateway.json_input import decode_json, outline
 from zmesh.gateway.raw_json import (
     EMPTY_OBJECT,
     compact,
@@ -29,7 +30,6 @@ from zmesh.gateway.raw_json import (
     raw_of,
     validated,
 )
-from zmesh.gateway.schemas import alternatives, linked
 from zmesh.state.protocol.chunks import checked_size
 
 P = TypeVar("P", bound="A2AParams")

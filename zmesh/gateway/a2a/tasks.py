@@ -12,6 +12,7 @@ from typing import Annotated, Final
 import msgspec
 
 from zmesh import FunctionInfo, InvalidArguments, JobState, JobStatus
+from zmesh.frontend.authorization import ClientRights
 from zmesh.gateway.a2a.messages import (
     A2AError,
     A2AErrorCode,
@@ -29,7 +30,6 @@ from zmesh.gateway.a2a.messages import (
 from zmesh.gateway.http.sse import Events
 from zmesh.gateway.limits import MIB
 from zmesh.gateway.mcp.job_tools import is_answered, status_text, timestamp
-from zmesh.gateway.services.authorization import ClientRights
 from zmesh.gateway.services.functions import compact_json
 from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 

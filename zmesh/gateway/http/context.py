@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from starlette.requests import HTTPConnection
 
-from zmesh.gateway.services.authorization import AuthorizedRequest, Caller, Frontend
+from zmesh.frontend.authorization import AuthorizedRequest, Caller, Frontend
 from zmesh.gateway.services.gateway import Gateway
 
 

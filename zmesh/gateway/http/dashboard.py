@@ -28,14 +28,14 @@ from zmesh import (
     StrongStatus,
     UsageError,
 )
+from zmesh.frontend.summaries import summarize
+from zmesh.frontend.topics import TopicListing, list_topics, observing
 from zmesh.gateway.http.context import caller_of, gateway_of
 from zmesh.gateway.http.operations import QueryParams, operation
 from zmesh.gateway.http.rest import NoParams, json_response
 from zmesh.gateway.http.sse import Events, event_stream
 from zmesh.gateway.services.functions import ASK, is_hidden
 from zmesh.gateway.services.mesh_view import LiveMesh
-from zmesh.gateway.services.summaries import summarize
-from zmesh.gateway.services.topics import TopicListing, list_topics, observing
 from zmesh.security import Act, AuditEntry, Keystore
 
 # -- the page ----------------------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from typing import Any, Final
 from urllib.parse import quote
 
 from zmesh import FunctionInfo
-from zmesh.gateway.schemas import DEFINITIONS
+from zmesh.frontend.schemas import DEFINITIONS
 
 _COMPONENTS: Final = "#/components/schemas/"
 _WITH_SCHEMA: Final = ("items", "additionalProperties", "propertyNames", "not")

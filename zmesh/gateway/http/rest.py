@@ -37,15 +37,17 @@ from zmesh import (
 )
 from zmesh.base.model import Encoding, payload_fields
 from zmesh.base.wildcards import mqtt_hint
-from zmesh.gateway.errors import KeyNotFound, Unauthenticated
+from zmesh.frontend.errors import KeyNotFound, Unauthenticated
+from zmesh.frontend.events import message_numbers
+from zmesh.frontend.json_input import for_json
+from zmesh.frontend.state import STRONG, ClientState
+from zmesh.frontend.topics import ClientFeed, join_topic, prepare_publish
 from zmesh.gateway.http.context import authenticate, caller_of, gateway_of
 from zmesh.gateway.http.openapi import add_functions
 from zmesh.gateway.http.operations import OPERATIONS, Payload, QueryParams, openapi_document, operation
 from zmesh.gateway.http.sse import EVENTS, Events, event_stream, json_lines_stream, while_connected
-from zmesh.gateway.json_input import for_json
 from zmesh.gateway.limits import PayloadReservation
 from zmesh.gateway.services.agents import checked_destination
-from zmesh.gateway.services.events import message_numbers
 from zmesh.gateway.services.functions import (
     call_function,
     function_at,
@@ -56,8 +58,6 @@ from zmesh.gateway.services.functions import (
     with_progress,
 )
 from zmesh.gateway.services.payloads import for_message, for_request
-from zmesh.gateway.services.state import STRONG, ClientState
-from zmesh.gateway.services.topics import ClientFeed, join_topic, prepare_publish
 from zmesh.gateway.services.values import MEDIA_TYPES, Format, encoding_of, json_of, value_fields
 from zmesh.node.network import node_of
 from zmesh.security import Act

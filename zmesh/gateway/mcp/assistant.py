@@ -33,7 +33,10 @@ from zmesh.base.model import (
 )
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import HandledElsewhere, MessageFailed, Refused, UnknownAgent, UnknownFunction, UsageError
-from zmesh.gateway.json_input import for_json
+from zmesh.frontend.authorization import AuthorizedRequest, ClientRights, Frontend
+from zmesh.frontend.events import BufferedMessage, EventBuffer, message_numbers
+from zmesh.frontend.json_input import for_json
+from zmesh.frontend.state import ClientState
 from zmesh.gateway.mcp.function_tools import (
     MAX_PATTERNS,
     as_tools,
@@ -47,8 +50,6 @@ from zmesh.gateway.mcp.function_tools import (
 from zmesh.gateway.mcp.job_tools import AssistantJobs
 from zmesh.gateway.mcp.jsonrpc import INVALID_PARAMS, Message, RpcError, ToolRequest, ToolResult, as_text
 from zmesh.gateway.raw_json import EMPTY_OBJECT, decoded, is_null, is_object, is_string, members_of, validated
-from zmesh.gateway.services.authorization import AuthorizedRequest, ClientRights, Frontend
-from zmesh.gateway.services.events import BufferedMessage, EventBuffer, message_numbers
 from zmesh.gateway.services.functions import (
     capability_destination,
     describe_agent,
@@ -59,7 +60,6 @@ from zmesh.gateway.services.functions import (
     suggesting_names,
     suggestions,
 )
-from zmesh.gateway.services.state import ClientState
 from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions, GroupPaused
 from zmesh.gateway.services.values import encoding_of, value_fields
 
@@ -631,7 +631,7 @@ class Assistant:
     @tool
     async def publish(self, group: str, text: str) -> object:
         """Send a message to all agents of a group. Typed subscribers need JSON."""
-        from zmesh.gateway.services.topics import prepare_publish  # 'zmesh --help' does not import the library
+        from zmesh.frontend.topics import prepare_publish  # 'zmesh --help' does not import the library
 
         _, own = self._network_and_agent
         await prepare_publish(self._rights, group)
@@ -656,13 +656,6 @@ class Assistant:
     async def keys(self, prefix: str = "") -> object:
         """List the keys of the values that the mesh shares."""
         return await ClientState(self._rights).keys(prefix)
-
-
-def parse_group(group: str) -> str:
-    """Check the name or pattern of a group before the mesh is joined. Raises ``UsageError``."""
-    from zmesh.messaging.validation import checked_group  # slow, and only needed by assistants with groups
-
-    return checked_group(group)
 
 
 def _readable(value: object) -> object:

@@ -21,6 +21,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from zmesh import Agent, NetworkError
+from zmesh.frontend.authorization import Caller
 from zmesh.gateway.http.context import caller_of, gateway_of
 from zmesh.gateway.http.rest import json_response, read_body
 from zmesh.gateway.http.sse import EVENTS, KEEPALIVE_S, EventResponse, Events, event, event_stream, while_connected
@@ -43,7 +44,6 @@ from zmesh.gateway.mcp.jsonrpc import (
     read,
     respond,
 )
-from zmesh.gateway.services.authorization import Caller
 from zmesh.gateway.services.gateway import Gateway
 
 SESSION: Final = "mcp-session-id"  # only distinguishes the requests of programs with the same token

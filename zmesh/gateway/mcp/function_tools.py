@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from zmesh.errors import InvalidArguments, NetworkError, Refused, UsageError
+from zmesh.frontend.authorization import ClientRights
+from zmesh.frontend.schemas import split_definitions
 from zmesh.gateway.mcp.jsonrpc import ToolRequest
 from zmesh.gateway.raw_json import compact
-from zmesh.gateway.schemas import split_definitions
-from zmesh.gateway.services.authorization import ClientRights
 from zmesh.gateway.services.functions import call_function, capability_destination, problem_of, suggesting_names
 
 if TYPE_CHECKING:

@@ -15,6 +15,8 @@ from msgspec import Raw
 
 import zmesh
 from zmesh.errors import HandlerFailed, InvalidArguments, UnknownJob, UsageError, WrongJobState
+from zmesh.frontend.authorization import ClientRights
+from zmesh.frontend.schemas import alternatives, linked
 from zmesh.gateway.coercion import accepts_only_strings, coerce_text
 from zmesh.gateway.mcp.function_tools import MAX_SHOWN_CHARS, explain_failure
 from zmesh.gateway.mcp.jsonrpc import (
@@ -26,8 +28,6 @@ from zmesh.gateway.mcp.jsonrpc import (
     tool_outcome,
 )
 from zmesh.gateway.raw_json import EMPTY_OBJECT, compact, decoded, fields_of, is_object, is_string, members_of, raw_of
-from zmesh.gateway.schemas import alternatives, linked
-from zmesh.gateway.services.authorization import ClientRights
 from zmesh.gateway.services.functions import compact_json
 from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 

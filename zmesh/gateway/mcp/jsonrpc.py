@@ -19,7 +19,7 @@ from msgspec import Raw
 from zmesh.base.process.tasks import Tasks, is_cancelled
 from zmesh.base.version import __version__
 from zmesh.errors import NetworkError
-from zmesh.gateway.json_input import outline
+from zmesh.frontend.json_input import outline
 from zmesh.gateway.raw_json import (
     EMPTY_OBJECT,
     decoded,

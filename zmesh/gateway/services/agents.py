@@ -22,7 +22,7 @@ from zmesh.gateway.services.subscriptions import OFFER
 
 if TYPE_CHECKING:
     from zmesh import Agent, Receipt
-    from zmesh.gateway.services.authorization import ClientRights
+    from zmesh.frontend.authorization import ClientRights
     from zmesh.messaging.mailboxes.handlers import Handler
 
 SEND: Final = "send to"

@@ -11,9 +11,9 @@ from msgspec import Meta, Struct
 
 from zmesh.base.model import DESCRIPTION_HASH_KEY, AgentMessage
 from zmesh.errors import ExpectedError, InvalidArguments, UsageError
+from zmesh.frontend.errors import ClientError, ExternalWorkerLost
+from zmesh.frontend.json_input import decode_json
 from zmesh.functions.catalog import DESCRIBE, MAX_DESCRIPTION_BYTES, hash_of
-from zmesh.gateway.errors import ClientError, ExternalWorkerLost
-from zmesh.gateway.json_input import decode_json
 from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions
 from zmesh.gateway.validation import SchemaValidator
 from zmesh.messaging.routes.router import CONCURRENCY_KEY
@@ -23,7 +23,7 @@ from zmesh.serialization.encoding import Mismatch, as_json, is_json, write
 
 if TYPE_CHECKING:
     from zmesh.base.process.tasks import Tasks
-    from zmesh.gateway.services.authorization import ClientRights
+    from zmesh.frontend.authorization import ClientRights
     from zmesh.messaging.outbox import ReceivedMessage
 
 # This is the maximum number of concurrent calls per function. It bounds the memory that their arguments use.

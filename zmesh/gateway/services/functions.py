@@ -26,8 +26,8 @@ from zmesh.errors import (
     UnknownAgent,
     UnknownFunction,
 )
-from zmesh.gateway.errors import api_name_of
-from zmesh.gateway.services.authorization import ClientRights, with_rights_changes
+from zmesh.frontend.authorization import ClientRights, with_rights_changes
+from zmesh.frontend.errors import api_name_of
 
 if TYPE_CHECKING:
     from zmesh import Agent, AgentNetwork, FunctionInfo, Progress, RegistryEvent, RequestOptions

@@ -12,10 +12,10 @@ from typing import Final
 from zmesh import Agent, AgentMessage, AgentNetwork, NetworkError, UsageError
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
+from zmesh.frontend.authorization import Caller, Frontend, TokenValidator
+from zmesh.frontend.token_expiry import ExpiryMonitor
 from zmesh.gateway.limits import Limits, LoadLimiter
-from zmesh.gateway.services.authorization import Caller, Frontend, TokenValidator
 from zmesh.gateway.services.mesh_view import MeshSampler
-from zmesh.gateway.token_expiry import ExpiryMonitor
 from zmesh.security import Tokens
 
 MAX_SENDER_AGENTS: Final = 1000  # callers with an agent of their own; all others share one

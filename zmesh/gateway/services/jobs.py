@@ -22,9 +22,9 @@ from msgspec.structs import replace
 
 from zmesh.base.model import MessagePriority
 from zmesh.errors import NotJoined, Refused, UnknownFunction, UnknownJob, UsageError
+from zmesh.frontend.authorization import ClientRights
 from zmesh.functions.jobs.diagnostics.visibility import without_hidden
 from zmesh.functions.jobs.options import CAPPED_TAG
-from zmesh.gateway.services.authorization import ClientRights
 from zmesh.gateway.services.functions import ASK, hidden_functions, unknown_function
 
 if TYPE_CHECKING:

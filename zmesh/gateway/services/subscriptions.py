@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from zmesh.base.wildcards import matches
 from zmesh.errors import HandledElsewhere, NetworkError, Refused
-from zmesh.gateway.services.authorization import SUBSCRIBE, WATCH, act_to_join
+from zmesh.frontend.authorization import SUBSCRIBE, WATCH, act_to_join
 
 if TYPE_CHECKING:
     from zmesh import Agent
     from zmesh.base.process.tasks import Tasks
-    from zmesh.gateway.services.authorization import ClientRights
+    from zmesh.frontend.authorization import ClientRights
 
 OFFER: Final = "offer"
 
@@ -206,7 +206,7 @@ class ClientSubscriptions:
             await self._agent.leave_group(group)
 
     async def _join(self, group: str, last: int, *, last_values: bool, queue: str | None, newest: bool) -> None:
-        from zmesh.gateway.services.topics import join_topic  # It imports the node, which ``--help`` does not need.
+        from zmesh.frontend.topics import join_topic  # It imports the node, which ``--help`` does not need.
 
         network = self._rights.network
         await join_topic(network, self._agent, group, last=last, last_values=last_values, queue=queue, newest=newest)

@@ -12,9 +12,9 @@ from typing import cast
 from zmesh import Agent, AgentMessage, Encoding, InvalidArguments, MessagePriority, MessageType, UsageError
 from zmesh.base.model import encoded_answer
 from zmesh.base.process.tasks import Tasks
-from zmesh.gateway.errors import GONE, ClientError, ClientGone, ExternalWorkerLost
+from zmesh.frontend.authorization import Caller, act_to_join
+from zmesh.frontend.errors import GONE, ClientError, ClientGone, ExternalWorkerLost
 from zmesh.gateway.services import agents
-from zmesh.gateway.services.authorization import Caller, act_to_join
 from zmesh.gateway.services.external_functions import ExternalFunction
 from zmesh.gateway.services.payloads import expects_packed, pack_text
 from zmesh.gateway.services.subscriptions import ClientSubscriptions, GroupPaused

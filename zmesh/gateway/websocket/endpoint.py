@@ -21,10 +21,10 @@ from starlette.routing import Route, WebSocketRoute
 from starlette.types import Message, Receive, Scope, Send
 
 from zmesh import NetworkError, NotJoined, UsageError
-from zmesh.gateway.errors import Overloaded, Unauthenticated, api_name_of
+from zmesh.frontend.authorization import Frontend
+from zmesh.frontend.errors import Overloaded, Unauthenticated, api_name_of
 from zmesh.gateway.http.context import address_of
 from zmesh.gateway.limits import MIB
-from zmesh.gateway.services.authorization import Frontend
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.websocket.flow_control import BUFFER_BYTES, PublishedOpCache
 from zmesh.gateway.websocket.messages import (

@@ -17,7 +17,7 @@ from starlette.types import Send
 
 from zmesh import AgentMessage, Encoding, UsageError
 from zmesh.base.process.tasks import Tasks
-from zmesh.gateway.errors import GONE, ClientGone
+from zmesh.frontend.errors import GONE, ClientGone
 from zmesh.gateway.services.agents import message_details
 from zmesh.gateway.websocket.messages import Codec, ErrorOp, Line, PublishedOp, format_fields
 

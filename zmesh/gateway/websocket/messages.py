@@ -26,7 +26,7 @@ from zmesh import (
     RegistryEventKind,
 )
 from zmesh.errors import MessageTooLarge, UsageError
-from zmesh.gateway.json_input import TOO_DEEP, decode_json
+from zmesh.frontend.json_input import TOO_DEEP, decode_json
 from zmesh.gateway.services.external_functions import FunctionDeclaration
 from zmesh.gateway.services.values import Format, encoding_of, value_fields
 

@@ -12,12 +12,12 @@ from msgspec import Struct
 from zmesh import Agent, Capability, NetworkError, Progress, RequestOptions, RequestTimeout
 from zmesh.base.model import destination
 from zmesh.base.process.tasks import Tasks, cancel_and_wait, is_cancelled
+from zmesh.frontend.authorization import AuthorizedRequest, Caller
+from zmesh.frontend.topics import prepare_publish
 from zmesh.gateway.services import agents
-from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
 from zmesh.gateway.services.functions import name_function, problem_of, with_suggestions
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.services.payloads import for_message, for_request
-from zmesh.gateway.services.topics import prepare_publish
 from zmesh.gateway.websocket import messages as op
 from zmesh.gateway.websocket.flow_control import MAX_BUFFERED_BYTES, ResumeBuffer, StreamWindow, content_of
 from zmesh.gateway.websocket.messages import check_content, check_size, encoding_in, format_fields

@@ -15,11 +15,11 @@ from msgspec import Struct
 
 from zmesh import Agent, UsageError
 from zmesh.base.model import now_ms
-from zmesh.gateway.json_input import outline
-from zmesh.gateway.services.authorization import Caller
+from zmesh.frontend.authorization import Caller
+from zmesh.frontend.json_input import outline
+from zmesh.frontend.state import ClientState, KeyState
 from zmesh.gateway.services.functions import visible_events
 from zmesh.gateway.services.gateway import Gateway
-from zmesh.gateway.services.state import ClientState, KeyState
 from zmesh.gateway.websocket import messages as op
 from zmesh.gateway.websocket.delivery import ClientReceiver, WorkTable
 from zmesh.gateway.websocket.flow_control import (

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Final, NoReturn, Self
 from msgspec import Meta, Struct
 
 from zmesh import Encoding, MessageType, NetworkError, Overflow
+from zmesh.frontend.events import BufferedMessage, EventBuffer
 from zmesh.gateway.services.agents import message_details, register_agent
-from zmesh.gateway.services.events import BufferedMessage, EventBuffer
 from zmesh.gateway.services.external_functions import MAX_CONCURRENCY
 from zmesh.gateway.services.subscriptions import ClientSubscriptions
 from zmesh.gateway.zeromq.messages import SendPart, message_fields
@@ -20,7 +20,7 @@ from zmesh.serialization.encoding import write
 if TYPE_CHECKING:
     from zmesh import Agent
     from zmesh.base.process.tasks import Tasks
-    from zmesh.gateway.services.authorization import Caller
+    from zmesh.frontend.authorization import Caller
 
 HEARTBEAT_S: Final = 1.0  # ZeroMQ hides a lost connection, so a client can detect it only by the silence.
 

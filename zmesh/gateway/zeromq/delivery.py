@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from zmesh import AgentMessage, Encoding, Overflow
 from zmesh.errors import HandledElsewhere
-from zmesh.gateway.services.topics import ClientFeed, join_topic
+from zmesh.frontend.topics import ClientFeed, join_topic
 from zmesh.gateway.zeromq.messages import SendPart, SubscribeArguments, content_fields
 from zmesh.serialization.encoding import write
 
 if TYPE_CHECKING:
-    from zmesh.gateway.services.authorization import Caller
+    from zmesh.frontend.authorization import Caller
 
 # A subscriber should repeat its request after a second of silence. One that has never done so gets this long for it.
 REPEAT_TIMEOUT_S: Final = 5.0

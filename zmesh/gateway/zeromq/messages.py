@@ -11,7 +11,7 @@ from msgspec import Raw
 
 from zmesh.base.model import AgentMessage, Encoding
 from zmesh.errors import InvalidArguments, NetworkError, UsageError
-from zmesh.gateway.json_input import decode_json
+from zmesh.frontend.json_input import decode_json
 from zmesh.gateway.services.functions import problem_of
 from zmesh.gateway.services.values import MAX_VALUE_BYTES, value_to_send
 from zmesh.serialization.encoding import UNREADABLE, as_json, is_json, write

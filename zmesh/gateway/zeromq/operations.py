@@ -32,14 +32,14 @@ from zmesh import (
     UsageError,
 )
 from zmesh.base.model import AgentMessage, encoded_answer
-from zmesh.gateway.errors import ClientError, KeyNotFound
+from zmesh.frontend.authorization import act_to_join
+from zmesh.frontend.errors import ClientError, KeyNotFound
+from zmesh.frontend.events import EventBuffer, message_numbers
+from zmesh.frontend.state import ClientState, KeyState
+from zmesh.frontend.topics import prepare_publish
 from zmesh.gateway.services import agents, functions
-from zmesh.gateway.services.authorization import act_to_join
-from zmesh.gateway.services.events import EventBuffer, message_numbers
 from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.gateway.services.payloads import expects_packed, for_message, for_request, pack_text
-from zmesh.gateway.services.state import ClientState, KeyState
-from zmesh.gateway.services.topics import prepare_publish
 from zmesh.gateway.services.values import encoding_of, value_to_store
 from zmesh.gateway.websocket.messages import agent_row
 from zmesh.gateway.zeromq.agents import RegisterArguments, ZeromqAgent
@@ -57,7 +57,7 @@ from zmesh.security import Act
 from zmesh.serialization.encoding import is_json, write
 
 if TYPE_CHECKING:
-    from zmesh.gateway.services.authorization import Caller
+    from zmesh.frontend.authorization import Caller
     from zmesh.gateway.services.gateway import Gateway
 
 ACK: Final = b"zmesh.ack"

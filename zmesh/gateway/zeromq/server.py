@@ -12,7 +12,7 @@ from typing import Final
 
 from zmesh import AgentNetwork, ConfigurationError, NetworkError
 from zmesh.base.process.hidden_conflicts import ROUTING_ID_ADVICE
-from zmesh.gateway.errors import Overloaded
+from zmesh.frontend.errors import Overloaded
 from zmesh.gateway.limits import Limits
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.zeromq.session import MajordomoSession

@@ -10,9 +10,9 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from zmesh.errors import MessageTooLarge, NetworkError, NotJoined, PeerLost
-from zmesh.gateway.errors import GONE, Overloaded
+from zmesh.frontend.authorization import AuthorizedRequest, Caller
+from zmesh.frontend.errors import GONE, Overloaded
 from zmesh.gateway.limits import MIB
-from zmesh.gateway.services.authorization import AuthorizedRequest, Caller
 from zmesh.gateway.zeromq import messages
 from zmesh.gateway.zeromq.messages import MajordomoRequest, error_body
 from zmesh.gateway.zeromq.operations import ACK, SUBSCRIPTIONS, SURVIVE_CLOSE, WRITES, MajordomoOperations

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from zmesh.errors import NetworkError, UsageError
-from zmesh.gateway.errors import ClientError, ExternalWorkerLost
+from zmesh.frontend.errors import ClientError, ExternalWorkerLost
 from zmesh.gateway.limits import MIB
 from zmesh.gateway.services.external_functions import ExternalFunction, FunctionDeclaration
 from zmesh.gateway.zeromq.messages import ERROR, WORKER_1, WORKER_2, decode_map, error_body
@@ -18,7 +18,7 @@ from zmesh.gateway.zeromq.messages import ERROR, WORKER_1, WORKER_2, decode_map,
 if TYPE_CHECKING:
     from zmesh import AgentMessage
     from zmesh.base.process.tasks import Tasks
-    from zmesh.gateway.services.authorization import Caller
+    from zmesh.frontend.authorization import Caller
     from zmesh.transport.curve_router import CurveConnection
 
 HEARTBEAT_S: Final = 1.0

@@ -1,7 +1,7 @@
 """Observers of sealed messages, for which simulated nodes have no keys."""
 
 from tests.support.real_meshes import Mesh, in_loop
-from zmesh.gateway.services.topics import observing
+from zmesh.frontend.topics import observing
 
 
 @in_loop

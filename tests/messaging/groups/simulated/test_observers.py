@@ -11,8 +11,8 @@ from tests.support.directed import directed
 from tests.support.meshes import simulated
 from tests.support.real_meshes import give_up_peer, near_size, node_of
 from zmesh import Encoding, MessagePriority
-from zmesh.gateway.services.authorization import ClientRights, Frontend
-from zmesh.gateway.services.topics import list_topics, observing
+from zmesh.frontend.authorization import ClientRights, Frontend
+from zmesh.frontend.topics import list_topics, observing
 from zmesh.node import own_record
 from zmesh.testing import Rule
 

@@ -15,9 +15,9 @@ import msgspec
 import zmesh
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import ConcurrentWrites, LockLost, Refused
-from zmesh.gateway.errors import ValueChanged
-from zmesh.gateway.json_input import for_json
-from zmesh.gateway.services.authorization import ClientRights, with_rights_changes
+from zmesh.frontend.authorization import ClientRights, with_rights_changes
+from zmesh.frontend.errors import ValueChanged
+from zmesh.frontend.json_input import for_json
 from zmesh.node.state_codec import readable_bytes, readable_value
 
 READ: Final = "read"

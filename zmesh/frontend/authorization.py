@@ -26,12 +26,12 @@ from weakref import WeakSet
 import zmesh.security
 from zmesh.base.model import now_ms
 from zmesh.errors import KeystoreError, NetworkError, Refused
-from zmesh.gateway.errors import Unauthenticated
+from zmesh.frontend.errors import Unauthenticated
 
 if TYPE_CHECKING:
     from zmesh import AgentNetwork
     from zmesh.base.process.tasks import Tasks
-    from zmesh.gateway.token_expiry import ExpiryMonitor
+    from zmesh.frontend.token_expiry import ExpiryMonitor
     from zmesh.security import Token, Tokens
 
 # The tokens of clients with open requests or subscriptions are checked again at this interval.

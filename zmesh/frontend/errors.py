@@ -1,4 +1,4 @@
-"""The gateway's own errors, and the names and statuses under which clients see errors.
+"""The frontends' own errors, and the names and statuses under which clients see errors.
 
 ``zmesh mcp`` imports this module before the library is loaded.
 """

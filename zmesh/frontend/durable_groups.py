@@ -6,7 +6,7 @@ from msgspec import Struct
 
 from zmesh import AgentNetwork
 from zmesh.base.model import now_ms
-from zmesh.gateway.services.authorization import SUBSCRIBE, ClientRights
+from zmesh.frontend.authorization import SUBSCRIBE, ClientRights
 from zmesh.node.network import node_of
 
 

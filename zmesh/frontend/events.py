@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.model import AgentMessage, MessagePriority, Overflow, now_ms
-from zmesh.gateway.errors import GONE, ClientGone
+from zmesh.frontend.errors import GONE, ClientGone
 
 MAX_EVENTS: Final = 1000  # This limits only a buffer that drops its oldest events.
 MAX_EVENT_BYTES: Final = 8 * 1024 * 1024

@@ -14,9 +14,9 @@ from msgspec import Struct
 
 from zmesh import Agent, AgentMessage, AgentNetwork, LossCause, MissedMessages, NetworkError, Overflow
 from zmesh.base.wildcards import WildcardIndex, is_pattern, overlaps
-from zmesh.gateway.services.authorization import WATCH, ClientRights
-from zmesh.gateway.services.durable_groups import DurableGroupSummary, list_durable_groups
-from zmesh.gateway.services.events import BufferedMessage, EventBuffer
+from zmesh.frontend.authorization import WATCH, ClientRights
+from zmesh.frontend.durable_groups import DurableGroupSummary, list_durable_groups
+from zmesh.frontend.events import BufferedMessage, EventBuffer
 from zmesh.messaging.protocol.frames import ReportedPublisher
 from zmesh.messaging.validation import checked_last
 from zmesh.node.network import node_of
