@@ -6,13 +6,13 @@ import random
 
 import pytest
 
-from tests.testing.test_loop import run
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import PeerError
 from zmesh.registry.discovery.addresses import Announcement
 from zmesh.registry.discovery.catalogs import CatalogDiscovery
+from zmesh.testing import World, direct
 
 pytestmark = pytest.mark.computes
 
@@ -80,7 +80,7 @@ def test_a_node_registers_and_finds_others_when_a_catalog_is_back_after_hours():
         await discovery.stop()
         return state
 
-    assert run(main)[0] == "registered, 1 other node listed"
+    assert direct(World(1), main()) == "registered, 1 other node listed"
     assert [node.port for node in found] == [7654]
     for times in catalog.asked_at.values():
         assert times[:6] == [0, 1, 3, 7, 15, 23]

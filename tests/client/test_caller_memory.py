@@ -6,7 +6,11 @@ import pytest
 
 import zmesh
 from tests.client.apis import EVERY_KIND
-from tests.functions.test_failure_memory import Image, freed, plain, without_cycle_collector  # noqa: F401  # a fixture
+from tests.support.memory import (
+    Image,  # a fixture
+    freed,
+    plain,
+)
 from tests.support.real_meshes import PATIENCE_S
 
 

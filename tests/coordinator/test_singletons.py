@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 import zmesh
-from tests.support.directed import directed
+from tests.support.directed import directed, hub_of
 from zmesh.coordinator.periodic import parse_interval
 from zmesh.coordinator.singletons import VALIDITY_S, validity_s_of, with_term
 
@@ -15,13 +15,6 @@ pytestmark = pytest.mark.computes
 
 STEP_S = 0.05
 LONG_VALIDITY = zmesh.Timings(dead_after_s=20.0)  # such a node relies on its lease for 6 s after each renewal
-
-
-async def hub_of(mesh, **settings):
-    """The first node, which holds the Raft store."""
-    hub = await mesh.node("hub", **settings)
-    await hub.call(hub.network.state.strong("key").put, b"")
-    return hub
 
 
 class Work:

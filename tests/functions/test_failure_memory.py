@@ -1,12 +1,10 @@
 """Failed work frees its local variables without the cycle collector, although pytest keeps every log record."""
 
 import asyncio
-import gc
 import logging
 import sys
 import threading
 import traceback
-import weakref
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -15,37 +13,11 @@ from functools import partial
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import serving
+from tests.support.jobs import serving
+from tests.support.memory import Image, freed, images, plain, without_cycle_collector  # noqa: F401  # a fixture
 from tests.support.meshes import simulated
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, statistics, until
 from zmesh.base.process.tracebacks import release_locals
-
-images = []
-
-
-class Image:
-    """Stands for a large object."""
-
-    def __init__(self):
-        images.append(weakref.ref(self))
-
-
-@pytest.fixture(autouse=True)
-def without_cycle_collector():
-    images.clear()
-    gc.disable()
-    yield
-    gc.enable()
-
-
-async def freed(what, patience_s=2.0):
-    await until(lambda: images and not any(image() for image in images), f"{what} has freed its images", patience_s)
-    images.clear()
-
-
-def plain() -> None:
-    _image = Image()
-    raise ConnectionError("the service is down")
 
 
 def exits() -> None:

@@ -3,8 +3,8 @@
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_large_values import IMAGE
 from tests.released.test_mixed_jobs import asks, mixed_mesh, until
+from tests.support.jobs import IMAGE
 from tests.support.real_meshes import in_loop
 
 

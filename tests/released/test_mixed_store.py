@@ -7,8 +7,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import keep
-from tests.functions.jobs.test_large_values import IMAGE, MIB
+from tests.support.jobs import IMAGE, MIB, keep
 from tests.support.processes import start
 from tests.support.real_fixtures import source_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, until

@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import KIB, approve, keep, serving, until
+from tests.support.jobs import KIB, approve, keep, serving, until
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
 from zmesh import JobState

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from tests.functions.jobs.test_jobs import keep
 from tests.support.directed import directed
 from zmesh import StoreFull
 from zmesh.testing.storage import SimulatedMemberDisk
@@ -39,21 +38,6 @@ async def test_a_value_that_does_not_fit_fails_early_and_names_the_disks(mesh):
         await put(nodes[1], 50_000)
     assert mesh.now - began < 4.0
     await put(nodes[1], 1)
-
-
-@directed
-async def test_spawns_that_do_not_fit_raise_store_full(mesh):
-    node = await mesh.node("a")
-    await node.call(node.network.serve, keep)
-    await put(node, 1)
-    fill(node)
-
-    async def spawn_burst():
-        return await asyncio.gather(
-            *(node.network.remote(keep).spawn(bytes(400_000)) for _ in "12345"), return_exceptions=True
-        )
-
-    assert {type(error) for error in await node.call(spawn_burst)} == {StoreFull}
 
 
 @directed

@@ -123,3 +123,36 @@ def directed(test, longest_s=LONGEST_S):
 
     runs.__signature__ = inspect.Signature(list(inspect.signature(test).parameters.values())[1:])
     return runs
+
+
+async def nodes_of(mesh, *workers, **settings):
+    """The first node holds the store alone, and serves nothing."""
+    store = await mesh.node("store", **settings)
+    return [store] + [await mesh.node(name, voter=False, **settings) for name in workers]
+
+
+def serve(node, function):
+    return node.call(node.network.serve, function)
+
+
+def spawn(node, function, *arguments):
+    return node.call(node.network.remote(function).spawn, *arguments)
+
+
+async def hub_of(mesh, **settings):
+    """The first node, which holds the Raft store."""
+    hub = await mesh.node("hub", **settings)
+    await hub.call(hub.network.state.strong("key").put, b"")
+    return hub
+
+
+def status_at(node):
+    return node.call(node.network.state.strong_status)
+
+
+async def three_voters(mesh):
+    nodes = [await hub_of(mesh), await mesh.node("b"), await mesh.node("c")]
+    while len((await status_at(nodes[0])).voters) < 3:  # noqa: ASYNC110  # no event marks a change of the voters
+        await asyncio.sleep(0.5)
+    assert (await status_at(nodes[0])).leader == "hub"
+    return nodes

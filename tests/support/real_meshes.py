@@ -191,3 +191,15 @@ def statistics(*nodes: zmesh.AgentNetwork) -> dict[str, int]:
     """The counters of several nodes, added up."""
     names = Counters.__struct_fields__
     return {name: sum(getattr(node.statistics(), name) for node in nodes) for name in names}
+
+
+class Ear:
+    """An agent that notes what it hears."""
+
+    def __init__(self) -> None:
+        self.heard: list[bytes] = []
+        self.messages: list[zmesh.AgentMessage] = []
+
+    def __call__(self, message: zmesh.AgentMessage) -> None:
+        self.heard.append(message.payload)
+        self.messages.append(message)

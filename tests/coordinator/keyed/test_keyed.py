@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 import zmesh
-from tests.coordinator.test_singletons import LONG_VALIDITY, hub_of
-from tests.support.directed import directed
+from tests.coordinator.test_singletons import LONG_VALIDITY
+from tests.support.directed import directed, hub_of
 from zmesh.coordinator.keyed.table import SLOTS
 from zmesh.coordinator.singletons import VALIDITY_S
 

@@ -11,8 +11,7 @@ import pytest
 
 import zmesh
 from tests.coordinator.keyed.test_keyed import ask
-from tests.coordinator.test_singletons import hub_of
-from tests.support.directed import directed
+from tests.support.directed import directed, hub_of
 from zmesh.coordinator.keyed.runner import HELD_UP_S, STOP_S, RunningKey
 from zmesh.coordinator.keyed.table import SLOTS, slot_of
 

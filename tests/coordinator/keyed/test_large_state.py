@@ -9,11 +9,9 @@ from types import SimpleNamespace
 import pytest
 
 import zmesh
-from tests.coordinator.test_singletons import hub_of
-from tests.functions.jobs.test_jobs import keep
-from tests.functions.jobs.test_large_values import IMAGE, MIB, chunk_keys, first_chunk, store_of
 from tests.security.simulated.test_policy_changes import pair, phone_may
-from tests.support.directed import directed
+from tests.support.directed import directed, hub_of
+from tests.support.jobs import IMAGE, MIB, chunk_keys, first_chunk, keep, store_of
 from tests.support.meshes import simulated
 from zmesh.security.crypto.sealing import MAGIC
 from zmesh.state.large_values import collect_chunks

@@ -7,8 +7,7 @@ from functools import partial
 import pytest
 
 import zmesh
-from tests.coordinator.test_singletons import hub_of
-from tests.support.directed import directed
+from tests.support.directed import directed, hub_of
 from tests.support.real_meshes import node_of
 from zmesh.coordinator.keyed.table import SLOTS
 from zmesh.state.protocol.kv_store import Range

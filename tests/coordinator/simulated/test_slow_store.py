@@ -7,8 +7,8 @@ from itertools import groupby
 
 import pytest
 
-from tests.coordinator.test_singletons import Work, hub_of
-from tests.support.directed import directed
+from tests.coordinator.test_singletons import Work
+from tests.support.directed import directed, hub_of, status_at, three_voters
 from zmesh.testing import Delay, Rule
 
 long_directed = partial(directed, longest_s=200.0)
@@ -39,20 +39,8 @@ async def hub_and_guest(mesh):
     return hub, guest
 
 
-def status_at(node):
-    return node.call(node.network.state.strong_status)
-
-
 def put(node, **options):
     return node.call(node.network.state.strong("key", **options).put, b"")
-
-
-async def three_voters(mesh):
-    nodes = [await hub_of(mesh), await mesh.node("b"), await mesh.node("c")]
-    while len((await status_at(nodes[0])).voters) < 3:  # noqa: ASYNC110  # no event marks a change of the voters
-        await asyncio.sleep(0.5)
-    assert (await status_at(nodes[0])).leader == "hub"
-    return nodes
 
 
 async def stall(mesh, names, stalls_s):

@@ -7,9 +7,8 @@ from functools import partial
 import pytest
 
 import zmesh
-from tests.coordinator.test_singletons import hub_of
 from tests.functions.actors.test_calls import Log, key_on
-from tests.support.directed import directed
+from tests.support.directed import directed, hub_of
 
 pytestmark = pytest.mark.computes
 

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_resuming import nodes_of, serve, spawn, until
-from tests.support.directed import directed
+from tests.functions.jobs.test_resuming import until
+from tests.support.directed import directed, nodes_of, serve, spawn
 from zmesh import JobState
 from zmesh.functions.steps import Step
 

@@ -10,9 +10,10 @@ import pytest
 
 import zmesh
 from tests.functions.jobs import test_resuming as resuming
-from tests.functions.jobs.test_jobs import KIB, SoldOut, approve, keep, serving, until
-from tests.functions.jobs.test_resuming import counting_on, nodes_of, serve, spawn
-from tests.support.directed import directed
+from tests.functions.jobs.test_jobs import SoldOut
+from tests.functions.jobs.test_resuming import counting_on
+from tests.support.directed import directed, nodes_of, serve, spawn
+from tests.support.jobs import KIB, approve, keep, serving, until
 from tests.support.meshes import simulated
 from zmesh import JobState
 from zmesh.functions.jobs.records import EndedJob

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import serving
+from tests.support.jobs import serving
 from tests.support.meshes import simulated
 from zmesh.functions.jobs.options import checked_retry_policy
 from zmesh.testing import FakeContext

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 import zmesh
-from tests.functions.jobs.test_jobs import KIB, serving, until
+from tests.support.jobs import KIB, serving, until
 from tests.support.meshes import simulated
 from zmesh import IncidentKind, JobState
 from zmesh.tools.commands import doctor

@@ -7,10 +7,10 @@ import pytest
 
 import zmesh
 from tests.functions.jobs.test_blocked import Shop
-from tests.functions.jobs.test_jobs import KIB, approve, serving
 from tests.gateway.http.test_job_filters import typed
 from tests.gateway.http.test_jobs import client, open_office
 from tests.gateway.support.simulated import at_desk
+from tests.support.jobs import KIB, approve, serving
 from tests.support.meshes import simulated
 from zmesh import JobState
 from zmesh.functions.jobs.records import read_record

@@ -7,7 +7,8 @@ from collections import Counter
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import KIB, SoldOut, serving, until
+from tests.functions.jobs.test_jobs import SoldOut
+from tests.support.jobs import KIB, serving, until
 from tests.support.meshes import simulated
 from zmesh import JobState
 from zmesh.functions.jobs.children import needs_retry

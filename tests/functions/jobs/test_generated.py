@@ -9,8 +9,7 @@ from functools import cache, partial
 import pytest
 
 from tests.functions.jobs.programs import BRANCHES, LEAVES, Node, World, functions_of, simulate_threads
-from tests.functions.jobs.test_resuming import nodes_of, serve, spawn
-from tests.support.directed import directed
+from tests.support.directed import directed, nodes_of, serve, spawn
 from zmesh import JobState
 from zmesh.functions.jobs.workers.claim_request import MAX_ISOLATION_S, WAITS_AS_SUSPECT
 

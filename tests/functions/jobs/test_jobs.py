@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 import zmesh
+from tests.support.jobs import KIB, approve, keep, serving, until
 from tests.support.meshes import simulated
 from zmesh import JobState
 from zmesh.functions.jobs.store import JobStore
 
 pytestmark = pytest.mark.computes
-KIB = 1024
 
 
 @dataclasses.dataclass
@@ -30,30 +30,6 @@ class SoldOut(Exception):
 @zmesh.function(durable=True)
 def double(order: Order) -> Order:
     return Order(order.item, order.count * 2)
-
-
-@zmesh.function(durable=True, concurrency=1)
-async def approve(context: zmesh.Context, what: str) -> str:
-    return what if await context.input(f"Ship {what}?", bool) else ""
-
-
-@zmesh.function(durable=True)
-async def keep(data: bytes) -> bytes:
-    return data
-
-
-async def until(job, state):
-    async for status in job.watch():
-        if status.state == state:
-            return status
-    raise AssertionError(f"{job} has ended without being {state}")
-
-
-async def serving(mesh, *functions, **settings):
-    node = await mesh.node("worker", **settings)
-    for function in functions:
-        await node.serve(function)
-    return node
 
 
 @simulated

@@ -20,8 +20,8 @@ import pytest
 
 import zmesh
 from tests.functions.jobs.test_races import on_rig
-from tests.functions.jobs.test_resuming import nodes_of, serve
 from tests.functions.jobs.test_store import Stored
+from tests.support.directed import nodes_of, serve
 from zmesh import JobState
 from zmesh.base.model import message_sources
 from zmesh.functions.jobs.replay.history import decode_entry

@@ -4,39 +4,19 @@ import asyncio
 import base64
 import dataclasses
 import json
-import random
 import uuid
 from contextlib import aclosing
 
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import keep, serving, until
 from tests.security.simulated.test_policy_changes import pair, phone_may
+from tests.support.jobs import IMAGE, MIB, chunk_keys, first_chunk, keep, serving, store_of, until
 from tests.support.meshes import simulated
-from tests.support.real_meshes import node_of
 from zmesh import JobState
 from zmesh.state.protocol.kv_store import Delete, Get, Put, Txn
 
 pytestmark = pytest.mark.computes
-MIB = 2**20
-IMAGE = random.Random(1).randbytes(MIB + 1000)  # three chunks
-
-
-def store_of(node):
-    return node_of(node).state_host.strong.client
-
-
-async def chunk_keys(node):
-    """The keys of all chunks and manifests."""
-    items, _ = await store_of(node).items("~job/", 5.0)
-    return [item.key for item in items if "/chunk/" in item.key or "/state/" in item.key]
-
-
-async def first_chunk(node, prefix):
-    """Wait until a chunk is stored, and return it."""
-    async with aclosing(store_of(node).watch_prefix(f"{prefix}chunk/0/", 1)) as changes:
-        return (await anext(changes))[0].value
 
 
 async def stored_bytes(node):

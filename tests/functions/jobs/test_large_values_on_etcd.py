@@ -3,9 +3,9 @@
 import pytest
 
 from tests.coordinator.keyed.test_large_state import Frame
-from tests.functions.jobs.test_jobs import until
-from tests.functions.jobs.test_large_values import IMAGE, chunk_keys, edit
+from tests.functions.jobs.test_large_values import edit
 from tests.support.etcds import SecureEtcd, need_etcd
+from tests.support.jobs import IMAGE, chunk_keys, until
 from tests.support.real_meshes import Mesh, in_loop
 from zmesh import JobState
 

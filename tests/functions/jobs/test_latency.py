@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import serving
+from tests.support.jobs import serving
 from tests.support.meshes import simulated
 from zmesh.functions.jobs.store import JobStore
 from zmesh.node.network import node_of

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta, timezone
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import serving
+from tests.support.jobs import serving
 from tests.support.meshes import simulated
 from zmesh import MessagePriority
 

@@ -10,10 +10,9 @@ import pytest
 
 import zmesh
 from tests.functions.jobs.test_attempts import stored
-from tests.functions.jobs.test_jobs import KIB, serving, until
-from tests.functions.jobs.test_resuming import nodes_of, serve, spawn
-from tests.support.directed import directed
+from tests.support.directed import directed, nodes_of, serve, spawn
 from tests.support.etcds import SecureEtcd, need_etcd
+from tests.support.jobs import KIB, serving, until
 from tests.support.meshes import simulated
 from tests.support.real_meshes import config
 from zmesh import JobOutput, JobState

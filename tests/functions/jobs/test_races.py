@@ -11,9 +11,8 @@ import pytest
 import zmesh
 from tests.functions.jobs.programs import RACES, simulate_threads, unrecorded
 from tests.functions.jobs.test_replay import Rig
-from tests.functions.jobs.test_resuming import serve
 from tests.functions.jobs.test_store import Stored
-from tests.support.directed import directed
+from tests.support.directed import directed, serve
 from zmesh import JobState
 from zmesh.functions.jobs.records import JobKeys
 from zmesh.functions.jobs.replay.arguments import fix_arguments

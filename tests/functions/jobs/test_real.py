@@ -15,9 +15,9 @@ import pytest
 
 import zmesh
 from perf.harness.servers import free_port, node_port
-from tests.functions.jobs.test_jobs import until
 from tests.functions.test_examples import worker
 from tests.support.etcds import Etcd, need_etcd
+from tests.support.jobs import until
 from tests.support.real_meshes import config
 from tests.tools.programs import PATIENCE_S, ROOT, Program, command, example, soon
 from zmesh.node.clients.server import accepting_clients

@@ -19,9 +19,9 @@ import pydantic_core
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_resuming import nodes_of, serve, spawn, until
+from tests.functions.jobs.test_resuming import until
 from tests.functions.jobs.test_store import Stored
-from tests.support.directed import directed
+from tests.support.directed import directed, nodes_of, serve, spawn
 from zmesh import JobState
 from zmesh.functions.jobs.records import JobKeys
 from zmesh.functions.jobs.replay.running.claim import Claim

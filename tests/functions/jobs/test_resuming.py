@@ -7,7 +7,7 @@ import pytest
 
 import zmesh
 from tests.subjects.jobs import JobsSubject
-from tests.support.directed import directed
+from tests.support.directed import directed, nodes_of, serve, spawn
 from zmesh import JobState
 from zmesh.state.strong.client import StrongClient
 from zmesh.testing import Rule, draw_scenario, run_trial
@@ -15,20 +15,6 @@ from zmesh.tools.commands.jobs import result as result_command
 from zmesh.tools.framework.context import CommandContext
 
 pytestmark = pytest.mark.computes
-
-
-async def nodes_of(mesh, *workers, **settings):
-    """The first node holds the store alone, and serves nothing."""
-    store = await mesh.node("store", **settings)
-    return [store] + [await mesh.node(name, voter=False, **settings) for name in workers]
-
-
-def serve(node, function):
-    return node.call(node.network.serve, function)
-
-
-def spawn(node, function, *arguments):
-    return node.call(node.network.remote(function).spawn, *arguments)
 
 
 async def until(node, job, state):

@@ -7,8 +7,8 @@ import pytest
 from msgspec.structs import replace
 
 import zmesh
-from tests.functions.jobs.test_jobs import KIB, serving, until
 from tests.functions.jobs.test_store import KEYS, Stored
+from tests.support.jobs import KIB, serving, until
 from tests.support.meshes import simulated
 from zmesh import JobState
 from zmesh.functions.jobs.records import EndedJob, JobRecord

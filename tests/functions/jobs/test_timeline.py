@@ -4,7 +4,7 @@ import pytest
 from pydantic import SecretStr
 
 import zmesh
-from tests.functions.jobs.test_jobs import KIB, serving, until
+from tests.support.jobs import KIB, serving, until
 from tests.support.meshes import simulated
 from zmesh import JobState, JobStep
 from zmesh.functions.jobs.diagnostics.timeline import Timeline, latest_steps, preview_of

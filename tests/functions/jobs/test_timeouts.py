@@ -8,7 +8,7 @@ import pytest
 
 import zmesh
 from tests.functions.jobs.test_replay import on_rig
-from tests.functions.jobs.test_resuming import serve, spawn
+from tests.support.directed import serve, spawn
 from zmesh import JobState
 
 pytestmark = pytest.mark.computes

@@ -2,9 +2,9 @@
 
 from opentelemetry.sdk.trace import sampling
 
-from tests.functions.jobs.test_resuming import counting_on, nodes_of
+from tests.functions.jobs.test_resuming import counting_on
 from tests.messaging.test_tracing import sdk  # noqa: F401  # a fixture
-from tests.support.directed import directed
+from tests.support.directed import directed, nodes_of
 
 
 @directed

@@ -11,12 +11,11 @@ import pytest
 from msgspec.structs import replace
 
 import zmesh
-from tests.functions.jobs.test_jobs import serving
 from tests.functions.jobs.test_replay import on_rig
-from tests.functions.jobs.test_resuming import nodes_of, serve, spawn
 from tests.functions.jobs.test_store import KEYS, Stored
 from tests.functions.jobs.workers.test_worker import wait_for_ever
-from tests.support.directed import directed
+from tests.support.directed import directed, nodes_of, serve, spawn
+from tests.support.jobs import serving
 from tests.support.meshes import simulated
 from zmesh import JobState
 from zmesh.functions.jobs.diagnostics.labels import read_label

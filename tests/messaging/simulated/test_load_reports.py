@@ -5,10 +5,15 @@ import asyncio
 import pytest
 
 import zmesh
-from tests.node.simulated.test_rest import SETTLE_S, echo
 from tests.support.meshes import simulated
 
 LEAST_BUSY = zmesh.Capability("echo", zmesh.Choice.POWER_OF_TWO)
+SETTLE_S = 12.3  # ends between two pulses
+
+
+async def echo(message: zmesh.AgentMessage) -> bytes:
+    await asyncio.sleep(float(message.payload or 0))
+    return message.payload
 
 
 async def two_workers_at_rest(mesh):

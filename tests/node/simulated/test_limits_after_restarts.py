@@ -12,8 +12,7 @@ from itertools import count
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_resuming import nodes_of, serve, spawn
-from tests.support.directed import directed
+from tests.support.directed import directed, nodes_of, serve, spawn
 from zmesh.functions.jobs.output import writer
 from zmesh.functions.jobs.replay import journal
 

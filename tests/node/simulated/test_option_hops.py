@@ -6,8 +6,7 @@ from functools import partial
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_resuming import nodes_of, serve
-from tests.support.directed import directed
+from tests.support.directed import directed, nodes_of, serve
 from tests.support.meshes import simulated
 from tests.support.options import (
     CALL_OPTIONS,

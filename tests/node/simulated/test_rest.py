@@ -9,6 +9,7 @@ from math import inf
 import pytest
 
 import zmesh
+from tests.messaging.simulated.test_load_reports import SETTLE_S, echo
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import link_of
 from tests.support.wakes import VerifiedTimers
@@ -17,7 +18,6 @@ from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
 from zmesh.transport.interfaces import PeerAddress
 
 pytestmark = pytest.mark.computes
-SETTLE_S = 12.3  # ends between two pulses
 REST_S = 10.0
 
 
@@ -28,11 +28,6 @@ async def wakeups_a_second(*networks: zmesh.AgentNetwork) -> float:
     await asyncio.sleep(REST_S)
     rings = [network.statistics().loop_delays - then for network, then in zip(networks, before, strict=True)]
     return max(each.count for each in rings) / REST_S
-
-
-async def echo(message: zmesh.AgentMessage) -> bytes:
-    await asyncio.sleep(float(message.payload or 0))
-    return message.payload
 
 
 @simulated

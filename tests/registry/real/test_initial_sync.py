@@ -8,8 +8,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.messaging.groups.real.test_groups import Ear
-from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
+from tests.support.real_meshes import PATIENCE_S, Ear, Mesh, config, in_loop, until
 
 WORK = zmesh.Capability("work")
 AGENT = 9

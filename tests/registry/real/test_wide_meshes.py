@@ -14,10 +14,10 @@ import pytest
 from msgspec.structs import replace
 
 import zmesh
-from tests.messaging.groups.real.test_groups import Ear
 from tests.support.real_meshes import (
     PATIENCE_S,
     USUAL_WAITS,
+    Ear,
     Mesh,
     in_loop,
     near_size,

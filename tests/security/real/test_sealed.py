@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.coordinator.simulated.test_departed_nodes import components_of
+from tests.support.census import components_of
 from tests.support.real_meshes import PATIENCE_S, Mesh, always_batch, config, in_loop, link_of, node_of, read, until
 from zmesh import Capability, ConsistencyLevel, MessageFailed, Refused, UsageError
 from zmesh.messaging.runtime import unsealed

@@ -5,8 +5,7 @@ from contextlib import aclosing
 
 import pytest
 
-from tests.coordinator.simulated.test_slow_store import three_voters
-from tests.support.directed import directed
+from tests.support.directed import directed, three_voters
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
 from zmesh import MinorityPartition

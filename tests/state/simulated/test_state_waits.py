@@ -8,7 +8,6 @@ from contextlib import aclosing
 import pytest
 
 import zmesh
-from tests.node.real.test_short_programs import KEYS
 from tests.state.real.test_state import CAUSAL, QUORUM, STRONG, again_until, until_three_vote
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import PATIENCE_S, node_of, until
@@ -24,6 +23,8 @@ from zmesh.state.weak.shard_map import ShardMap
 from zmesh.state.weak.usage import ShardUse
 
 # -- without a majority ------------------------------------------------------------------------------------------------
+
+KEYS = [f"key-{number}" for number in range(16)]
 
 
 @simulated

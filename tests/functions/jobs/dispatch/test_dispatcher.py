@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_resuming import nodes_of, serve, spawn, until
+from tests.functions.jobs.test_resuming import until
 from tests.security.simulated.test_policy_changes import pair, phone_may
-from tests.support.directed import directed
+from tests.support.directed import directed, nodes_of, serve, spawn
 from tests.support.etcds import SecureEtcd, need_etcd
 from tests.support.meshes import simulated
 from tests.support.real_meshes import PATIENCE_S, Mesh

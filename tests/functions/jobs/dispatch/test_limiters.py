@@ -9,9 +9,10 @@ from contextlib import suppress
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import Order, serving, until
+from tests.functions.jobs.test_jobs import Order
 from tests.support.directed import directed
 from tests.support.etcds import Etcd, need_etcd
+from tests.support.jobs import serving, until
 from tests.support.meshes import simulated
 from tests.support.real_meshes import PATIENCE_S, Mesh, config
 from zmesh.errors import LeaseGone

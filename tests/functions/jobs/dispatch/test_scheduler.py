@@ -6,8 +6,8 @@ from unittest.mock import create_autospec
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import serving
 from tests.subjects.scheduling import SchedulingSubject
+from tests.support.jobs import serving
 from tests.support.meshes import simulated
 from zmesh.state.strong.client import StrongClient
 from zmesh.testing import draw_scenario, run_trial

@@ -6,8 +6,8 @@ from functools import partial
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_resuming import Counting, counting_on, nodes_of, serve, spawn
-from tests.support.directed import directed
+from tests.functions.jobs.test_resuming import Counting, counting_on
+from tests.support.directed import directed, nodes_of, serve, spawn
 from zmesh.functions.jobs.workers.worker import LEASE_S
 
 pytestmark = pytest.mark.computes

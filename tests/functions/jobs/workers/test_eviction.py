@@ -6,7 +6,7 @@ import traceback
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import serving
+from tests.support.jobs import serving
 from tests.support.meshes import simulated
 from zmesh.base.process.tracebacks import OMISSION
 from zmesh.functions.jobs.diagnostics.labels import read_label

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import serving
+from tests.support.jobs import serving
 from tests.support.meshes import simulated
 from zmesh import IncidentKind
 from zmesh.functions.jobs.workers.watchdog import QueueStallDetector

@@ -8,8 +8,8 @@ from contextlib import suppress
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import serving, until
 from tests.functions.jobs.test_store import KEYS, Stored
+from tests.support.jobs import serving, until
 from tests.support.meshes import simulated
 from tests.support.real_meshes import PATIENCE_S, config
 from zmesh import JobState

@@ -12,7 +12,7 @@ import pydantic
 import pytest
 
 import zmesh
-from tests.functions.jobs.test_jobs import until
+from tests.support.jobs import until
 from tests.support.meshes import simulated
 from zmesh.serialization.encoding import reader_of
 from zmesh.testing import FakeContext, restart_after_every_step

@@ -16,7 +16,7 @@ import pytest
 
 import zmesh
 from tests.functions.jobs.test_attempts import stored
-from tests.functions.jobs.test_jobs import serving, until
+from tests.support.jobs import serving, until
 from tests.support.meshes import simulated
 from zmesh.functions.jobs.replay.errors import MAX_LARGE_ERROR_BYTES
 from zmesh.node.network import node_of

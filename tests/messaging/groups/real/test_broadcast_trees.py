@@ -9,9 +9,8 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.messaging.groups.real.test_groups import Ear
 from tests.registry.real.test_wide_meshes import WideMesh, heard_by, wide_mesh
-from tests.support.real_meshes import PATIENCE_S, in_loop, link_of, near_size, node_of, until
+from tests.support.real_meshes import PATIENCE_S, Ear, in_loop, link_of, near_size, node_of, until
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees, NeighbourLink
 from zmesh.messaging.protocol.frames import TopicFrame, TopicRecordGroup, encode
 from zmesh.messaging.protocol.plumtree import BroadcastFrame, Gossip

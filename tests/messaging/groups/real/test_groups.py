@@ -8,21 +8,9 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, near_size, node_of, read, until
+from tests.support.real_meshes import PATIENCE_S, Ear, Mesh, agents, in_loop, near_size, node_of, read, until
 
 MIB = 1024 * 1024
-
-
-class Ear:
-    """An agent that notes what it hears."""
-
-    def __init__(self) -> None:
-        self.heard: list[bytes] = []
-        self.messages: list[zmesh.AgentMessage] = []
-
-    def __call__(self, message: zmesh.AgentMessage) -> None:
-        self.heard.append(message.payload)
-        self.messages.append(message)
 
 
 @in_loop

@@ -9,9 +9,8 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.messaging.groups.real.test_groups import Ear
 from tests.messaging.groups.real.test_subscriptions import groups_at
-from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, node_of, read, until
+from tests.support.real_meshes import PATIENCE_S, Ear, Mesh, in_loop, node_of, read, until
 from zmesh.messaging.groups.publisher import PublishedTopic, Publisher
 from zmesh.messaging.groups.subscriber import topic_of
 

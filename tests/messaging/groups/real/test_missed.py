@@ -13,10 +13,9 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.messaging.groups.real.test_groups import Ear
 from tests.messaging.groups.real.test_subscriptions import groups_at
 from tests.support.processes import child, number_payload
-from tests.support.real_meshes import PATIENCE_S, USUAL_WAITS, Mesh, in_loop, until
+from tests.support.real_meshes import PATIENCE_S, USUAL_WAITS, Ear, Mesh, in_loop, until
 
 KIB = 1024
 

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 import zmesh
-from tests.messaging.groups.real.test_groups import Ear
 from tests.support.real_meshes import (
     PATIENCE_S,
+    Ear,
     Mesh,
     agents,
     always_batch,

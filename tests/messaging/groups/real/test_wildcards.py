@@ -10,9 +10,8 @@ from typing import Any
 import pytest
 
 import zmesh
-from tests.messaging.groups.real.test_groups import Ear
 from tests.messaging.groups.real.test_subscriptions import groups_at
-from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, link_of, until
+from tests.support.real_meshes import PATIENCE_S, Ear, Mesh, in_loop, link_of, until
 from zmesh.messaging.groups.publisher import PatternSubscribers, Publisher
 from zmesh.messaging.groups.subscriber import LocalMembers, Subscriptions, topic_of
 from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind

@@ -10,14 +10,13 @@ import pytest
 
 import zmesh
 from tests.messaging.groups.real.test_broadcast_trees import broadcast, trees_of
-from tests.messaging.groups.real.test_groups import Ear
 from tests.messaging.groups.real.test_last_values import publish, publishers_ignore_replays
 from tests.messaging.groups.real.test_subscriptions import groups_at
 from tests.messaging.groups.real.test_wildcards import groups_of, member
 from tests.messaging.groups.real.test_wildcards import publish as publish_names
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.processes import number_payload
-from tests.support.real_meshes import PATIENCE_S, agents, link_of, near_size, until
+from tests.support.real_meshes import PATIENCE_S, Ear, agents, link_of, near_size, until
 from zmesh.messaging.groups.conflating_publisher import MAX_SUBSCRIPTIONS
 from zmesh.messaging.groups.local_members import MAX_PATTERNS_PER_NODE, conflated_topic_of
 from zmesh.messaging.groups.publisher import MAX_TOPICS_FOR_PEERS
