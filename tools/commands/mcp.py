@@ -48,6 +48,18 @@ def _name(text: str) -> str:
     raise UsageError(f"invalid assistant name {text!r:.80}: it must be {NAME_FORM}")
 
 
+def _group(text: str) -> str:
+    from zmesh.messaging.validation import checked_group
+
+    return checked_group(text)
+
+
+def _patterns(text: str) -> list[str]:
+    from zmesh.gateway.mcp.function_tools import parse_patterns
+
+    return parse_patterns(text)
+
+
 ARGUMENTS: Final = (
     Argument(
         "--as",
@@ -60,14 +72,14 @@ ARGUMENTS: Final = (
         "--group",
         "also subscribe to this group (topic); may be repeated",
         "GROUP",
-        lambda group: import_module("zmesh.messaging.validation").checked_group(group),
+        _group,
         options={"dest": "groups", "action": "append", "default": []},
     ),
     Argument(
         "--functions",
         "expose these functions as tools; * matches any text",
         "NAME,...",
-        lambda text: import_module("zmesh.gateway.mcp.function_tools").parse_patterns(text),
+        _patterns,
         options={"action": "append", "default": []},
     ),
     Argument("--no-builtin-tools", "offer only the tools of --functions", options=SWITCH),
