@@ -866,6 +866,8 @@ class CloneServerMachine(PatternMachine[Any]):
         if seconds is not None:
             self._expires_at[update.key] = now + seconds
             heapq.heappush(self._expiries, (now + seconds, update.key))
+            if len(self._expiries) > 2 * len(self._expires_at):  # Most entries are those of replaced values.
+                self._expiries = sorted((at, key) for key, at in self._expires_at.items())
         return self._publish(update)
 
     def _publish(self, update: Update) -> Effect[Any]:

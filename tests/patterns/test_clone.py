@@ -20,6 +20,7 @@ import zmq
 from tests.patterns.cable import cable
 from tests.patterns.peers import PATIENCE_MS, end, free_endpoint_of_four, raw_socket, start
 from tests.patterns.simulated import PatternProcess, seeds
+from tests.support.census import blocks_kept_by
 from zmesh.errors import RequestTimeout, UsageError
 from zmesh.patterns import AsyncCloneClient, AsyncCloneServer, Changed, CloneClient, CloneServer, Pulse
 from zmesh.patterns.binary_star import (
@@ -77,6 +78,11 @@ def test_the_frames_of_a_server() -> None:
     assert served.handle_timeout(1.1) == [SendMessage(UPDATES, [b"HUGZ", NONE, b"", b"", b""])]
     gone = [b"/a/x", b"\0" * 7 + b"\3", b"", b"", b""]
     assert served.handle_timeout(5.0)[0] == SendMessage(UPDATES, gone)
+
+
+def test_a_replaced_value_with_a_lifetime_keeps_no_memory() -> None:
+    served = CloneServerMachine()
+    assert blocks_kept_by(lambda now: served.receive(now, CHANGES, [b"k", NONE, b"", b"ttl=9000\n", b"1"])) < 500
 
 
 def test_a_repeated_change_is_made_once() -> None:

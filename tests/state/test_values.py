@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from tests.state.protocol.crdt.reference import join
+from tests.support.census import blocks_kept_by
 from zmesh.state.api.codec import decode_value, encode_value
 from zmesh.state.protocol import crdt
 from zmesh.state.protocol.crdt import ItemKind, Items, Shard
@@ -70,6 +71,20 @@ def test_a_view_has_what_a_reader_of_everything_finds(most: int, monkeypatch: py
                 assert watched.agrees(), f"seed {seed}, step {step}"
         watched.view.close()
         assert not watched.here.followers
+
+
+def test_a_replaced_field_with_a_ttl_keeps_no_memory_in_the_shard_or_the_view() -> None:
+    watched = Watched()
+
+    def replace(number: int) -> None:
+        watched.here.put(KEY, ItemKind.MAP, b"field", encode_value(1), number, 10**9 + number)
+        watched.here.begin_commit()
+        watched.here.committed()
+        watched.view.read(watched.here)
+
+    assert blocks_kept_by(replace) < 500
+    watched.now_ms = 2 * 10**9
+    assert (watched.here.find_expired(watched.now_ms), watched.view.read(watched.here)) == ([KEY], [])
 
 
 def test_each_reader_may_change_what_it_gets() -> None:

@@ -3,7 +3,7 @@
 import gc
 import sys
 from collections import Counter, deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 CONTAINERS = (dict, list, set, deque)
@@ -73,3 +73,14 @@ def _count_entries(counts: Counter[str], owner: str, attributes: dict[str, objec
             entries = list(value.values() if isinstance(value, dict) else value)
             nested = sum(len(entry) for entry in entries if type(entry) in CONTAINERS)
             counts[f"{owner}.{name}"] += len(entries) + nested
+
+
+def blocks_kept_by(write: Callable[[int], object], count: int = 1000) -> int:
+    """How many blocks of memory ``count`` further calls keep, after as many calls have filled the caches."""
+    blocks = []
+    for first in (0, count):
+        for number in range(first, first + count):
+            write(number)
+        gc.collect(1)
+        blocks.append(sys.getallocatedblocks())
+    return blocks[1] - blocks[0]

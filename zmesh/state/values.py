@@ -168,7 +168,7 @@ class PartsView:
             self._changes = shard.follow(self._key, self._kind)
         changed = self._changes.take()
         now_ms = self._wall_ms()
-        if changed is None:
+        if changed is None or len(self._ends) > 2 * len(shard.items(self._key)) + crdt.FEW:
             self._read_all(shard.items(self._key))
         else:
             ended = []

@@ -23,7 +23,7 @@ import enum
 from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
-from heapq import heappop, heappush
+from heapq import heapify, heappop, heappush
 from itertools import filterfalse, starmap
 from operator import attrgetter, itemgetter
 from types import MappingProxyType
@@ -222,6 +222,7 @@ class Shard:
         # Both are heaps of (expiry time, key, dot). ``find_expired`` moves entries from the first to the second.
         self._expiries: list[tuple[int, str, Dot]] = []
         self._expired: list[tuple[int, str, Dot]] = []
+        self._prune_expiries_at = FEW  # Beyond this length, the entries of replaced items are dropped.
 
     def restore(self, context: CausalContext, rows: Iterable[tuple[str, Iterable[CrdtItem]]]) -> None:
         """Load the disk's contents: the set of writes seen so far (``context``), and the items of each key."""
@@ -588,8 +589,16 @@ class Shard:
         key_items.put(item)
         if item.expires_ms and not (before is not None and 0 < before.expires_ms <= item.expires_ms):
             heappush(self._expiries, (item.expires_ms, key, item.dot))
+            if len(self._expiries) > self._prune_expiries_at:
+                self._prune_expiries()
         if self.followers:
             self._notify_followers(key, item)
+
+    def _prune_expiries(self) -> None:
+        keys = self._keys
+        self._expiries[:] = [each for each in self._expiries if each[1] in keys and each[2] in keys[each[1]].items]
+        heapify(self._expiries)
+        self._prune_expiries_at = 2 * len(self._expiries) + FEW
 
     def _drop(self, key: str, key_items: KeyItems, dot: Dot) -> CrdtItem | None:
         item = key_items.drop(dot)

@@ -11,13 +11,14 @@ import enum
 import operator
 from bisect import bisect_left, bisect_right, insort
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heappush, nlargest, nsmallest
 from operator import attrgetter
 from typing import Annotated, Any, Final
 
 from msgspec import Meta, Struct
 
+from zmesh.base.model import RESERVED_KEYS
 from zmesh.base.public import exported_from
 from zmesh.errors import check
 
@@ -288,6 +289,19 @@ class KeyValueStore:
         """The leases that have not ended, each with its ttl in ms."""
         return {number: lease.ttl_ms for number, lease in self._leases.items()}
 
+    @property
+    def key_leases(self) -> Collection[int]:
+        """The leases that have had a user's key. Each is that key's ttl, and is neither renewed nor used again."""
+        return self._items.key_leases
+
+    @property
+    def unused_leases(self) -> Collection[int]:
+        """The ``key_leases`` whose keys have all been replaced or deleted."""
+        return self._items.unused_leases
+
+    def ttl_ms_of(self, lease: int) -> int:
+        return self._leases[lease].ttl_ms
+
     def __len__(self) -> int:
         return len(self._items.now)
 
@@ -391,6 +405,8 @@ class KeyValueStore:
             if self._leases.pop(number, None) is not None:
                 for key in sorted(self._items.attached.get(number, ())):
                     self._items.delete(key, revision)
+                self._items.key_leases.discard(number)
+                self._items.unused_leases.discard(number)
                 ended.append(number)
         return LeasesEnded(tuple(ended))
 
@@ -443,13 +459,15 @@ class Lease:
 class Items:
     """The present state of each key. Entries are immutable, so a copy of ``now`` is a snapshot."""
 
-    __slots__ = ("_order", "attached", "history", "now", "revision", "used_bytes")
+    __slots__ = ("_order", "attached", "history", "key_leases", "now", "revision", "unused_leases", "used_bytes")
 
     def __init__(self, revision: int = 0) -> None:
         self.revision = revision  # of the last change
         self.now: dict[str, KeyValue] = {}
         self.used_bytes = 0
         self.attached: dict[int, dict[str, None]] = {}  # by lease: its keys; leases without keys have no entry
+        self.key_leases: set[int] = set()
+        self.unused_leases: set[int] = set()
         self.history = EventHistory(revision)
         self._order = OrderedKeys()
 
@@ -505,8 +523,13 @@ class Items:
             del keys[key]
             if not keys:
                 del self.attached[from_lease]
+                if from_lease in self.key_leases:
+                    self.unused_leases.add(from_lease)
         if to_lease:
             self.attached.setdefault(to_lease, {})[key] = None
+            self.unused_leases.discard(to_lease)
+            if not key.startswith(RESERVED_KEYS):
+                self.key_leases.add(to_lease)
 
     def find(self, read: Read, room: int) -> tuple[ReadResult, int]:
         """Carry out a read, with ``room`` bytes for its answer. Returns the answer and the remaining room."""
@@ -827,9 +850,9 @@ RENEWALS: Final = 3  # within a lease's ttl, so that two may be lost
 class LeaseTimers:
     """The leader's clock for leases: it decides which leases to end through the log. Times are in seconds.
 
-    A new leader knows the leases but not their last renewals, so each gets its full ttl again. A lease may last longer
-    than its ttl, but must never end earlier. The holder counts the ttl from before it sent its request (Gray, Cheriton,
-    "Leases", 1989).
+    A new leader knows the leases but not their last renewals, so each gets its full ttl again, unless ``KeyExpiry``
+    knows better. A lease may last longer than its ttl, but must never end earlier. The holder counts the ttl from
+    before it sent its request (Gray, Cheriton, "Leases", 1989).
 
     The driver has to follow three rules:
 
@@ -846,8 +869,7 @@ class LeaseTimers:
         self._ttl_s = {lease: ttl_ms / 1000 for lease, ttl_ms in ttls_ms.items()}
         self._due_at = {lease: now + ttl_s * GRACE for lease, ttl_s in self._ttl_s.items()}
         self._ending: dict[int, None] = {}
-        self._heap = [(due_at, lease) for lease, due_at in self._due_at.items()]
-        heapify(self._heap)
+        self._rebuild_heap()
 
     def granted(self, now: float, lease: int, ttl_ms: int) -> None:
         """Start the clock of a lease whose ``GrantLease`` was applied."""
@@ -861,6 +883,18 @@ class LeaseTimers:
             self._ttl_s.pop(lease, None)
             self._due_at.pop(lease, None)
             self._ending.pop(lease, None)
+        if len(self._heap) > 2 * len(self._due_at) + DUE_AT_ONCE:
+            self._rebuild_heap()
+
+    def _rebuild_heap(self) -> None:
+        self._heap = [(due_at, lease) for lease, due_at in self._due_at.items()]
+        heapify(self._heap)
+
+    def end_by(self, lease: int, due_at: float) -> None:
+        """Let a lease that nobody renews end earlier."""
+        if lease not in self._ending and due_at < self._due_at.get(lease, due_at):
+            self._due_at[lease] = due_at
+            heappush(self._heap, (due_at, lease))
 
     def renew(self, now: float, lease: int) -> bool:
         """Renew a lease for its holder. Returns False if it has ended, or its end is proposed already."""

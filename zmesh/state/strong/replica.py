@@ -25,6 +25,7 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.sqlite.files import Unreadable
 from zmesh.errors import JournalError, ProtocolViolation
 from zmesh.state.flow_control import LARGE_BYTES, WINDOW_BYTES, Reply
+from zmesh.state.protocol.key_expiry import KeyExpiry
 from zmesh.state.protocol.kv_codec import (
     DEFERRED,
     MAY_DEFER,
@@ -731,6 +732,7 @@ class StrongServer:
         # numbers of the watches, by the node and the number that it uses
         self._numbers: dict[str, dict[int, int]] = {}
         self._leases: LeaseTimers | None = None  # set while this node leads
+        self._key_expiry: KeyExpiry | None = None  # It belongs to ``_leases``.
         self._led_term = 0  # the term in which this node leads, or 0
         self._follows = asyncio.Event()
         self._alone_since: float | None = clock()  # None while there is a leader
@@ -899,6 +901,7 @@ class StrongServer:
         """Update the leases and watches after entries of one term were applied, with these results."""
         if self._leases is None and term == self._led_term and self._open_replica.is_leader:
             self._leases = LeaseTimers(self._clock(), self._open_replica.store.leases)
+            self._key_expiry = KeyExpiry(self._clock(), self._open_replica.store, self._leases)
         elif self._leases is not None:
             for command, result in done:
                 if not isinstance(result, TxnDone):
@@ -911,6 +914,8 @@ class StrongServer:
             command = command.command
         if isinstance(command, GrantLease) and isinstance(result, LeaseGranted):
             leases.granted(self._clock(), result.lease, command.ttl_ms)
+            if self._key_expiry is not None:
+                self._key_expiry.granted(self._clock(), command.ttl_ms)
         elif isinstance(result, LeasesEnded):
             leases.ended(result.leases)
 
@@ -952,7 +957,13 @@ class StrongServer:
         """
         if self._watches is not None and self._is_alone(now):
             self._watches.restored(self._open_replica.store)
-        due = self._leases.due(now) if self._leases is not None else ()
+        if self._leases is None or self._key_expiry is None:
+            self._key_expiry = None
+            return
+        checkpoint = self._key_expiry.handle_timeout(now)
+        due = self._leases.due(now)
+        if checkpoint is not None:
+            self._open_replica.pending.propose([encode_command(checkpoint)], lambda results: None)
         if due:
             self._open_replica.pending.propose([encode_command(ExpireLeases(due))], lambda results: None)
 
