@@ -27,6 +27,15 @@ def census() -> Counter[str]:
     return counts
 
 
+def census_of(root: object) -> Counter[str]:
+    """Like ``census``, for the components of one node."""
+    counts = Counter[str]()
+    for each in components_of(root):
+        counts[type(each).__name__] += 1
+        _count_entries(counts, type(each).__name__, _attributes(each))
+    return counts
+
+
 def components_of(root: object) -> Iterator[object]:
     """The objects of zmesh that ``root`` refers to, directly or not, without those of the simulator."""
     seen = {id(root)}
@@ -81,6 +90,6 @@ def blocks_kept_by(write: Callable[[int], object], count: int = 1000) -> int:
     for first in (0, count):
         for number in range(first, first + count):
             write(number)
-        gc.collect(1)
+        gc.collect()
         blocks.append(sys.getallocatedblocks())
     return blocks[1] - blocks[0]
