@@ -12,10 +12,16 @@ import asyncio
 import functools
 import inspect
 
+from tests.support.real_meshes import node_of
 from zmesh import AgentNetwork
+from zmesh.security.crypto.certificates import encode_chain, sign
+from zmesh.security.protocol.chains import EPHEMERAL_MARK, Certificate
 from zmesh.testing import Simulation, direct, inspect_node
 
 LONGEST_S = 60.0  # simulated; a test that waits in vain fails then
+MARKED = encode_chain(
+    [sign(Certificate("0" * 16, "web", 1, bytes(32), bytes(32), "", 0, 1, (EPHEMERAL_MARK,)), bytes(32))]
+)
 
 
 class DirectedNode:
@@ -103,6 +109,14 @@ class DirectedMesh(Simulation):
         first = self.nodes[0]
         await self.until(lambda: knows(first, node) and knows(node, first), 5.0, f"{name} is in the mesh")
         return node
+
+
+async def ephemeral(mesh, name="web", **settings):
+    """The simulator has no certificates, so the node announces one that only has the mark."""
+    node = await mesh.node(name, **settings)
+    await node.call(node_of(node.network).own_record.change, certificate=MARKED)
+    await asyncio.sleep(1)
+    return node
 
 
 def knows(node, other):

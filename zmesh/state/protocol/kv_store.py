@@ -883,7 +883,7 @@ class LeaseTimers:
             self._ttl_s.pop(lease, None)
             self._due_at.pop(lease, None)
             self._ending.pop(lease, None)
-        if len(self._heap) > 2 * len(self._due_at) + DUE_AT_ONCE:
+        if len(self._heap) > 2 * len(self._due_at):  # Most entries are those of ended leases.
             self._rebuild_heap()
 
     def _rebuild_heap(self) -> None:

@@ -10,26 +10,12 @@ from msgspec import msgpack
 from msgspec.structs import astuple, replace
 
 import zmesh
-from tests.support.directed import directed
+from tests.support.directed import directed, ephemeral
 from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.forwarding.proofs import check_origin, signed_headers
 from zmesh.messaging.durable.groups.directory import _signed_part
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.protocol.frames import DurableGroup, GroupState
-from zmesh.security.crypto.certificates import encode_chain, sign
-from zmesh.security.protocol.chains import EPHEMERAL_MARK, Certificate
-
-MARKED = encode_chain(
-    [sign(Certificate("0" * 16, "web", 1, bytes(32), bytes(32), "", 0, 1, (EPHEMERAL_MARK,)), bytes(32))]
-)
-
-
-async def ephemeral(mesh, name="web", **settings):
-    """The simulator has no certificates, so the node announces one that only has the mark."""
-    node = await mesh.node(name, **settings)
-    await node.call(node_of(node.network).own_record.change, certificate=MARKED)
-    await asyncio.sleep(1)
-    return node
 
 
 async def subscribe(node, got, handling_s=0):
