@@ -95,7 +95,7 @@ async def test_a_waiter_with_overdue_renewals_keeps_its_place_and_holds_the_lock
             await asyncio.sleep(0.1)
         return renewed
 
-    store.held_leases._renew_all = renew
+    store.held_leases.renew_all = renew
     second = await node.call(node.coordinator.lock, "door", ttl_s=3.0)
     entering = node.call(second.__aenter__)
     await asyncio.sleep(5.0)

@@ -586,10 +586,10 @@ class ControlProcess(MachineProcess):
         """Carry out an effect of the membership machine."""
         match effect:
             case SendToNode(to, message):
-                self._send(to, message)
+                self.send_to_member(to, message)
             case SendToAll(contacts, message):
                 for each in contacts:
-                    self._send(each, message)
+                    self.send_to_member(each, message)
             case ProbePort(to):
                 self._probe_port(to)
             case NotifyMember(kind, alive, reason, has_ended):
@@ -612,7 +612,7 @@ class ControlProcess(MachineProcess):
                 if order is not None:
                     self._notify(PolicyNotice(order))
 
-    def _send(self, to: Contact, message: MembershipMessage) -> None:
+    def send_to_member(self, to: Contact, message: MembershipMessage) -> None:
         """Send over a connection. Until it is open, the newest message of each kind waits."""
         address = to.hosts[0]
         frame = ControlFrame(to.node_id, encode_membership(message))

@@ -122,7 +122,7 @@ async def test_a_node_that_is_cut_off_has_no_stalled_link(mesh: SimulatedMesh) -
     mesh.simulation.cut("b")
     await seven.send(9, b"hello")
     await asyncio.sleep(15)
-    assert [each for each in a.past_incidents() if each.kind.endswith("_stalled")] == []
+    assert [each for each in a.past_incidents() if each.kind.endswith("stalled")] == []
 
 
 @simulated

@@ -25,7 +25,6 @@ from zmesh.base.process.portability import CAN_LIMIT_UNACKNOWLEDGED
 from zmesh.base.records import NodeRecord, RelayAddress, RelayPart, addresses_of, contact_of, relays_of
 from zmesh.node.control.connections import client_socket
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
-from zmesh.node.control.dilated_clock import LATE_S
 from zmesh.node.control.membership import MembershipDriver
 from zmesh.registry.protocol.codec import decode_answer, encode_handshake
 from zmesh.registry.protocol.handshake import OWN_ADDRESS, DialBack, PathReport, RelayQuestion
@@ -179,19 +178,17 @@ def test_a_slow_node_that_is_connected_is_never_sent_to_a_relay(start):
     assert on_control_thread(server, lambda loop: answers_to_dial_backs(loop, busy, too_slow, 6)) == [None] * 6
 
 
-def test_a_late_node_tests_no_path_takes_no_relay_and_reports_no_failed_dial_back(start):
+def test_a_late_node_tests_no_path_takes_no_relay_and_reports_no_failed_dial_back(start, monkeypatch):
     late, peer = start("late"), start("peer")
 
     def react_to_silence(loop):
-        for _ in range(2):
-            time.sleep(1.1 * LATE_S)
-            loop.lateness.measure(lambda _timeout_s: None, 0.0)
-        loop.path_repair._do([CheckPath(contact(peer), 60)])
-        loop.nat_traversal._watched["peer"] = 0.0, now_ms(), contact(peer)
+        monkeypatch.setattr(loop.lateness, "defers", lambda _step: True)  # test_dilated_clock.py checks when it does.
+        loop.path_repair.perform([CheckPath(contact(peer), 60)])
+        loop.nat_traversal.watched["peer"] = 0.0, now_ms(), contact(peer)
         loop.nat_traversal.handle_timeout()
         loop.nat_traversal.report_received(PathReport(contact(peer), "late", DialBack("no response", (), True), False))
         failures = answers_to_dial_backs(loop, peer, DialResult(None, "no response"), 1)
-        return loop.checks.next_deadline(), list(loop.nat_traversal._questions), failures
+        return loop.checks.next_deadline(), list(loop.nat_traversal.questions), failures
 
     assert on_control_thread(late, react_to_silence) == (None, [], [None])
 
@@ -223,7 +220,7 @@ def test_a_relay_is_tested_only_by_nodes_that_use_the_relayed_member(start, monk
 
     def is_tested(loop):
         loop.nat_traversal.record_received(relayed)
-        return "server" in loop.nat_traversal._known_relays
+        return "server" in loop.nat_traversal.known_relays
 
     assert not on_control_thread(node, is_tested)
     node.plane.loop.membership.heard_ms["laptop"] = now_ms()

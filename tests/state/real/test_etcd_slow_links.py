@@ -92,13 +92,13 @@ async def test_a_request_whose_answer_is_incomplete_gets_the_error_of_closing(mo
         with closing(server):
             async with store(f"etcd://127.0.0.1:{server.sockets[0].getsockname()[1]}", "closing") as made:
                 client = made.gateway
-                post = client._post
+                post = client.post
 
                 async def close_after_the_headers(*arguments):
                     response = await post(*arguments)
                     await client.close(PeerLost("this node has left the mesh"))
                     return response
 
-                monkeypatch.setattr(client, "_post", close_after_the_headers)
+                monkeypatch.setattr(client, "post", close_after_the_headers)
                 with pytest.raises(PeerLost):
                     await client.renew_leases([1], PATIENCE_S)

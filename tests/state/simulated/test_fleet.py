@@ -113,7 +113,7 @@ async def test_a_first_quorum_read_writes_no_epoch_if_there_is_one(mesh: Directe
     await add(robot)
     await asyncio.sleep(1.0)
     sent = record_sent(monkeypatch, robot)
-    watches = node_of(robot.network).state_host.strong._watches
+    watches = node_of(robot.network).state_host.strong.watches
     monkeypatch.setattr(watches, "receive", partial(delay, watches.receive))
     await depot.call(depot.network.state.put, "plan", b"north", consistency=QUORUM)
     assert await robot.call(robot.network.state.get, "plan", consistency=QUORUM, timeout_s=10.0)
@@ -248,7 +248,7 @@ async def test_nodes_that_do_not_use_the_raft_store_send_it_nothing(mesh: Direct
     probes = []
     ask = GroupRequests.ask_who_leads
     monkeypatch.setattr(GroupRequests, "ask_who_leads", lambda *each: probes.append(each) or ask(*each))
-    send = ControlProcess._send
+    send = ControlProcess.send_to_member
     held = []
 
     def send_leader_late(process: ControlProcess, to: object, message: object) -> None:
@@ -258,7 +258,7 @@ async def test_nodes_that_do_not_use_the_raft_store_send_it_nothing(mesh: Direct
         send(process, to, message)
 
     with monkeypatch.context() as patch:
-        patch.setattr(ControlProcess, "_send", send_leader_late)
+        patch.setattr(ControlProcess, "send_to_member", send_leader_late)
         joining = asyncio.create_task(mesh.node("robot", voter=False, bootstrap=follower.network.info().addresses))
         await asyncio.sleep(1.5)
     process, to, records = held[0]

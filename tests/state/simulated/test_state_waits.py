@@ -112,7 +112,7 @@ async def test_a_lost_question_is_asked_again(mesh: SimulatedMesh, monkeypatch: 
         if node_id in lost:
             send(store, node_id, message)
         else:
-            store._connection_lost(node_id)  # A link reports every loss.
+            store.connection_lost(node_id)  # A link reports every loss.
         lost.append(node_id)
 
     monkeypatch.setattr(Replicator, "send", lose_the_first)

@@ -34,7 +34,7 @@ def rows(monkeypatch):
 
     count(tables, "unpack_head", "read")
     count(tables, "pack_row", "written")
-    count(WorkQueue, "_is_unsent", "checked")
+    count(WorkQueue, "is_unsent", "checked")
     return counts
 
 

@@ -207,7 +207,7 @@ class EtcdClient:
         endpoint = self.endpoint
         with suppress(aiohttp.ClientError, OSError, MemberUnavailable, NetworkError):
             async with asyncio.timeout(timeout_s):
-                async with await self._post(endpoint, path, b"{}", await self._token_from(endpoint)) as response:
+                async with await self.post(endpoint, path, b"{}", await self._token_from(endpoint)) as response:
                     return await response.read() if response.status == OK else b""
         return b""
 
@@ -245,7 +245,7 @@ class EtcdClient:
         try:
             async with sliding_timeout(lambda: deadline - loop.time()):
                 token = await self._token_from(endpoint)
-                async with await self._post(endpoint, path, request, token) as response:
+                async with await self.post(endpoint, path, request, token) as response:
                     async for chunk in response.content.iter_any():
                         body += chunk
                         if len(body) > LARGE_BYTES:
@@ -277,7 +277,7 @@ class EtcdClient:
                 await self._check(endpoint, ATTEMPT_S / 4)
                 postpone()
 
-    async def _post(self, endpoint: str, path: str, request: bytes, token: str) -> aiohttp.ClientResponse:
+    async def post(self, endpoint: str, path: str, request: bytes, token: str) -> aiohttp.ClientResponse:
         headers = HEADERS | {"Authorization": token} if token else HEADERS
         self._check_open()
         return await self._session.request("POST", endpoint + path, request, headers)
@@ -320,7 +320,7 @@ class EtcdClient:
 
     async def authenticate(self, endpoint: str) -> str:
         request = encode(AuthenticateRequest(self._address.user, self._address.password))
-        async with await self._post(endpoint, "/v3/auth/authenticate", request, "") as response:
+        async with await self.post(endpoint, "/v3/auth/authenticate", request, "") as response:
             data = await response.read()
         if response.status == OK:
             return decode(data, AuthenticateResponse).token
@@ -394,7 +394,7 @@ class EtcdClient:
                 if endpoint != self.endpoint:
                     raise MemberUnavailable(f"{endpoint} failed while this stream was waiting to be opened")
                 token = await self._token_from(endpoint)
-                response = await self._post(endpoint, path, encode(request), token)
+                response = await self.post(endpoint, path, encode(request), token)
             async with response:
                 if response.status != OK:
                     raise self._handle_token_failure(failure_of(endpoint, await response.read()), token)

@@ -172,14 +172,14 @@ class WorkQueue:
                     self._shipper.end_unwanted(span, stored, ending)
                     self.reassigned(span, [span])
                     continue
-                substitute = self._substitute_for(stored) if is_lost or self._is_unsent(span) else None
+                substitute = self._substitute_for(stored) if is_lost or self.is_unsent(span) else None
                 if substitute is None or substitute == agent_id:
                     break  # Later messages must not overtake this span.
                 moves.append((span, substitute))
                 self._backlog.reserve(substitute, span.length)
                 # The item may have killed the node before its attempt was reported. After a restart every item counts
                 # as sent, but a whole backlog must not be handled with the precautions for poison candidates.
-                if not self._is_unsent(span) and (span in self._assigned or len(spans) <= MAX_PREFETCH):
+                if not self.is_unsent(span) and (span in self._assigned or len(spans) <= MAX_PREFETCH):
                     stored.is_poison_candidate = True
         return self._plan(moves)
 
@@ -202,7 +202,7 @@ class WorkQueue:
         """A node answers for a whole sequence, so the spans between these two need not be looked at."""
         reachability = self._locator.reachability(agent_id)
         if reachability is Reachability.ABSENT:
-            return [span for span in (oldest, newest) if not self._is_unsent(span)]
+            return [span for span in (oldest, newest) if not self.is_unsent(span)]
         if reachability is Reachability.SILENT or self._backlog.finished[agent_id]:
             return []
         is_held_up = any(self.unfinished_parts(newest, self._slow.get(newest.sequence, 0)))
@@ -264,7 +264,7 @@ class WorkQueue:
             return min(self._workers_for(stored), key=self._backlog.work_of, default=None)
         return self._locator.choose_agent(target, stored.senders[0])
 
-    def _is_unsent(self, span: SentSpan) -> bool:
+    def is_unsent(self, span: SentSpan) -> bool:
         """Whether no other node can have stored the span."""
         return span not in self._assigned and self._machine.is_unsent(span)
 
@@ -289,7 +289,7 @@ class WorkQueue:
         stored = self._spans.stored.get(before)
         if stored is None:
             return  # it has just expired
-        node_id = "" if self._is_unsent(before) else self._locator.home_of(before.to_agent) or stored.node
+        node_id = "" if self.is_unsent(before) else self._locator.home_of(before.to_agent) or stored.node
         self._shipper.receipts.forget(before._replace(first=parts[0].first))
         self._end_parts(before, [(part.first, part.last) for part in parts])
         if node_id:
@@ -384,7 +384,7 @@ class WorkQueue:
         for sequence, by_producer in gone.items():
             end = max(last for ranges in by_producer.values() for _, last in ranges)
             for span in self._backlog.spans_of(*sequence, end):
-                if span in self._spans.stored and not self._is_unsent(span):
+                if span in self._spans.stored and not self.is_unsent(span):
                     self._end_parts(span, by_producer.get(self._spans.stored[span].producer_id, ()))
 
     def resend_lost(self, node_id: str, position: SequencePosition) -> bool:

@@ -118,17 +118,17 @@ class NatTraversal:
         self._selector = RelaySelector(context.identity.node_id, context.settings.timeout_scale)
         self._dials = HandshakeSockets(context, handshakes.request, self._answered, self._failed, self._failed)
         self._numbers = itertools.count(1)
-        self._questions: list[_Question] = []
+        self.questions: list[_Question] = []
         # These peers should contact this node soon. Each node id maps to (deadline, start of the wait in ms, contact).
-        self._watched: dict[str, tuple[float, int, Contact]] = {}
-        # These peers did not contact this node by their deadline in ``_watched``, and are not members yet.
+        self.watched: dict[str, tuple[float, int, Contact]] = {}
+        # These peers did not contact this node by their deadline in ``watched``, and are not members yet.
         self._unheard: dict[str, tuple[int, Contact]] = {}
         # If this node joins from behind a NAT, the peer that answers its handshake becomes the preferred relay.
         self._preferred_relay = ""
         # Until this time, the node counts as having just changed networks (see ``MOVED_S``).
         self._moved_until = 0.0
         # A test connection from each of these relays has already been scheduled.
-        self._known_relays: set[str] = set()
+        self.known_relays: set[str] = set()
 
     def awaited(self) -> set[str]:
         """Return the ids of the relays that this node is connecting to for the first time. This is thread-safe."""
@@ -139,7 +139,7 @@ class NatTraversal:
         contact = welcome.contact
         own = self._membership.record
         view = self._membership.view
-        if contact.machine == own.machine or len(self._watched) >= MAX_WATCHED:
+        if contact.machine == own.machine or len(self.watched) >= MAX_WATCHED:
             return
         is_member = contact.node_id in view.members
         if is_member and contact.node_id not in view.neighbours(own.node_id):
@@ -150,7 +150,7 @@ class NatTraversal:
         if is_member:
             beats = 1 if view.is_small_mesh or is_behind_nat else 1 + MAX_PAUSE
             wait_s += beats * self._membership.machine.interval_s
-        self._watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
+        self.watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
         if is_behind_nat:
             self._take_relay_early(contact)
 
@@ -187,12 +187,12 @@ class NatTraversal:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
                 self._do(self._selector.follow(self._clock(), relay.contact))
-            elif not view.is_small_mesh and via.relay not in self._known_relays and is_used:
+            elif not view.is_small_mesh and via.relay not in self.known_relays and is_used:
                 # Schedule a check that the relay can dial this node. Heartbeats might not reveal a broken path, because
                 # in a large mesh most pairs of nodes exchange none.
-                self._known_relays.add(via.relay)
+                self.known_relays.add(via.relay)
                 due = self._clock() + self._random.uniform(0.0, SPREAD_S * len(view))
-                self._watched[via.relay] = (due, now_ms(), relay.contact)
+                self.watched[via.relay] = (due, now_ms(), relay.contact)
 
     def tunnel_changed(self, relay: str, state: TunnelState) -> None:
         is_up = state.is_up
@@ -205,10 +205,10 @@ class NatTraversal:
 
     def reset(self, *, has_moved: bool) -> None:
         """Restart relay selection, because this node has a new incarnation, or has changed networks (``has_moved``)."""
-        self._known_relays.clear()
+        self.known_relays.clear()
         if has_moved:
             self._moved_until = self._clock() + MOVED_S
-        for question in self._questions[:]:
+        for question in self.questions[:]:
             self._end(question, None)
         effects: list[RelayEffect] = [Reconnect()] if has_moved else []
         effects += self._selector.reset(self._clock())
@@ -231,7 +231,7 @@ class NatTraversal:
 
         ``to`` is either ``report.target``, or an intermediary that will forward the report there.
         """
-        if sum(1 for each in self._questions if each.report is not None) < MAX_REPORTS:
+        if sum(1 for each in self.questions if each.report is not None) < MAX_REPORTS:
             self._ask(to, RelayQuestion.REPORT, lambda _welcome, _is_direct: None, report)
 
     def report_received(self, report: PathReport) -> None:
@@ -244,9 +244,9 @@ class NatTraversal:
         self._do(self._selector.presume(self._clock(), contact, relays))
 
     def next_deadline(self) -> float | None:
-        if not (self._watched or self._questions):
+        if not (self.watched or self.questions):
             return None
-        return earliest(*(due for due, _, _ in self._watched.values()), *map(self._due, self._questions))
+        return earliest(*(due for due, _, _ in self.watched.values()), *map(self._due, self.questions))
 
     def _due(self, question: _Question) -> float:
         if not question.dial:
@@ -256,10 +256,10 @@ class NatTraversal:
 
     def handle_timeout(self) -> None:
         now = self._clock()
-        for node_id, (due, since_ms, contact) in list(self._watched.items()):
+        for node_id, (due, since_ms, contact) in list(self.watched.items()):
             if due > now:
                 continue
-            del self._watched[node_id]
+            del self.watched[node_id]
             if self._membership.heard_ms.get(node_id, 0) >= since_ms:
                 continue
             if node_id == self._preferred_relay:
@@ -267,12 +267,12 @@ class NatTraversal:
                 self._do(self._selector.follow(now, contact))
             elif self._links.is_shaking_hands(node_id) or self._lateness.defers("ask"):
                 # One of the two nodes is slow, which explains the silence. A test would add to its work.
-                self._watched[node_id] = now + 2 * SILENT_S * self._settings.timeout_scale, since_ms, contact
+                self.watched[node_id] = now + 2 * SILENT_S * self._settings.timeout_scale, since_ms, contact
                 continue
             if node_id in self._unheard or len(self._unheard) < MAX_WATCHED:
                 self._unheard[node_id] = since_ms, contact
             self._do(self._selector.suspect_unreachable(now, contact))
-        for question in self._questions[:]:
+        for question in self.questions[:]:
             if not question.dial and now - question.since < UNCONNECTED_S * self._settings.timeout_scale:
                 self._send(question)
             elif not question.dial or self._due(question) <= now:
@@ -327,7 +327,7 @@ class NatTraversal:
         report: PathReport | None = None,
     ) -> None:
         question = _Question(contact, kind, self._clock(), done, report=report)
-        self._questions.append(question)
+        self.questions.append(question)
         # If the peer is not connected, try all its addresses, because the last one used may be out of date.
         if self._links.connected_route(contact.node_id) is None:
             self._handshakes.introduce(contact)
@@ -345,18 +345,18 @@ class NatTraversal:
             answer = decode_answer(frame)
         except ProtocolViolation:
             answer = None
-        for question in [each for each in self._questions if each.dial == dial]:
+        for question in [each for each in self.questions if each.dial == dial]:
             if isinstance(answer, Welcome) and answer.contact.node_id == question.contact.node_id:
                 self._end(question, answer)
             else:
                 self._end(question, None)
 
     def _failed(self, dial: int, *_why: object) -> None:
-        for question in [each for each in self._questions if each.dial == dial]:
+        for question in [each for each in self.questions if each.dial == dial]:
             self._end(question, None)
 
     def _end(self, question: _Question, welcome: Welcome | None) -> None:
-        self._questions.remove(question)
+        self.questions.remove(question)
         self._dials.close(question.dial)
         question.done(welcome, question.is_direct)
 

@@ -165,15 +165,15 @@ class PathRepair:
     def handle_timeout(self) -> None:
         due = self._search.next_deadline()
         if due is not None and due <= self._clock():
-            self._do(self._search.handle_timeout(self._clock()))
+            self.perform(self._search.handle_timeout(self._clock()))
 
-    def _do(self, effects: list[PathEffect]) -> None:
+    def perform(self, effects: list[PathEffect]) -> None:
         for effect in effects:
             match effect:
                 case CheckPath(contact, timeout_s):
                     done = partial(self._checked, contact)
                     if self._lateness.defers("check") or not self._checks.join(contact, timeout_s, done):
-                        self._do(self._search.checked(self._clock(), contact.node_id, ""))
+                        self.perform(self._search.checked(self._clock(), contact.node_id, ""))
                 case Redial(contact):
                     self._membership.find_again(contact.node_id)
                 case SendReport():
@@ -188,7 +188,7 @@ class PathRepair:
             # The member answered at an address that no current route uses, so search for a new route.
             self._membership.find_again(node_id)
         is_uncertain = result.may_be_busy or (result.address is None and is_near_file_limit())
-        self._do(self._search.checked(self._clock(), node_id, "" if is_uncertain else result.failure))
+        self.perform(self._search.checked(self._clock(), node_id, "" if is_uncertain else result.failure))
 
     def _relays(self, target: str, first: Contact | None = None) -> tuple[Contact, ...]:
         """Return relays for a path to ``target``, the best first. The relay ``first`` is preferred if it is usable."""

@@ -268,10 +268,10 @@ class Placement:
         changed = []
         for shard, before in enumerate(self._replicas):
             if any(node in gone for node in before):
-                self._replicas[shard] = self._choose(shard, everyone)
+                self._replicas[shard] = self.choose(shard, everyone)
             elif added:
                 # Every other node has already lost against the present replicas.
-                self._replicas[shard] = self._choose(shard, added, before)
+                self._replicas[shard] = self.choose(shard, added, before)
             if self._replicas[shard] != before:
                 changed.append(shard)
         return changed
@@ -282,7 +282,7 @@ class Placement:
             by_zone.setdefault(self._zones[node], {})[node] = self._scores[node]
         return by_zone
 
-    def _choose(self, shard: int, candidates: _ScoresByZone, present: Iterable[str] = ()) -> tuple[str, ...]:
+    def choose(self, shard: int, candidates: _ScoresByZone, present: Iterable[str] = ()) -> tuple[str, ...]:
         """Return the highest-scoring nodes for a shard. Every zone gets one replica before any zone gets two."""
         # Each node does this for all members, so the loop over them runs in built-in functions.
         best = {

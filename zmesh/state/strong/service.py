@@ -157,13 +157,13 @@ class StrongService:
             lambda: quorum_monitor.absence,
             quorum_monitor.explain_startup,
         )
-        self._watches = WatchClient(
+        self.watches = WatchClient(
             self._loop, self._send, self.members, self._check, PausedWatches(incidents), self._own
         )
         self.client = StrongClient(
             lease_clock,
             self._requests,
-            self._watches,
+            self.watches,
             self._host.knows_members,
             quorum_monitor,
             self._selector.candidates,
@@ -339,7 +339,7 @@ class StrongService:
 
     def _receive_answer(self, node_id: str, message: StrongMessage) -> None:
         if isinstance(message, OF_WATCHES):
-            self._watches.receive(node_id, message)
+            self.watches.receive(node_id, message)
         elif isinstance(message, NotLeader) and not message.leader:
             for member in self._placement.current.members_on(node_id):
                 self._quorum_monitor.hear(member, message.voters)
@@ -354,7 +354,7 @@ class StrongService:
         self._incidents.end(IncidentKind.STRONG_STORE_DIFFERS, source=node_id)
         self._host.node_changed(node_id)
         self._requests.node_restarted(node_id)
-        self._watches.node_lost(node_id)
+        self.watches.node_lost(node_id)
         is_up = node_id in self._placement.current.up
         for hosted in self._host.hosted.values():
             hosted.server.node_lost(node_id, partial(self._send, node_id) if is_up else lambda message: None)
@@ -362,7 +362,7 @@ class StrongService:
     def disconnected(self, node_id: str) -> None:
         """Handle a broken connection to a node, whose process may have ended."""
         self._requests.node_lost(node_id)
-        self._watches.node_lost(node_id)
+        self.watches.node_lost(node_id)
         self._host.node_lost(node_id)
 
     def session_began(self, node_id: str) -> None:
@@ -404,8 +404,8 @@ class StrongService:
         self.client.report_absence(self._incidents, is_quiet=not self._is_used and replica is None)
         self._founder.reconcile()
         self._requests.reconcile()
-        self._watches.update_leaders(self._leaders_for_watches())
-        has_unconfirmed = self._watches.reconcile()
+        self.watches.update_leaders(self._leaders_for_watches())
+        has_unconfirmed = self.watches.reconcile()
         self._selector.observe(now, available, status)
         led = status.configuration if status is not None and status.leader == self._host.member else None
         self._announcer.announce_voters(led)

@@ -484,7 +484,7 @@ class HeldLeases:
     def __init__(self, clock: Callable[[], float], renew: Renew, revoke: Revoke, incidents: IncidentLog) -> None:
         """``renew`` and ``revoke`` are the methods of ``StrongStore``."""
         self._clock = clock
-        self._renew_all = renew
+        self.renew_all = renew
         self._revoke = revoke
         self._held: dict[int, tuple[HeldLease, Callable[[], None]]] = {}
         self._incidents = incidents
@@ -591,7 +591,7 @@ class HeldLeases:
     async def _ask(self, leases: list[int], timeout_s: float) -> None:
         asked_at = self._clock()
         try:
-            renewed = await self._renew_all(leases, timeout_s)
+            renewed = await self.renew_all(leases, timeout_s)
         except NetworkError as error:
             self._failure = error
             return  # the next iteration tries again, until the lease expires

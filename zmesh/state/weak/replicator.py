@@ -101,7 +101,7 @@ class Replicator:
         self._ignored: set[str] = set()  # These nodes' last messages were dropped because of the policy.
         self._quorum_answers: dict[int, Callable[[QuorumAnswer], None]] = {}  # by ticket
         self._message_arrived = asyncio.Event()  # set and replaced for each message
-        channel.on_lost.append(self._connection_lost)
+        channel.on_lost.append(self.connection_lost)
         channel.on_overflow.append(self._report_loss)
         epochs.on_epoch.append(self._set_epoch)
 
@@ -144,7 +144,7 @@ class Replicator:
                 if is_up(node):
                     self._connected[node] = True
                 elif was_up:
-                    self._connection_lost(node)
+                    self.connection_lost(node)
         # Observers are partners too, but their own messages connect them.
         for node in dict.fromkeys(node for copy in self.copies.values() for node in copy.replicas):
             if node not in self._connected and is_up(node):
@@ -161,7 +161,7 @@ class Replicator:
             self._connected[node_id] = self._shard_map.is_up(node_id)
             self.perform(self.machine.connected(self._clock(), node_id))
 
-    def _connection_lost(self, node_id: str) -> None:
+    def connection_lost(self, node_id: str) -> None:
         """Notify the machine that the last messages to a node may be lost."""
         self.interruptions += 1
         if self.machine is not None and self._connected.pop(node_id, None) is not None:
@@ -192,7 +192,7 @@ class Replicator:
         if node_id in self._ignored:
             # The next comparison may be minutes away. A new connection begins with one.
             self._ignored.remove(node_id)
-            self._connection_lost(node_id)
+            self.connection_lost(node_id)
             self._connect(node_id)
         if self._recovery.incomplete.has(message):
             tickets = (message.ticket,) if isinstance(message, ReadRequest) else message.tickets

@@ -13,7 +13,7 @@ import zmesh
 from tests.support.directed import directed, ephemeral
 from tests.support.real_meshes import node_of
 from zmesh.messaging.durable.forwarding.proofs import check_origin, signed_headers
-from zmesh.messaging.durable.groups.directory import _signed_part
+from zmesh.messaging.durable.groups.directory import signed_part
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.protocol.frames import DurableGroup, GroupState
 
@@ -314,7 +314,7 @@ async def test_server_delivers_to_an_earlier_version_what_its_sender_cannot_take
 
 def test_version_mark_does_not_change_what_the_author_of_a_group_signs():
     fields = ("orders", "billing", 1, GroupState.ACTIVE, "", 1, "", "a", 0, "a", b"certificate", b"")
-    assert _signed_part(DurableGroup(*fields, True)) == b"\xc1durable group" + msgpack.encode(fields)
+    assert signed_part(DurableGroup(*fields, True)) == b"\xc1durable group" + msgpack.encode(fields)
 
 
 @directed

@@ -68,13 +68,13 @@ def test_a_join_among_many_nodes_compares_only_the_present_replicas() -> None:
     zones = {f"n{number}": f"z{number % 7}" for number in range(1000)}
     placement = Placement(places(zones))
     seen: list[int] = []
-    choose = placement._choose
+    choose = placement.choose
 
     def counted(shard, by_zone, present=()):
         seen.append(sum(map(len, by_zone.values())) + len(present))
         return choose(shard, by_zone, present)
 
-    placement._choose = counted
+    placement.choose = counted
     placement.move_to(places(zones | {"new": "z1"}))
     assert seen == [REPLICAS + 1] * SHARDS
 

@@ -284,14 +284,14 @@ class GroupDirectory:
             return bool(policy.find(actor, Act.SUBSCRIBE, group.pattern) or policy.find(actor, Act.ADMINISTER))
 
         return has_right(node_id, self._registry.certificate_of(node_id) or b"") or (
-            self._signer.is_genuine(group.author, group.certificate, _signed_part(group), group.signature)
+            self._signer.is_genuine(group.author, group.certificate, signed_part(group), group.signature)
             and has_right(group.author, group.certificate)
         )
 
     def _with_signature(self, group: DurableGroup) -> DurableGroup:
         """The signature lets keepers without any right to the pattern pass a record on while its author is down."""
         group = replace(group, author=self._own, certificate=self._registry.certificate_of(self._own) or b"")
-        return replace(group, signature=self._signer.sign(_signed_part(group)))
+        return replace(group, signature=self._signer.sign(signed_part(group)))
 
     def _apply(self, groups: Sequence[DurableGroup], source: str = "") -> None:
         """Merge records. Store those that are news, and pass them on. Without a ``source``, they are this node's."""
@@ -459,7 +459,7 @@ def choose_keepers(records: Iterable[NodeRecord]) -> list[str]:
     return keepers
 
 
-def _signed_part(group: DurableGroup) -> bytes:
+def signed_part(group: DurableGroup) -> bytes:
     """Merging changes ``seen_ms``, and version 0.7 drops the last field. The prefix tells this from a broadcast."""
     return b"\xc1durable group" + msgpack.encode(astuple(replace(group, seen_ms=0, signature=b""))[:-1])
 
