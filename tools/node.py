@@ -267,7 +267,7 @@ async def _serve(network: AgentNetwork, program: _Program, store: StoreProcess) 
         gateways = await _open_gateways(network, program, stack)
         # Running work finishes first, while its answers can still pass the gateway and the command socket.
         if supervisor is not None:
-            stack.push_async_callback(supervisor.close)
+            stack.push_async_callback(supervisor.pool.close)
         elif program.settings.agent:
             stack.push_async_callback(finish_running_work, network, stop)
         stack.callback(clients.shut_down)  # first of all, while the functions are still served
@@ -346,12 +346,12 @@ async def _report_workers_ready(
     supervisor: Supervisor,
     clients: ClientServer,
 ) -> None:
-    await supervisor.wait_for_first_round()
+    await supervisor.first_round.wait()
     clients.mark_ready()
-    workers = supervisor.serving
+    workers = supervisor.pool.serving
     served = dict.fromkeys(name for worker in workers if worker.ready for name in worker.ready.served)
     _report_ready(network, program, [echo], gateways, list(served), sorted(worker.name for worker in workers))
-    await supervisor.wait_until_ready()
+    await supervisor.all_started.wait()
     notify_systemd("READY=1")
 
 

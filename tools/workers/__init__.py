@@ -4,7 +4,8 @@ The supervisor is the node of ``zmesh-node`` itself. It imports no user code, so
 clients survive every crash and deployment. Each worker is a node of its own, which never votes. Workers are forked from
 a fork server that has imported zmesh, but no user code: they start quickly, and still load the latest source.
 
-- ``supervisor``: starts the workers, restarts them with backoff, and replaces them on SIGHUP.
+- ``supervisor``: restarts the workers with backoff, and replaces them when they are unhealthy, or on SIGHUP.
+- ``pool``: starts, stops and drains the worker processes.
 - ``names``: the names and the settings of workers.
 - ``handover``: moves the subscriptions of the only worker to its successor.
 - ``former_workers``: delivers the durable messages of workers that no longer run.

@@ -43,8 +43,8 @@ def supervisor(home: Path, workers: int, *arguments: str, more: dict[str, str] |
 def impatient_supervisor(home: Path, *arguments: str, **constants: float) -> Program:
     """A supervisor of one worker with shorter times: its processes are real, so the clock cannot be virtual."""
     program = (
-        "import sys; from zmesh.tools import node; from zmesh.tools.workers import supervisor; "
-        f"vars(supervisor).update({constants!r}); sys.exit(node.main())"
+        "import sys; from zmesh.tools import node; from zmesh.tools.workers import pool, supervisor; "
+        f"vars(pool).update({constants!r}); vars(supervisor).update({constants!r}); sys.exit(node.main())"
     )
     options = ["--json", "--name", "desk", "--agent", "app", "--workers", "1", *arguments]
     return Program([sys.executable, "-c", program, *options], home=home)

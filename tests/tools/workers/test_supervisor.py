@@ -24,8 +24,9 @@ from tests.tools.workers.applications import (
 from zmesh.base.config import NAME_PATTERN
 from zmesh.tools.shutdown_watchdog import STOP_MARGIN_S
 from zmesh.tools.workers.names import worker_prefix
+from zmesh.tools.workers.pool import KILL_MARGIN_S
 from zmesh.tools.workers.reloader import source_directories
-from zmesh.tools.workers.supervisor import KILL_MARGIN_S, STABLE_S, backoff_s
+from zmesh.tools.workers.supervisor import STABLE_S, backoff_s
 
 HANG = """
 async def hang():
