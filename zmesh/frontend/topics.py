@@ -259,7 +259,7 @@ async def observing(
         if last_values:
             following = node.retained.following(agent.agent_id, groups, is_observer=True)
             follower = await stack.enter_async_context(following)
-        observer = await manager.groups.observe(agent.agent_id, groups, checked_last(last, last_values))
+        observer = await manager.groups.memberships.observe(agent.agent_id, groups, checked_last(last, last_values))
     agent.on_missed(observer.add_missed)
     reading = node.plane.runtime.tasks.spawn(observer.read_mailbox(agent, keeps_durable=keeps_durable))
     try:

@@ -53,7 +53,8 @@ from zmesh.messaging.durable.groups.directory import GroupDirectory
 from zmesh.messaging.durable.locator import encode_target
 from zmesh.messaging.durable.recipients import Recipients
 from zmesh.messaging.durable.service import DurableMessages
-from zmesh.messaging.groups.publisher import Groups, PublishedRecord
+from zmesh.messaging.groups.groups import Groups
+from zmesh.messaging.groups.publisher import PublishedRecord
 from zmesh.messaging.groups.queue_groups import Queues
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
@@ -496,10 +497,10 @@ class Agent:
             UsageError: The name or the combination of options is invalid.
         """
         self._manager.check_open(self)
-        await self._groups.join(self, group, checked_last(last, last_values), queue, is_conflated=newest)
+        await self._groups.memberships.join(self, group, checked_last(last, last_values), queue, is_conflated=newest)
         await self._manager.recipients.announce_membership(self, group, queue, is_present=True)
         if queue is not None and not self._manager.health.is_starting(self.agent_id):
-            await self._groups.wait_until_queue_is_known(self.agent_id, group)
+            await self._groups.memberships.wait_until_queue_is_known(self.agent_id, group)
 
     def on_missed(self, callback: Callable[[MissedMessages], object] | None) -> None:
         """Call ``callback(missed)`` when group messages or broadcasts for this agent are permanently lost.
@@ -511,7 +512,7 @@ class Agent:
         Raises ``UsageError`` if the callback is not a plain function.
         """
         self._manager.check_open(self)
-        self._groups.on_missed(self.agent_id, callback)
+        self._groups.memberships.on_missed(self.agent_id, callback)
 
     async def leave_group(self, group: str) -> None:
         """Leave a group, and wait until all reachable nodes are notified.
@@ -520,7 +521,7 @@ class Agent:
         may still get messages until the next heartbeats reach the publishers.
         """
         self._manager.check_open(self)
-        await self._groups.leave(self, group)
+        await self._groups.memberships.leave(self, group)
         self._manager.denials.leave(self.agent_id, group)
         await self._manager.recipients.announce_membership(self, group, None, is_present=False)
 
@@ -696,7 +697,7 @@ class AgentManager:
             runtime, registry, self.router, plane.requests, plane.dispatcher.delivery_status, self._append
         )
         self.groups = Groups(plane, signer, self.queues, self.announce, own_record, peers)
-        self.denials = Denials(runtime, registry, self.groups)
+        self.denials = Denials(runtime, registry, self.groups.memberships)
         self.pacer = SendPacer(plane, self.groups.publisher)
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}
@@ -777,7 +778,7 @@ class AgentManager:
             if agent.agent_id in self._agents:
                 self.announce(agent.agent_id)
                 self.durable.serve(agent.agent_id, is_present=True)
-        wait = self.groups.wait_until_queue_is_known
+        wait = self.groups.memberships.wait_until_queue_is_known
         await asyncio.gather(*(wait(agent.agent_id, group) for agent in agents for group in agent.queues))
 
     async def unregister(self, agent_id: int) -> None:
@@ -791,7 +792,7 @@ class AgentManager:
         self.slot_requester.fail(UnknownAgent(f"{agent!r} is closed: register it again"), agent_id)
         self.durable.serve(agent_id, is_present=False)
         groups = self.recipients.groups_of(agent)
-        self.groups.forget_agent(agent_id)
+        self.groups.memberships.forget_agent(agent_id)
         mailbox = self._mailboxes.pop(agent_id)
         mailbox.close()
         mailbox.reader.fail_unanswered()

@@ -7,7 +7,7 @@ from typing import Final
 
 from zmesh.base.model import ECHO
 from zmesh.errors import Refused
-from zmesh.messaging.groups.publisher import Groups
+from zmesh.messaging.groups.memberships import Memberships
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import PausedWatches
@@ -39,11 +39,11 @@ class Denials:
     for every kind of agent, whether the agent or the policy came first.
     """
 
-    def __init__(self, runtime: NodeRuntime, registry: Registry, groups: Groups) -> None:
+    def __init__(self, runtime: NodeRuntime, registry: Registry, memberships: Memberships) -> None:
         self._runtime = runtime
         self._access = runtime.access
         self._registry = registry
-        self._groups = groups
+        self._joined = memberships
         self._pauses = PausedWatches(runtime.incidents)
         self._waiting: dict[tuple[int, str], tuple[str | None, Join]] = {}  # by agent id and topic, with the queue
 
@@ -92,7 +92,7 @@ class Denials:
                 name, _, reason = agent.metadata[DENIED_KEY].partition("\n")
                 yield f"service {name}", reason
         # Publishers authorize the members of a queue group by agent, and other subscribers by node.
-        joined = [(topic, queue, member if queue else None) for topic, member, _, queue in self._groups.subscribers()]
+        joined = [(topic, queue, member if queue else None) for topic, member, _, queue in self._joined.subscribers()]
         joined += [(topic, queue or "", agent_id) for (agent_id, topic), (queue, _) in self._waiting.items()]
         for topic, queue, subject in joined:
             if not access.allows(subscription_act(queue), topic, subject):

@@ -9,7 +9,8 @@ from typing import Final, TypeVar
 
 from zmesh.base.limits import FRAME_BYTES
 from zmesh.base.process.loop import LoopThread, ThreadTimer
-from zmesh.messaging.groups.publisher import PAUSE_TICKS, Publisher
+from zmesh.messaging.groups.groups import PAUSE_TICKS
+from zmesh.messaging.groups.publisher import Publisher
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 

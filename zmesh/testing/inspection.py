@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from zmesh.base.incidents import Incident
 from zmesh.base.public import exported_from
-from zmesh.messaging.groups.publisher import Groups
+from zmesh.messaging.groups.groups import Groups
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.outbox import Outbox
 from zmesh.node.network import AgentNetwork

@@ -119,7 +119,7 @@ class LocalTopics:
         is_on_demand = options.is_on_demand
         try:
             agent.on_missed(reader.record_gap)
-            node.agent_manager.groups.never_stall_for(agent.agent_id)
+            node.agent_manager.groups.slow_consumers.never_stall_for(agent.agent_id)
             await join(node, agent, options)
             yield EventBatch(is_first=True, is_on_own_node=node.config.client, agent_id=agent.agent_id)
             while True:

@@ -26,7 +26,7 @@ from tests.support.real_meshes import (
 )
 from zmesh.base.records import NodeRecord
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
-from zmesh.messaging.groups.publisher import Groups
+from zmesh.messaging.groups.groups import Groups
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.node import peer_finder
 from zmesh.node.control.thread import ControlPlane

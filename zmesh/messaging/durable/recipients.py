@@ -37,7 +37,8 @@ from zmesh.messaging.durable.locator import (
 )
 from zmesh.messaging.durable.service import DurableMessages, MemberCopy
 from zmesh.messaging.durable.tables import StoredGroupMember, StoredSpan
-from zmesh.messaging.groups.publisher import GROUP_TIMEOUT_S, Groups, check_sealable
+from zmesh.messaging.groups.groups import Groups, check_sealable
+from zmesh.messaging.groups.memberships import GROUP_TIMEOUT_S
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.outbox import Outbox
@@ -283,7 +284,7 @@ class Recipients:
     def is_member(self, agent_id: int, group: str) -> bool:
         agent = self._agents.get(agent_id)
         is_queued = agent is not None and any(matches(pattern, group) for pattern in agent.queues)
-        return is_queued or self._groups.is_member(agent_id, group)
+        return is_queued or self._groups.memberships.is_member(agent_id, group)
 
     # -- publishing ----------------------------------------------------------------------------------------------------
 
@@ -439,7 +440,7 @@ class Recipients:
             record = self._directory.table.records.get((kept.group, kept.queue))
             if record is None or not record.has_ended:
                 yield kept
-        for group, agent_id in self._groups.memberships():
+        for group, agent_id in self._groups.memberships.all():
             if agent_id in self._agents:
                 yield self._typed.get(agent_id) or ReportedMember(
                     group, agent_id, "", self._agents[agent_id].is_lasting
@@ -649,7 +650,7 @@ class Recipients:
 
     def groups_of(self, agent: LocalMember) -> list[tuple[str, str]]:
         """The groups that an agent here is in, each with its queue or ""."""
-        plainly = [(group, "") for group, agent_id in self._groups.memberships() if agent_id == agent.agent_id]
+        plainly = [(group, "") for group, agent_id in self._groups.memberships.all() if agent_id == agent.agent_id]
         return plainly + list(agent.queues.items())
 
     async def forget(self, agent: LocalMember, groups: Collection[tuple[str, str]]) -> None:

@@ -7,7 +7,9 @@ they have received. The publisher resends any missing messages over the reliable
 By default, each member of a group gets every message. In a *queue group*, each message goes to only one member. A
 *conflating* member (``newest=True``) gets only the latest message of each key. A *broadcast* goes to all agents.
 
-- ``publisher``: ``Groups``, the entry point, and ``Publisher``, which manages topics and their subscribers.
+- ``groups``: the entry point, and the checks of a publication.
+- ``memberships``: joining and leaving.
+- ``publisher``: all published topics, and their subscribers.
 - ``topics``: one published topic, from ``append`` to the frame.
 - ``subscriber``: the subscriptions to peers, and the replay of retained messages.
 - ``interests``: which nodes connect to which publishers, and how a late subscriber catches up.

@@ -12,8 +12,8 @@ from zmesh.base.process.tasks import NOT_ASKED, query_each
 from zmesh.base.records import NodeRecord
 from zmesh.base.wildcards import matches, overlaps
 from zmesh.errors import NetworkError
+from zmesh.messaging.groups.groups import Groups
 from zmesh.messaging.groups.observer_feeds import may_observe
-from zmesh.messaging.groups.publisher import Groups
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.node_rpc import NodeRpc
 from zmesh.messaging.outbox import Outbox
@@ -100,7 +100,7 @@ class TopicList:
 
     def _entries(self, pattern: str) -> Iterator[Entry]:
         now = self._runtime.clock()
-        for group, agent_id, mode, queue in self._groups.subscribers():
+        for group, agent_id, mode, queue in self._groups.memberships.subscribers():
             if overlaps(pattern, group) and agent_id in self._mailboxes:
                 waiting = self._mailboxes[agent_id].queued
                 is_behind = waiting >= SLOW_QUEUE_LENGTH if queue else self._groups.slow_consumers.is_behind(agent_id)

@@ -149,7 +149,7 @@ class RetainedFollower:
         return topic == self._followed_topic
 
     def _is_member(self, topic: str) -> bool:
-        return self._node.agent_manager.groups.is_member(self.mailbox.agent_id, topic)
+        return self._node.agent_manager.groups.memberships.is_member(self.mailbox.agent_id, topic)
 
     def _may_subscribe(self, topic: str) -> bool:
         return self._runtime.access.allows(Act.WATCH, topic, self.mailbox.agent_id)

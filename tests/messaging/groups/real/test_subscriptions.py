@@ -22,8 +22,9 @@ from tests.support.real_meshes import (
     until,
 )
 from zmesh.base.records import NodeRecord
-from zmesh.messaging.groups.publisher import Groups, PublishedTopic
+from zmesh.messaging.groups.groups import Groups
 from zmesh.messaging.groups.subscriber import topic_of
+from zmesh.messaging.groups.topics import PublishedTopic
 from zmesh.messaging.protocol.topics import NotifySubscriber, PublisherEffect
 from zmesh.transport.connections import NodeTransports
 from zmesh.transport.interfaces import PeerAddress

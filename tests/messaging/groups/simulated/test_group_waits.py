@@ -102,7 +102,7 @@ async def test_a_publisher_that_does_not_answer_is_waited_for_no_longer_than_so(
 
 @simulated
 async def test_there_are_limits_to_names_and_to_patterns(mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.messaging.groups.publisher.MAX_GROUPS", 3)
+    monkeypatch.setattr("zmesh.messaging.groups.groups.MAX_GROUPS", 3)
     a, b = await mesh.pair()
     agent = await a.register_agent(1)
     await member(b, 2, "1", "2", "3")
@@ -172,7 +172,7 @@ async def test_names_that_are_used_once_are_forgotten(
 ) -> None:
     """A program may name a group after each job. Whoever hears them by a pattern misses nothing, old names included."""
     if crowded != "the subscriber":
-        monkeypatch.setattr("zmesh.messaging.groups.publisher.MAX_GROUPS", 30)
+        monkeypatch.setattr("zmesh.messaging.groups.groups.MAX_GROUPS", 30)
         monkeypatch.setattr("zmesh.messaging.groups.publisher.SPARE_TOPICS", 10)
     if crowded != "the publisher":
         monkeypatch.setattr("zmesh.messaging.groups.subscriber.CROWDED_FEEDS", 10)

@@ -63,7 +63,7 @@ class PublisherConnections:
         self._older_publishers: dict[str, None] = {}
         # This has the latest invitation of each publisher, which may arrive before the publisher's record.
         self._invitations: dict[str, PublisherInvitation] = {}
-        self._is_wide = False
+        self.is_wide = False
         self._is_in_groups = False
         self._is_closed = False
         self._tidy_timer: asyncio.TimerHandle | None = None
@@ -108,7 +108,7 @@ class PublisherConnections:
     def _set_in_groups(self, is_in_groups: bool) -> None:
         if is_in_groups != self._is_in_groups:
             self._is_in_groups = is_in_groups
-            self._update_all(self._older_publishers if self._is_wide else ())
+            self._update_all(self._older_publishers if self.is_wide else ())
 
     def _tidy_later(self) -> None:
         if self._tidy_timer is None and not self._is_closed:
@@ -124,7 +124,7 @@ class PublisherConnections:
 
     def _withdraw_from_unused(self) -> None:
         # An observer's messages pass through no feed, so any publisher may be in use while there is an observer.
-        if not self._is_wide or self._observers.members.is_in_groups:
+        if not self.is_wide or self._observers.members.is_in_groups:
             return
         for peer in [peer for peer in self._subscriptions.peers.values() if self._is_unused(peer)]:
             self._invitations.pop(peer.node_id, None)
@@ -174,7 +174,7 @@ class PublisherConnections:
             self._publications.discard(pattern, node_id)
 
     def set_wide(self, is_wide: bool) -> None:
-        self._is_wide = is_wide
+        self.is_wide = is_wide
         if is_wide:
             self._update_all(self._older_publishers)
             self._withdraw_from_unused()
@@ -217,13 +217,13 @@ class PublisherConnections:
             self._subscriptions.decline_broadcasts(record.node_id, record.incarnation)
 
     def _is_needed(self, record: NodeRecord) -> bool:
-        if self._is_wide and record.node_id in self._older_publishers:
+        if self.is_wide and record.node_id in self._older_publishers:
             return self._is_in_groups
         # An older node that has yet to publish also stays connected. It would take the end of this node's subscription
         # to broadcasts for an answer to its announcement, and would not wait for a new connection.
         if self._is_connected(record) or self._is_invited_by(record):
             return True
-        if self._is_wide:
+        if self.is_wide:
             return any(map(self._listing.overlaps, record.publications))
         return record.publishes or self.subscribes_early(record)
 

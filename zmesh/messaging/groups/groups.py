@@ -1,0 +1,554 @@
+"""``Groups``: the entry point of publish/subscribe.
+
+``Groups.publish`` checks a message, and appends it to a topic. The topic (``topics.py``) sends the message, and
+``subscriber.py`` receives it on the other nodes.
+
+In a *small* mesh, of up to 32 members, every node subscribes to every publisher. A larger mesh is called *wide*. To
+use fewer connections, a wide mesh forwards broadcasts along spanning trees (``broadcast_trees.py``), and a publisher
+connects only to the nodes that subscribe to its groups (``interests``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import replace
+
+from zmesh.base.limits import ATTACHMENT_BYTES, GROUP_NAME_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES
+from zmesh.base.model import Encoding, MessagePriority, MessageState, MessageType
+from zmesh.base.process.timers import TimerGroup
+from zmesh.base.records import NodeRecord
+from zmesh.base.wildcards import is_pattern
+from zmesh.errors import MessageTooLarge, NetworkError, UsageError
+from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
+from zmesh.messaging.groups.interests.connections import max_unicast_bytes_of
+from zmesh.messaging.groups.local_members import (
+    BROADCAST_TOPIC,
+    GROUP,
+    LocalMembers,
+)
+from zmesh.messaging.groups.memberships import GROUP_TIMEOUT_S, Memberships
+from zmesh.messaging.groups.publisher import (
+    FROM_SUBSCRIBERS,
+    MAX_GROUPS,
+    SUBSCRIBE_TIMEOUT_S,
+    PublishedRecord,
+    Publisher,
+)
+from zmesh.messaging.groups.queue_groups import QueuedDelivery, Queues
+from zmesh.messaging.groups.retention import OnRetained, Retention, RetentionRules
+from zmesh.messaging.groups.topics import PublishedTopic
+from zmesh.messaging.groups.unicast import UnicastChannel
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.links.status_reports import UNKNOWN, MessageIdParts, report_with
+from zmesh.messaging.outbox import BYTES, Label
+from zmesh.messaging.protocol.frames import (
+    BroadcastOptions,
+    MessageReport,
+    TopicControl,
+)
+from zmesh.messaging.validation import (
+    SendOptions,
+    checked_group,
+    checked_group_name,
+    checked_key,
+    checked_payload,
+    is_text,
+)
+from zmesh.registry.initial_sync import InitialSync
+from zmesh.security.crypto.sealing import purpose_of_publication
+from zmesh.security.policy.rules import EVERYONE, Act
+from zmesh.transport.interfaces import BroadcastSigning, PeerAddress
+
+# A publisher that has reached ``MAX_GROUPS`` tries to evict unused groups at this interval.
+ROOM_INTERVAL_S: Final = 0.1
+# This timeout applies to a node's first publication if its peers have not subscribed in advance. They must first
+# learn that the node publishes, and then connect to it.
+FIRST_TIMEOUT_S: Final = 10.0
+# A change of a record reaches all members of a wide mesh within a second, plus the time for which the membership
+# protocol collects changes (docs/spec/06-membership.md, section 5). Both grow with slow heartbeats.
+SPREAD_S: Final = 1.0
+BATCH_S_PER_MEMBER: Final = 0.015
+MAX_BATCH_S: Final = 3.0
+# Publish/subscribe checks for expired timeouts at this interval. It is well below the shortest timeout, 0.2 s.
+CHECK_INTERVAL_S: Final = 0.05
+# A task that publishes in a tight loop yields to the event loop at this interval. Otherwise it would starve the
+# background tasks, such as those that send large messages.
+PAUSE_S: Final = 0.002
+# ``Groups._pause`` yields to the event loop this many times. Reading a subscriber's request for messages and sending
+# the reply takes several iterations of the loop.
+PAUSE_TICKS: Final = 4
+# At shutdown, a node waits this long for its remaining messages to reach observers such as ``zmesh listen``.
+OBSERVERS_WAIT_S: Final = 1.0
+# A message to a queue group reserves this many bytes for the group name and the ``key`` argument of ``publish``.
+QUEUED_BYTES: Final = 512
+
+
+def check_sealable(group: str, *, has_queues: bool, older: Sequence[str]) -> None:
+    """Raise ``UsageError`` if a message to a group cannot be sealed (encrypted end to end).
+
+    ``older`` lists the subscribed nodes whose zmesh version is too old to decrypt it.
+    """
+    if has_queues:
+        raise UsageError(
+            f"cannot seal (end-to-end encrypt) messages to group {group!r}, because it has queue groups, whose "
+            "messages may be redelivered to any member: use agent.send(Capability(...), sealed=True)"
+        )
+    if older:
+        raise UsageError(
+            f"node {older[0]} subscribes to group {group!r}, but runs an older version of zmesh that cannot decrypt "
+            "sealed (end-to-end encrypted) messages: upgrade it"
+        )
+
+
+class Groups:
+    """Publish/subscribe for one node: what its agents publish, and what they have joined.
+
+    This is the facade of the package. Agents call ``publish``, which checks the arguments and the policy, and they join
+    and leave through ``memberships``. The node reports peers that come and go, and ``Groups`` tells each component.
+    """
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        signer: BroadcastSigning,
+        queues: Queues,
+        announce_agent: Callable[[int], None],
+        record: PublishedRecord,
+        peers: InitialSync,
+    ) -> None:
+        self._runtime = runtime = plane.runtime
+        self._links = links = plane.links
+        self._queues = queues
+        self._startup_peers = peers
+        members = LocalMembers(runtime, plane.mailboxes)
+        self.trees = BroadcastTrees(runtime, plane.dispatcher, links, members, signer, self._broadcasts_progressed)
+        # These peers are dead or have left the mesh.
+        self._away: dict[str, None] = {}
+        self.unicast = unicast = UnicastChannel(runtime, links)
+        self.publisher = Publisher(plane, members, unicast, self.trees, self._away, record)
+        self._announcement = self.publisher.announcement
+        self._history = self.publisher.history
+        self._conflating_publisher = self.publisher.conflating_publisher
+        self.slow_consumers = members.slow_consumers
+        self.memberships = Memberships(
+            plane, members, unicast, self.trees, self._away, record, self.publisher, queues, announce_agent, peers
+        )
+        self.subscriptions = self.memberships.subscriptions
+        self._connections = self.memberships.connections
+        self._peers = self._connections.peers
+        self._pause_at = 0.0
+        self._plain_bytes = min(INLINE_BYTES, runtime.max_message_bytes - QUEUED_BYTES)
+        self._published = self.publisher.published
+        self._retentions: RetentionRules[Retention] = RetentionRules()
+        self._on_retained: dict[str, OnRetained] = {}
+        self._is_wide = False
+        # This becomes true once the node's first publication has finished waiting for the peers to subscribe.
+        self._has_begun = False
+        plane.dispatcher.register_topic_controls(self._receive_controls)
+        runtime.timers.add(self.publisher.tick, CHECK_INTERVAL_S, TimerGroup.TOPICS)
+        runtime.timers.add(self.subscriptions.tick, CHECK_INTERVAL_S, TimerGroup.TOPICS)
+        plane.message_reports.topics.append(self._report_of)
+        links.on_connected.append(self.subscriptions.reconnected)
+        links.on_renewed += self.subscriptions.renew, self.trees.greet_again
+
+    def start(self) -> None:
+        self.memberships.started_at = self._runtime.clock()
+        self.publisher.start()
+
+    async def leave_mesh(self, timeout_s: float) -> None:
+        """Send all pending messages, and wait up to ``timeout_s`` for the subscribers to receive them."""
+        self.trees.leave()
+        for topic in self._published.values():
+            topic.flush()
+        self._conflating_publisher.send_all()
+        until = self._runtime.clock() + timeout_s
+        # A subscription that began before the last message may still be on its way to this node.
+        spread_at = min(until, self._history.last_frame_at + self._history.spread_s)
+        # Polling is acceptable here, because it happens only at shutdown.
+        while self._runtime.clock() < spread_at or self.publisher.is_inviting:
+            if self._runtime.clock() >= until:
+                break
+            await asyncio.sleep(CHECK_INTERVAL_S)
+        await self.publisher.observers.finish(min(timeout_s, OBSERVERS_WAIT_S))
+        while self.publisher.is_sending and self._runtime.clock() < until:  # noqa: ASYNC110  # No event marks this.
+            await asyncio.sleep(PAUSE_S)
+
+    def close(self, error: NetworkError) -> None:
+        """Close all subscriptions and topics. Tasks that are waiting for a receipt get ``error``."""
+        self._connections.close()
+        self.subscriptions.close()
+        self.memberships.conflating.close()
+        self.publisher.close(error)
+
+    # -- publishing ----------------------------------------------------------------------------------------------------
+
+    def publish_at_once(
+        self, from_agent: int, group: str | None, payload: bytes, encoding: Encoding = BYTES
+    ) -> Receipt | None:
+        """Publish a small message without waiting. Returns None if the caller must use ``publish`` instead.
+
+        This is the hot path. It skips some checks if the same agent published the previous message of the unsent frame,
+        because that message has already passed them.
+        """
+        topic = self._published.get(group)
+        if topic is None or topic.budget <= 0 or type(payload) is not bytes or len(payload) > self._plain_bytes:
+            return None
+        if topic.sender != from_agent:
+            has_policy = self._runtime.access.policy is not None
+            awaits_subscribers = group is None and (self._announcement.awaited or not self._has_begun)
+            if has_policy or awaits_subscribers or (group is not None and self._queues.of(group)):
+                return None
+        if (
+            self._conflating_publisher.buffers
+            and self._runtime.clock() >= self._pause_at
+            and self._conflating_publisher.is_watched(group)
+        ):
+            return None
+        return topic.append_plain(from_agent, payload, encoding)
+
+    async def publish(
+        self,
+        from_agent: int,
+        group: str | None,
+        payload: bytes,
+        options: SendOptions,
+        key: str = "",
+        fields: BroadcastOptions | None = None,
+    ) -> Receipt:
+        """Send a message to all agents in a group, except the sender.
+
+        If ``group`` is None, broadcast to the whole mesh. ``fields`` are those of a ready-made message to broadcast.
+        """
+        runtime = self._runtime
+        if type(payload) is not bytes or len(payload) > self._plain_bytes:
+            payload = self._checked(group, payload)
+        # Validate the key first, so that an invalid key does not create a topic.
+        if key and not is_text(key, GROUP_NAME_BYTES):
+            checked_key(key)
+        if runtime.access.policy is not None:
+            self._check_publish(from_agent, group)
+            runtime.access.check_publish_unsealed(group)
+        if not self._has_begun or (group is None and self._announcement.awaited):
+            await self._wait_for_subscribers(is_broadcast=group is None)
+        topic = self._published.get(group) or await self._open_topic(group)
+        if topic.budget <= 0:
+            await topic.wait_for_room(len(payload), options.priority)
+            # Look the topic up again, because it may have been evicted during the wait.
+            topic = self._published.get(group) or await self._open_topic(group)
+        trace = runtime.tracing.event_headers(options.classes) if options.classes or runtime.tracing.is_on else None
+        if fields is None:
+            number = topic.append(from_agent, payload, key, options.priority, trace, options.encoding)
+        else:
+            number = topic.send_alone(from_agent, payload, key, fields, trace, encoding=options.encoding)
+        receipt = Receipt(topic, number)
+        if group is not None and self._queues.of(group):
+            topic.sender = -1  # The next message must not take the fast path, which skips the queue groups.
+            if queued := await self._queues.publish(from_agent, group, payload, key, options):
+                receipt = Receipt(QueuedDelivery(topic, queued), number)
+        is_watched = self._conflating_publisher.buffers and self._conflating_publisher.is_watched(group)
+        if is_watched or len(payload) > ATTACHMENT_BYTES:
+            await self._pause()
+        return receipt
+
+    def _checked(self, group: str | None, payload: bytes) -> bytes:
+        """Validate a payload's type and size. Raises ``UsageError``, ``MessageTooLarge``."""
+        max_bytes = self._runtime.max_message_bytes
+        payload = checked_payload(payload, max(max_bytes, ATTACHMENT_BYTES))
+        if group is None and len(payload) > ATTACHMENT_BYTES:
+            raise MessageTooLarge(
+                f"the payload has {len(payload)} bytes, but a broadcast can have at most {ATTACHMENT_BYTES}: publish "
+                "large messages to a group (topic) instead"
+            )
+        if group is not None and len(payload) > max_bytes - QUEUED_BYTES and self._queues.of(group):
+            room = max_bytes - len(group.encode()) - GROUP_NAME_BYTES - 2
+            checked_payload(
+                payload, room, "the limit for queue groups (max_message_bytes minus the group name and key)"
+            )
+        return payload
+
+    async def _pause(self) -> None:
+        """Yield to the event loop, at most every ``PAUSE_S``, so that background tasks can send messages.
+
+        Without this, a program that awaits nothing but ``publish`` could starve those tasks.
+        """
+        if self._runtime.clock() >= self._pause_at:
+            for _ in range(PAUSE_TICKS):
+                await asyncio.sleep(0)
+            self._pause_at = self._runtime.clock() + PAUSE_S
+
+    async def _topic_to_read(self, from_agent: int, group: str) -> PublishedTopic:
+        """Return a group's topic, once this node knows all its subscribers.
+
+        A late subscriber cannot catch up on a sealed or durable message. In a wide mesh, this node therefore lists the
+        group in its record, so that subscribers connect by themselves, and waits once for that to spread.
+        """
+        if self._runtime.access.policy is not None:
+            self._check_publish(from_agent, group)
+        await self._wait_for_subscribers(is_broadcast=False)
+        topic = self._published.get(group) or await self._open_topic(group)
+        if self._is_wide:
+            wait_s = self._list(topic) + self._history.spread_s - self._runtime.clock()
+            if wait_s > 0:
+                await asyncio.sleep(wait_s)
+        return self._published.get(group) or await self._open_topic(group)
+
+    def _list(self, topic: PublishedTopic) -> float:
+        """List a topic's group among the ``publications`` of this node's record. Returns since when it is listed."""
+        if topic.listed_at is None:
+            topic.listed_at = self._history.publications.add(topic.origin.group or "")
+        return topic.listed_at
+
+    async def readers(self, from_agent: int, group: str) -> list[str]:
+        """Return the id of this node, followed by the ids of the peers that subscribe to a group.
+
+        Raises ``Refused`` if the policy forbids ``from_agent`` to publish to the group.
+        """
+        return (await self._topic_to_read(from_agent, group)).readers()
+
+    async def publish_to_earlier(self, from_agent: int, group: str, payload: bytes, message_id: str) -> None:
+        """Publish a copy of a durable message as an ordinary frame, for nodes that run an older zmesh.
+
+        Up-to-date nodes ignore the copy, because durable delivery sends them the original.
+        """
+        topic = await self._topic_to_read(from_agent, group)
+        await topic.wait_for_room(len(payload))
+        kind = MessageType.BROADCAST
+        priority = MessagePriority.NORMAL
+        options = BroadcastOptions(message_id, self._runtime.wall_ms(), kind, priority, 0)
+        topic.send_alone(from_agent, payload, options=options)
+
+    async def publish_sealed(self, from_agent: int, group: str, payload: bytes, options: SendOptions) -> Receipt:
+        """Publish a message that is encrypted end to end for the nodes that currently subscribe to the group."""
+        if self._runtime.sealer is None:
+            raise UsageError("cannot seal the message: this node has no keys for end-to-end encryption")
+        max_bytes = max(self._runtime.max_message_bytes, ATTACHMENT_BYTES)
+        payload = checked_payload(payload, max_bytes)
+        topic = await self._topic_to_read(from_agent, group)
+        await topic.wait_for_room(len(payload), options.priority)
+        readers = [name for name in topic.readers() if not self._runtime.sealer.revocation_of(name)]
+        older = [name for name in readers if name in self._peers and not self._peers[name][0].has_policies]
+        check_sealable(group, has_queues=bool(self._queues.of(group)), older=older)
+        purpose = purpose_of_publication(from_agent, group)
+        data = self._runtime.sealer.seal(payload, readers, purpose)
+        checked_payload(data, max(max_bytes, LAST_CHUNK_BYTES), "the limit after sealing (max_message_bytes)")
+        trace = self._runtime.tracing.headers()
+        receipt = Receipt(topic, topic.send_sealed(from_agent, data, trace, options.priority, options.encoding))
+        if self._conflating_publisher.is_watched(group) or len(data) > ATTACHMENT_BYTES:
+            await self._pause()
+        return receipt
+
+    def _check_publish(self, from_agent: int, group: str | None) -> None:
+        """Raise ``Refused`` unless the policy lets the agent publish to ``group``. None stands for a broadcast."""
+        act, target = (Act.SEND, EVERYONE) if group is None else (Act.PUBLISH, group)
+        self._runtime.access.check(act, target, from_agent)
+
+    def policy_changed(self) -> None:
+        """End the subscriptions that the new policy forbids, and renew those that it allows again."""
+        self.publisher.policy_changed()
+        self.subscriptions.policy_changed()
+        for observer in self.memberships.observers.by_id.values():
+            observer.policy_changed()
+
+    async def broadcast_message(self, from_agent: int, payload: bytes, options: SendOptions, label: Label) -> Receipt:
+        """Broadcast a ready-made message, keeping its id, timestamp and type."""
+        is_default = options.message_type is MessageType.COMMAND
+        message_type = MessageType.BROADCAST if is_default else options.message_type
+        fields = BroadcastOptions(*label, message_type, options.priority, options.ttl_ms)
+        receipt = await self.publish(from_agent, None, payload, SendOptions(encoding=options.encoding), fields=fields)
+        return replace(receipt, _given_id=fields.message_id)
+
+    async def _wait_for_subscribers(self, *, is_broadcast: bool) -> None:
+        """Announce this node as a publisher if necessary, and wait until the other nodes have subscribed.
+
+        A node that has just joined the mesh first waits until it knows its peers.
+        """
+        if not self._has_begun:
+            await self._startup_peers.wait_until_complete()
+        if is_broadcast and self._is_wide:
+            # A wide mesh forwards broadcasts along the trees, so there are no subscriptions to wait for.
+            return
+        self._announcement.begin()
+        if self._announcement.awaited:
+            records = (record for node_id, (record, _) in self._peers.items() if node_id not in self._away)
+            is_first = not self._has_begun and not all(map(self._connections.subscribes_early, records))
+            timeout_s = FIRST_TIMEOUT_S if is_first or (self._is_wide and not self._has_begun) else SUBSCRIBE_TIMEOUT_S
+            await self._announcement.wait(self._runtime.with_min_wait(timeout_s))
+        self._has_begun = True
+
+    async def _open_topic(self, group: str | None) -> PublishedTopic:
+        """Create a group's topic on its first publication, or after the topic was evicted."""
+        name = None if group is None else checked_group_name(group)
+        # Retained topics cannot be evicted, so they must leave room for others.
+        limit = MAX_GROUPS if self._retentions.of(name or "") else MAX_GROUPS + MAX_GROUPS // 10
+        if name is not None and (self.publisher.is_crowded or len(self._published) >= limit):
+            await self._make_room(limit)
+        topic = self._published.get(name)
+        if topic is None:
+            topic = self._published[name] = self.publisher.topic(name)
+            self._retain(topic)
+            if name is not None:
+                self.publisher.invitations.invite_subscribers(topic, name)
+        return topic
+
+    async def _make_room(self, limit: int) -> None:
+        """Forget unused groups. Raises ``UsageError`` if there are still too many."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(GROUP_TIMEOUT_S):
+                # A topic with unsent messages cannot be evicted, so let the event loop send them first.
+                await asyncio.sleep(0)
+                self.publisher.forget_idle()
+                while len(self._published) >= limit:
+                    # Wait and retry. A topic cannot be evicted while its messages are unacknowledged.
+                    await asyncio.sleep(ROOM_INTERVAL_S)
+                    self.publisher.forget_idle()
+        if len(self._published) >= limit:
+            raise UsageError(
+                f"a node can publish to at most {MAX_GROUPS} groups that have subscribers or retained messages: reuse "
+                "group names, or use names with fewer tokens"
+            )
+
+    def retain(self, group: str, retention: Retention | None) -> None:
+        """Set which messages to keep for late joiners of a group or pattern. Implements ``AgentNetwork.retain``."""
+        if retention is not None and not isinstance(retention, Retention):
+            raise UsageError(f"retention must be a zmesh.Retention, or None to retain nothing, not {retention!r:.100}")
+        self._retentions.declare(checked_group(group), retention)
+        if is_pattern(group):
+            topics = list(self._published.values())
+        else:
+            topics = [self._published[group]] if group in self._published else []
+        for topic in topics:
+            if topic.matches(group):
+                self._retain(topic)
+
+    def retain_last_values(self, group: str, on_retained: OnRetained) -> None:
+        """Retain a group's latest messages for late subscribers, unless the group already has a ``Retention``.
+
+        The retention buffer is made large enough for the largest allowed message.
+        """
+        self._on_retained[group] = on_retained
+        if self._retentions.of(group) is None:
+            self.retain(group, Retention(limit_bytes=max(Retention().limit_bytes, self._runtime.max_message_bytes)))
+        elif group in self._published:
+            self._published[group].on_retained = on_retained
+
+    def forget_last_values(self, group: str) -> None:
+        """Undo ``retain_last_values``, so that the group's topic can be evicted."""
+        del self._on_retained[group]
+        self.retain(group, None)
+
+    def _retain(self, topic: PublishedTopic) -> None:
+        """Give a topic the retention setting of the latest ``retain`` call that matches its group."""
+        retention = self._retentions.of(topic.origin.group) if topic.origin.group is not None else None
+        topic.retained = None if retention is None else retention.new_records()
+        topic.on_retained = self._on_retained.get(topic.origin.group or "")
+        if retention is not None and self._is_wide:
+            # Joining returns after the retained messages have arrived, so a subscriber must know whom to ask.
+            self._list(topic)
+
+    def _broadcasts_progressed(self) -> None:
+        self.publisher.topic(None).update_room()
+
+    # -- peers ---------------------------------------------------------------------------------------------------------
+
+    def connect(self, record: NodeRecord, address: PeerAddress | None, *, is_wide: bool) -> None:
+        """Add a peer, and set up the subscriptions between it and this node.
+
+        ``address`` is the peer's publish endpoint, if known. ``is_wide`` is true if the mesh is too large for all nodes
+        to subscribe to each other.
+        """
+        node_id = record.node_id
+        incarnation = record.incarnation
+        self.set_wide(is_wide)
+        self.trees.add_member(node_id, incarnation, record.certificate, is_client=record.client)
+        before = self._peers.get(node_id)
+        is_new = before is None or before[0].incarnation != incarnation
+        is_back = node_id in self._away
+        max_bytes = max_unicast_bytes_of(self._runtime, record)
+        self.unicast.set_peer(node_id, max_bytes, takes_repairs=record.supports_unicast_repairs)
+        self._connections.update_peer(record, address)
+        if before is not None and is_new:
+            self.publisher.forget_incarnation(node_id)
+        self._away.pop(node_id, None)
+        if is_new or is_back:
+            self._announcement.add_peer(self._runtime.clock(), record)
+        self.publisher.invitations.update_peer(record, is_new=is_new or is_back)
+
+    def act_as_client(self) -> None:
+        """Mark this node as a client. A client subscribes to a peer only after that peer has started to publish."""
+        self._connections.is_client = True
+        self.trees.act_as_client()
+
+    def set_wide(self, is_wide: bool) -> None:
+        """Switch broadcasts to spanning trees if the mesh is large (``is_wide``), and back to PUB/SUB if it is not."""
+        if is_wide == self._is_wide:
+            return
+        self._is_wide = is_wide
+        if is_wide:
+            self.trees.turn_on(self.subscriptions.stop_broadcasts())
+            for topic in self._published.values():
+                if topic.retained is not None:
+                    self._list(topic)
+        else:
+            self.trees.turn_off()
+            self.subscriptions.start_broadcasts()
+        self._connections.set_wide(is_wide)
+        self._announcement.set_wide(is_wide)
+        self.publisher.invitations.set_wide(is_wide)
+        self.set_size(self._connections.mesh_size)
+
+    def set_size(self, members: int) -> None:
+        """Record the size of the mesh, which decides who connects in advance, and how fast a record spreads."""
+        self._connections.mesh_size = members
+        spread_s = (SPREAD_S + min(MAX_BATCH_S, BATCH_S_PER_MEMBER * members)) * self._runtime.timeout_scale
+        self.memberships.new_queues.spread_s = spread_s
+        self._history.spread_s = spread_s if self._is_wide else 0.0
+
+    def peer_away(self, node_id: str) -> None:
+        """Mark a peer as dead or departed, so that publishing and subscribing do not wait for it."""
+        self._away[node_id] = None
+        self.trees.member_away(node_id)
+        self.publisher.peer_away(node_id)
+        self.subscriptions.peer_away(node_id)
+
+    def forget_peer(self, node_id: str, *, may_return: bool = True) -> None:
+        """Forget a peer that has been away for long. ``may_return`` is false if its process is known to have ended."""
+        self.unicast.forget_peer(node_id)
+        self._away.pop(node_id, None)
+        self.trees.forget_member(node_id)
+        self._connections.forget_peer(node_id, may_return=may_return)
+        self.publisher.forget_peer(node_id)
+        self.publisher.observers.forget_peer(node_id)
+
+    # -- reports on messages -------------------------------------------------------------------------------------------
+
+    def _report_of(self, identity: MessageIdParts, prefix: str) -> MessageReport | None:
+        """Return the delivery status of a published message, or None if this node does not recognize its id."""
+        topic = identity.receiver.encode() + b"\0"
+        if topic != BROADCAST_TOPIC and topic[0] != GROUP:
+            return None
+        if identity.sender == self._runtime.node_id:
+            return self.publisher.report_of(topic, prefix, identity.number)
+        feed = self.subscriptions.feed(identity.sender, topic)
+        is_heard = feed is not None and feed.origin.id_prefix == prefix
+        heard_below = feed.subscriber.expected if feed is not None and is_heard else None
+        heard_below = heard_below or self._links.ended_sessions.received(prefix)[0]
+        if not is_heard and not heard_below:
+            return None
+        if identity.number < heard_below:
+            return report_with(MessageState.DELIVERED, "published, and received by this node for its subscribers")
+        return report_with(UNKNOWN, "not received by this node, though it may have been published")
+
+    # -- control messages and time -------------------------------------------------------------------------------------
+
+    def _receive_controls(self, node_id: str, controls: list[TopicControl], repairs: list[bytes]) -> None:
+        for control in self.publisher.take_positions(node_id, controls):
+            if control.kind in FROM_SUBSCRIBERS:
+                self.publisher.receive_control(node_id, control)
+            else:
+                self.subscriptions.receive_control(node_id, control)
+        self.subscriptions.receive_repairs(node_id, repairs)
