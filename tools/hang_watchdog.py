@@ -22,6 +22,7 @@ from types import FrameType
 from typing import Final
 
 from zmesh import AgentMessage, AgentNetwork, NodeStatus
+from zmesh.base.interpreter.internals import handled_message
 from zmesh.base.interpreter.patches import stopping_timer_before_exec
 from zmesh.base.interpreter.stacks import add_stacks, format_stack, frame_stack
 from zmesh.base.process.tracebacks import calling_frame, is_user_file
@@ -138,7 +139,7 @@ class HangWatchdog:
                     can_move = len(self._registry.agents(label.function, NodeStatus.ACTIVE)) > 1
                     deadline = min(label.deadline, self._ticked_at + MAX_BLOCK_S if can_move else deadline)
                     break
-            message = None if is_user_file(frame.f_code.co_filename) else frame.f_locals.get("message")
+            message = None if is_user_file(frame.f_code.co_filename) else handled_message(frame)
             if isinstance(message, AgentMessage) and (remaining_s := message.remaining_s) is not None:
                 deadline = now + remaining_s
                 break

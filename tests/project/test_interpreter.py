@@ -1,4 +1,4 @@
-"""Only ``zmesh/base/interpreter`` patches Python, or uses the private names of asyncio."""
+"""Only ``zmesh/base/interpreter`` patches Python, uses the private names of asyncio, or looks into frames."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ PATCHES = (
     r"\bvars\({owner}\)(?:\[.*\] = |\.update)",
     r"\bgetattr\({owner}, \"__dict__\"",
     r"\.set_task_factory\(",
+    r"\.__(?:get|set|del)attr\w*__ = ",
 )
 PRIVATE_NAMES = (
     r"\basyncio(?:\.\w+)*\._[a-z]",
@@ -27,6 +28,19 @@ PRIVATE_NAMES = (
     r"\b(?:_fut_waiter|_GatheringFuture|_asyncio_future_blocking|_must_cancel|_wrap_awaitable)\b",
     r"\basyncio\.\w+\.__code__",
 )
+# Showing a frame's name in a formatted string decides nothing, so that is allowed.
+FRAMES = (
+    r"\b(?:f_locals|getargvalues|getcoroutinelocals|getgeneratorlocals)\b",
+    r"\bf_code\.co_(?:qual)?name\b(?!\})",
+    r"\bco_(?:qual)?name\)?(?: [=!]= | in | not in |\.\w+with\()",
+    r" [=!]= [\w.]+\.co_(?:qual)?name\b",
+)
+# These quick searches spare most lines the slow ones.
+HINTS = {
+    PATCHES: r"\.\w+ = |attr\(|vars\(|task_factory",
+    PRIVATE_NAMES: r"asyncio|dis\b|[tpek]\._|[ .\"]_[fGmw]|attr\(",
+    FRAMES: r"locals|\.co_|getargvalues",
+}
 
 
 def matches(patterns: tuple[str, ...], source: str) -> list[str]:
@@ -39,14 +53,8 @@ def matches(patterns: tuple[str, ...], source: str) -> list[str]:
         for name in re.findall(r"\w+", listed or module)
     }
     owner = "|".join([*names, r"(?:self\.)?_?loop"])
-    hint = (
-        r"\.\w+ = |attr\(|vars\(|task_factory"
-        if patterns is PATCHES
-        else r"asyncio|dis\b|[tpek]\._|[ .\"]_[fGmw]|attr\("
-    )
     pattern = re.compile("|".join(patterns).replace("{owner}", f"(?:{owner})"))
-    # This quick search spares most lines the slow one.
-    lines = filter(re.compile(hint).search, source.splitlines())
+    lines = filter(re.compile(HINTS[patterns]).search, source.splitlines())
     return [line.strip() for line in lines if pattern.search(line)]
 
 
@@ -68,6 +76,17 @@ def test_one_module_uses_private_names_of_asyncio() -> None:
     assert found_outside("internals.py", PRIVATE_NAMES) == {}
 
 
+def test_one_module_decides_by_the_names_and_local_variables_of_frames() -> None:
+    assert {name: len(lines) for name, lines in found_outside("internals.py", FRAMES).items()} == {
+        "zmesh/base/interpreter/stacks.py": 1,  # It is part of the same package.
+        "zmesh/base/lazy.py": 1,  # It looks for "<module>", and must not load asyncio.
+        "zmesh/base/process/loop.py": 1,  # It names the called method in an error message.
+        "zmesh/base/process/tracebacks.py": 1,  # It frees local variables, and reads none.
+        "zmesh/functions/jobs/replay/classes.py": 1,  # It compares the names of the user's own functions.
+        "tools/hang_watchdog.py": 1,  # It reads a label, which is a name that zmesh has given to a frame.
+    }
+
+
 @pytest.mark.parametrize(
     ("patterns", "source"),
     [
@@ -76,6 +95,11 @@ def test_one_module_uses_private_names_of_asyncio() -> None:
         (PATCHES, "import os\nsetattr(os, name, wrapper)"),
         (PATCHES, "self._loop.call_soon = self._call_soon"),
         (PATCHES, "vars(loop).update(time=clock)"),
+        (PATCHES, "cls.__setattr__ = assign"),
+        (FRAMES, 'frame.f_locals.get("self")'),
+        (FRAMES, "TIMERS.get(frame.f_code.co_name)"),
+        (FRAMES, 'code.co_qualname.startswith("Event.")'),
+        (FRAMES, '"sleep" == code.co_name'),
         (PRIVATE_NAMES, "from asyncio.tasks import _current_tasks"),
         (PRIVATE_NAMES, "asyncio.events._get_running_loop()"),
         (PRIVATE_NAMES, "len(self._loop._ready)"),

@@ -8,17 +8,22 @@ import concurrent.futures.thread
 import dis
 import logging
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
 import zmesh
 from tests.support.real_meshes import config, in_loop
+from zmesh.base.interpreter.internals import check_replay_support
 
 REMOVALS = {
     "Task._fut_waiter": lambda patch: patch.setattr(_asyncio, "Task", object),
     "_GatheringFuture": lambda patch: patch.delattr(asyncio.tasks, "_GatheringFuture"),
     "fs of as_completed": lambda patch: patch.setattr(asyncio.tasks, "as_completed", lambda awaitables: None),
     "RAISE_VARARGS": lambda patch: patch.delitem(dis.opmap, "RAISE_VARARGS"),
+    "function asyncio.sleep": lambda patch: patch.setattr(asyncio.sleep, "__module__", "_asyncio"),
+    "function asyncio.wait_for": lambda patch: patch.setattr(asyncio.wait_for, "__module__", "asyncio.waiting"),
+    "function asyncio.Condition.wait": lambda patch: patch.delattr(asyncio.Condition, "wait"),
 }
 
 
@@ -37,6 +42,12 @@ async def test_jobs_are_refused_if_python_lacks_a_name_that_replay_needs(tmp_pat
                 await network.serve(double)
         assert await network.remote("double")(2) == 4
         assert not network.registry.agents("lost")
+
+
+def test_function_of_asyncio_that_a_library_has_replaced_does_not_refuse_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asyncio, "sleep", AsyncMock())
+    monkeypatch.setattr(asyncio.Event, "wait", lambda _event: None)
+    check_replay_support("double")
 
 
 def test_this_python_has_the_private_locks_that_a_fork_takes() -> None:

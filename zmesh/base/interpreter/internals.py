@@ -1,10 +1,10 @@
-"""Every use of asyncio's private names, of the local variables of its functions, and of bytecode.
+"""Every use of asyncio's private names, of the names and local variables of its frames, and of bytecode.
 
 A new Python may change any of these. Replay would then take a wrong path without an error, so ``check_replay_support``
 refuses jobs. Without the other names, a stack is shorter, or a deadlock ends by a timeout.
 
 The only other private names that zmesh reads in the standard library are two locks in ``base/lazy.py``, which cannot
-import this module because clients must not load asyncio.
+import this module because clients must not load asyncio. ``tests/project/test_interpreter.py`` lists all exceptions.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import dis
 import inspect
 import sys
 from collections.abc import Collection, Iterable, Iterator
+from operator import attrgetter
 from types import CodeType, CoroutineType, FrameType, FunctionType
 from typing import Any, Final
 
@@ -30,6 +31,12 @@ leave_task: Final = asyncio._leave_task
 AWAITABLE_WRAPPER: Final = "_wrap_awaitable"
 # These functions implement ``asyncio.as_completed``. Each maps to its parameter that holds the awaitables.
 _AS_COMPLETED: Final = {"as_completed": "fs", "_AsCompletedIterator.__init__": "aws"}
+# ``asyncio_frames`` looks past these modules when it searches the stack for the code that created a timer or task.
+_ASYNCIO_API: Final = {f"asyncio.{name}" for name in ("tasks", "taskgroups", "timeouts", "threads", "locks", "queues")}
+_TIMER_FUNCTIONS: Final = ("sleep", "wait", "wait_for")
+# Replay recognizes the frames of these functions by their names, so they must be written in Python.
+_NAMED_FUNCTIONS: Final = (*_TIMER_FUNCTIONS, "create_task", "to_thread", "Event.wait", "Condition.wait")
+LABEL_PREFIX: Final = "job "  # This begins the name of each frame that zmesh puts below a job's code.
 
 
 def check_replay_support(function: str) -> None:
@@ -40,6 +47,7 @@ def check_replay_support(function: str) -> None:
         "asyncio.tasks._GatheringFuture": hasattr(asyncio.tasks, "_GatheringFuture"),
         "the parameter fs of as_completed": "fs" in inspect.signature(asyncio.tasks.as_completed).parameters,
         "the opcode RAISE_VARARGS": "RAISE_VARARGS" in dis.opmap,
+        **{f"a Python function asyncio.{name}": _has_known_frames(name) for name in _NAMED_FUNCTIONS},
     }
     missing = [name for name in is_present if not is_present[name]]
     if missing:
@@ -47,6 +55,15 @@ def check_replay_support(function: str) -> None:
             f"jobs of {function} cannot run on Python {sys.version.split()[0]}, because it lacks "
             f"{' and '.join(missing)}, which zmesh needs to resume a job: upgrade zmesh, or use an earlier Python"
         )
+
+
+def _has_known_frames(name: str) -> bool:
+    """A library's replacement of the function counts, because it says nothing about this Python."""
+    try:
+        module = str(attrgetter(name)(asyncio).__module__)
+    except AttributeError:
+        return False
+    return module in _ASYNCIO_API or module.partition(".")[0] not in ("asyncio", "_asyncio")
 
 
 # -- tasks and futures -------------------------------------------------------------------------------------------------
@@ -75,6 +92,37 @@ def mark_as_awaited(future: asyncio.Future[Any]) -> None:
 # -- frames and bytecode -----------------------------------------------------------------------------------------------
 
 
+def asyncio_frames(depth: int = 2) -> list[FrameType] | None:
+    """Return the asyncio stack frames through which a job's code has called ``LoopHooks``, innermost first.
+
+    The search skips ``depth`` frames of the hooks. Returns None if the call did not come from a job's code.
+    """
+    frames = []
+    frame: FrameType | None = sys._getframe(depth)
+    while frame is not None:
+        module = frame.f_globals.get("__name__", "")
+        if module in _ASYNCIO_API or frame.f_code.co_name == "create_task":
+            frames.append(frame)
+            frame = frame.f_back
+        elif frame.f_code.co_name.startswith(LABEL_PREFIX):
+            # This is zmesh's wrapper around a job's task, so the call comes from a job. The stack has no frame of the
+            # user's code, because the task directly runs an asyncio coroutine, such as ``asyncio.sleep``.
+            return frames
+        else:
+            return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
+    return None
+
+
+def future_function(frame: FrameType) -> str:
+    """Return the name of the asyncio function that creates a future, or "" for an ``Event`` or a ``Condition``."""
+    return "" if frame.f_code.co_qualname.startswith(("Event.", "Condition.")) else frame.f_code.co_name
+
+
+def timer_function(frame: FrameType) -> str:
+    """Return the label of a timer that this frame of asyncio has set. A job's history stores that label."""
+    return frame.f_code.co_name if frame.f_code.co_name in _TIMER_FUNCTIONS else "timeout"
+
+
 def arguments_of_as_completed(frames: list[FrameType]) -> list[object]:
     """Return the coroutines that were passed to ``as_completed``, in their original order.
 
@@ -96,6 +144,16 @@ def argument_of_wait_for(frame: FrameType) -> object:
 def call_of_to_thread(frame: FrameType) -> object:
     """Return the ``partial`` that a frame of ``asyncio.to_thread`` has submitted, or None for any other frame."""
     return frame.f_locals.get("func_call") if frame.f_code is asyncio.to_thread.__code__ else None
+
+
+def object_waited_for(frame: FrameType) -> object:
+    """Return the object, such as a subprocess, whose ``wait`` or ``communicate`` runs in a frame, or None."""
+    return frame.f_locals.get("self") if frame.f_code.co_name in ("wait", "communicate") else None
+
+
+def handled_message(frame: FrameType) -> object:
+    """Return the message that a frame of zmesh is passing to a handler. Other frames give any object."""
+    return frame.f_locals.get("message")
 
 
 def has_raise_statement(function: FunctionType) -> bool:

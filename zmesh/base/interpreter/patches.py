@@ -1,4 +1,4 @@
-"""Every patch of the standard library and of an event loop. Each one exists because Python has no suitable hook.
+"""Every patch of the standard library, of an event loop or of a user's class. Python has no suitable hook for them.
 
 ``docs/reference/platforms.md`` lists the patches for users, and a test compares real processes with that list. Do not
 add more. Importing this module patches nothing, and loads neither asyncio nor logging.
@@ -10,7 +10,7 @@ import marshal
 import os
 import signal
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache, partial, wraps
 from importlib.machinery import SourceFileLoader
@@ -88,6 +88,24 @@ def stopping_timer_before_exec() -> Iterator[None]:
 def replacing_stdin(replacement: TextIO) -> Iterator[None]:
     with _replaced(sys, "stdin", replacement):
         yield
+
+
+# -- the user's classes ------------------------------------------------------------------------------------------------
+
+
+def report_assignments(cls: Any, drafts: Mapping[int, Any]) -> None:
+    """Make an actor class report to ``drafts[id(instance)]``. No comparison can tell that a default was assigned."""
+    assign = cls.__setattr__
+    if assign.__name__ == "assign_and_report":
+        return
+
+    def assign_and_report(instance: object, name: str, value: object) -> None:
+        assign(instance, name, value)
+        draft = drafts.get(id(instance))
+        if draft is not None:
+            draft.assigned.add(name)
+
+    cls.__setattr__ = assign_and_report
 
 
 # -- event loops -------------------------------------------------------------------------------------------------------

@@ -21,6 +21,7 @@ from weakref import WeakValueDictionary
 
 from msgspec import UNSET, DecodeError, Raw, Struct, msgpack
 
+from zmesh.base.interpreter.patches import report_assignments
 from zmesh.coordinator.keyed.states import KeyedStates
 from zmesh.errors import UsageError
 from zmesh.serialization.checks import set_class_defaults
@@ -61,7 +62,7 @@ class StateCodec:
                 hint = ". A method gets its key from context.actor_key" if field.name == "key" else ""
                 raise UsageError(f"{self._name}.{field.name} needs a default, with which a new actor starts{hint}")
         self._omits_defaults = _omits_defaults(record, set())
-        _notice_assignments(cls)
+        report_assignments(cls, _new_drafts)
 
     def decode(self, data: bytes) -> Any:
         """Raises ``TypeError``."""
@@ -106,21 +107,6 @@ def _add_omitted(value: object, record: Record, fields: Fields) -> None:
     for field in record.fields:
         if field.key not in fields and (part := getattr(value, field.name)) is not UNSET:
             fields[field.key] = Raw(reader_of(field.type.annotation).writer.write(part))
-
-
-def _notice_assignments(cls: Any) -> None:
-    """Make an actor class report assignments to its draft. No comparison can tell that a default was assigned."""
-    assign = cls.__setattr__
-    if assign.__name__ == "assign_and_report":
-        return
-
-    def assign_and_report(instance: object, name: str, value: object) -> None:
-        assign(instance, name, value)
-        draft = _new_drafts.get(id(instance))
-        if draft is not None:
-            draft.assigned.add(name)
-
-    cls.__setattr__ = assign_and_report
 
 
 class Draft:

@@ -12,9 +12,9 @@ from types import FunctionType
 from typing import Any, Final, NamedTuple
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.interpreter.internals import LABEL_PREFIX
 from zmesh.functions.jobs.options import RetryPolicy
 
-LABEL_PREFIX: Final = "job "
 _label: Final = ContextVar("zmesh_job_label", default=LABEL_PREFIX)
 
 

@@ -14,16 +14,16 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Final, TypeAlias
 
+from zmesh.base.interpreter.internals import object_waited_for
 from zmesh.base.process.portability import is_in_session, process_age_s, process_parents
 
 Subprocess: TypeAlias = "subprocess.Popen[Any] | asyncio.subprocess.Process"
-_WAITS: Final = ("wait", "communicate")
 _AGE_TOLERANCE_S: Final = 0.25  # the two ages come from different clocks, which are read one after the other
 
 
 def awaited_subprocesses(stacks: Iterable[list[tuple[FrameType, int]]], attempt_age_s: float) -> list[Subprocess]:
     """Leaves out processes that are older than the attempt, because other code has started them."""
-    objects = (frame.f_locals.get("self") for stack in stacks for frame, _ in stack if frame.f_code.co_name in _WAITS)
+    objects = (object_waited_for(frame) for stack in stacks for frame, _ in stack)
     processes = (each for each in objects if isinstance(each, subprocess.Popen | asyncio.subprocess.Process))
     return [process for process in processes if process_age_s(process.pid) < attempt_age_s + _AGE_TOLERANCE_S]
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import sys
 import zlib
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import ThreadPoolExecutor
@@ -17,21 +16,15 @@ from functools import partial
 from types import CoroutineType, FrameType
 from typing import Any, Final, cast
 
-from zmesh.base.interpreter.internals import AWAITABLE_WRAPPER, arguments_of_as_completed, awaited_future, is_gathering
+from zmesh.base.interpreter import internals
 from zmesh.base.interpreter.patches import PatchedLoop, installed_hooks
 from zmesh.base.process.tracebacks import release_locals
-from zmesh.functions.jobs.diagnostics.labels import LABEL_PREFIX, labelled, run_call
+from zmesh.functions.jobs.diagnostics.labels import labelled, run_call
 from zmesh.functions.jobs.replay.names import POSITION_BYTES
 from zmesh.functions.jobs.replay.timing.clock import CALLBACK, MICROSECONDS, SLEEP, THREAD, ScopeClock, Wakeup
 from zmesh.functions.jobs.replay.timing.wakeups import WakeupSource
 from zmesh.functions.thread_pool import raise_as_failure
 
-# ``_asyncio_frames`` looks past these modules when it searches the stack for the code that created a timer or task.
-ASYNCIO_API: Final = frozenset(
-    f"asyncio.{name}" for name in ("tasks", "taskgroups", "timeouts", "threads", "locks", "queues")
-)
-# Each timer is labelled by the asyncio function that set it. Functions that are not listed get the label "timeout".
-TIMER_FUNCTIONS: Final = {"sleep": SLEEP, "wait": "wait", "wait_for": "wait_for"}
 # This many low bits of a task's hash are reserved for a counter that numbers sibling tasks. The low bits are used
 # because they determine the order of tasks in a set.
 ORDINAL_BITS: Final = 20
@@ -102,12 +95,12 @@ class ScopeTask:
         task = self.task
         if task is None:
             return self.awaited_operations > 0
-        waiter = awaited_future(task)
+        waiter = internals.awaited_future(task)
         if isinstance(waiter, _StableFuture):
             return self.tree.clock.is_exact or not waiter.is_wakeup
         if self.awaited_operations or waiter is None:
             return True
-        return isinstance(waiter, _StableTask) or is_gathering(waiter)
+        return isinstance(waiter, _StableTask) or internals.is_gathering(waiter)
 
     def next_ordinal(self, name: str) -> int:
         ordinal = self._ordinals.get(name, 0)
@@ -212,27 +205,6 @@ class _JobCoroutine(Coroutine[Any, Any, Any]):
         return getattr(self._coroutine, name)
 
 
-def _asyncio_frames(depth: int = 2) -> list[FrameType] | None:
-    """Return the asyncio stack frames through which a job's code has called ``LoopHooks``, innermost first.
-
-    The search skips ``depth`` frames of the hooks. Returns None if the call did not come from a job's code.
-    """
-    frames = []
-    frame: FrameType | None = sys._getframe(depth)
-    while frame is not None:
-        module = frame.f_globals.get("__name__", "")
-        if module in ASYNCIO_API or frame.f_code.co_name == "create_task":
-            frames.append(frame)
-            frame = frame.f_back
-        elif frame.f_code.co_name.startswith(LABEL_PREFIX):
-            # This is zmesh's wrapper around a job's task, so the call comes from a job. The stack has no frame of the
-            # user's code, because the task directly runs an asyncio coroutine, such as ``asyncio.sleep``.
-            return frames
-        else:
-            return None if module.startswith(("zmesh.", "asyncio.", "uvloop")) else frames
-    return None
-
-
 class LoopHooks:
     """Installs a task factory and method wrappers on an event loop, for as long as jobs run on it.
 
@@ -269,11 +241,11 @@ class LoopHooks:
 
     def __call__(self, _loop: asyncio.AbstractEventLoop, coroutine: Any, /, **options: Any) -> Any:
         parent = JOB_TASK.get()
-        frames = None if parent is None or not isinstance(coroutine, CoroutineType) else _asyncio_frames()
+        frames = None if parent is None or not isinstance(coroutine, CoroutineType) else internals.asyncio_frames()
         if parent is None or frames is None:
             return self._plain_task(coroutine, options)
-        if coroutine not in self._created_early and coroutine.__name__ != AWAITABLE_WRAPPER:
-            for each in arguments_of_as_completed(frames):
+        if coroutine not in self._created_early and coroutine.__name__ != internals.AWAITABLE_WRAPPER:
+            for each in internals.arguments_of_as_completed(frames):
                 self._created_early[each] = self._job_task(parent, each, options | {"context": copy_context()})
         return self._created_early.pop(coroutine, None) or self._job_task(parent, coroutine, options)
 
@@ -297,23 +269,23 @@ class LoopHooks:
 
     def create_future(self) -> Any:
         task = JOB_TASK.get()
-        frames = None if task is None else _asyncio_frames()
+        frames = None if task is None else internals.asyncio_frames()
         # Libraries use ``Event`` and ``Condition`` to wait for I/O, so these two get a plain future. With a
         # ``_StableFuture``, ``ScopeTask.is_idle`` would wrongly report the waiting task as idle.
-        if task is None or not frames or frames[-1].f_code.co_qualname.startswith(("Event.", "Condition.")):
+        if task is None or not frames or not (function := internals.future_function(frames[-1])):
             return self._create_future()
-        return _StableFuture(self._loop, task, frames[-1].f_code.co_name)
+        return _StableFuture(self._loop, task, function)
 
     # -- wakeups -------------------------------------------------------------------------------------------------------
 
     def call_at(self, when: float, callback: Callable[..., object], *args: object, context: Any = None) -> Any:
-        frames = None if JOB_TASK.get() is None else _asyncio_frames()
+        frames = None if JOB_TASK.get() is None else internals.asyncio_frames()
         if frames is None:
             return self._call_at(when, callback, *args, context=context)
         return self._timer(frames, when - self._loop.time(), partial(callback, *args), context)
 
     def call_later(self, delay: float, callback: Callable[..., object], *args: object, context: Any = None) -> Any:
-        frames = None if JOB_TASK.get() is None else _asyncio_frames()
+        frames = None if JOB_TASK.get() is None else internals.asyncio_frames()
         if frames is None:
             return self._call_later(delay, callback, *args, context=context)
         return self._timer(frames, delay, partial(callback, *args), context)
@@ -321,7 +293,7 @@ class LoopHooks:
     def _timer(self, frames: list[FrameType], delay_s: float, call: Callable[[], object], context: Any) -> Any:
         task = cast("ScopeTask", JOB_TASK.get())
         clock = task.tree.clock
-        function = TIMER_FUNCTIONS.get(frames[-1].f_code.co_name, "timeout") if frames else CALLBACK
+        function = internals.timer_function(frames[-1]) if frames else CALLBACK
         is_alone = function == SLEEP and task.tree.is_sequential
         if clock.is_closed or (is_alone and not clock.is_replaying):
             return self._call_later(delay_s, call, context=context)
@@ -334,7 +306,7 @@ class LoopHooks:
 
     def run_in_executor(self, submit: Callable[..., Any], executor: Any, func: Any, *args: object) -> Any:
         task = JOB_TASK.get()
-        frames = None if task is None else _asyncio_frames(depth=3)
+        frames = None if task is None else internals.asyncio_frames(depth=3)
         if frames is not None and executor is None:
             # Wrap ``func`` in a function that is named after the job, so that ``task_stack`` can recognize the job's
             # thread by its stack. ``task_stack`` expects this to be the innermost wrapper.
