@@ -70,7 +70,7 @@ def test_a_view_has_what_a_reader_of_everything_finds(most: int, monkeypatch: py
             if rng.random() < 0.5:
                 assert watched.agrees(), f"seed {seed}, step {step}"
         watched.view.close()
-        assert not watched.here.followers
+        assert not watched.here.trackers
 
 
 def test_a_replaced_field_with_a_ttl_keeps_no_memory_in_the_shard_or_the_view() -> None:

@@ -37,7 +37,7 @@ from zmesh.registry.protocol.messages import (
     ViewRequest,
     ViewUpdate,
 )
-from zmesh.registry.protocol.ruling_gossip import RulingKeeper
+from zmesh.registry.protocol.ruling_gossip import RulingStore
 from zmesh.registry.protocol.view import NodeKind, ViewStore
 from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner, make_record
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
@@ -159,7 +159,7 @@ class MembershipMesh:
         self.dark: set[str] = set()  # hosts without power, whose kernel answers nobody
         self.certificate = b""  # everybody's: the signer of a simulation needs none
         self.certificate_of: Callable[[str], bytes] = lambda node_id: self.certificate
-        self.rulings_of: Callable[[Host], RulingKeeper | None] = lambda host: None
+        self.rulings_of: Callable[[Host], RulingStore | None] = lambda host: None
         self.record_of: Callable[[str], bytes] = lambda node_id: b"the record of " + node_id.encode()
         self.machine_of: Callable[[str], str] = lambda node_id: ""  # each node has a machine of its own
         self.verify_s = 0.0  # what checking one statement of life costs a process; 0.0: nothing

@@ -40,7 +40,7 @@ def read(data: bytes) -> SignedRuling:
 
 
 class SimulatedRulings:
-    """See ``RulingKeeper``. What it has heard of is on the host's disk at once."""
+    """See ``RulingStore``. What it has heard of is on the host's disk at once."""
 
     def __init__(self, stored: dict[bytes, None]) -> None:
         self._stored = stored

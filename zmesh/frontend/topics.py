@@ -254,17 +254,17 @@ async def observing(
     """
     node = node_of(network)
     manager = node.agent_manager
-    follower = None
+    merger = None
     async with contextlib.AsyncExitStack() as stack:
         if last_values:
             following = node.retained.following(agent.agent_id, groups, is_observer=True)
-            follower = await stack.enter_async_context(following)
+            merger = await stack.enter_async_context(following)
         observer = await manager.groups.memberships.observe(agent.agent_id, groups, checked_last(last, last_values))
     agent.on_missed(observer.add_missed)
     reading = node.plane.runtime.tasks.spawn(observer.read_mailbox(agent, keeps_durable=keeps_durable))
     try:
         for group in groups:
             await manager.recipients.announce_membership(agent, group, None, is_present=True)
-        yield observer.read() if follower is None else follower.filter_observed(observer.read())
+        yield observer.read() if merger is None else merger.filter_observed(observer.read())
     finally:
         reading.cancel()

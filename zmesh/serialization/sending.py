@@ -176,7 +176,7 @@ def _in_union(union: Alternatives, value: Any) -> Any:
         return converted
     if isinstance(core, Record) and core.flavor is not Flavor.TYPED_DICT and not (core.is_array or core.is_root):
         rivals = [each for each in rivals if _may_be_taken_for(core, each)]
-        # A released node would refuse or keep the name, and it takes the first member anyway.
+        # An older node would refuse or keep the name, and it takes the first member anyway.
         is_first = member is next(each for each in union.leaves if each.core is core or each.core in rivals)
         is_exempt = is_first and (core.forbids_unknown or core.keeps_unknown) and all(map(_is_class, rivals))
         if not rivals or is_exempt:

@@ -432,7 +432,7 @@ class QuorumOperation:
     def take(self, answer: QuorumAnswer) -> None:
         """Handle a replica's answer. It counts if the replica knew an epoch that is not newer than this operation's.
 
-        Released versions also answer if they know no epoch.
+        Older nodes also answer if they know no epoch.
         """
         epoch = answer.answer.epoch if isinstance(answer, ReadAnswered) else answer.epoch
         if epoch > self.epoch:

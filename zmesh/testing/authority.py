@@ -57,7 +57,7 @@ def administration_of(host: Host, mesh: str) -> Administration:
 
 
 class SimulatedRulings:
-    """The ``RulingKeeper`` of a node."""
+    """The ``RulingStore`` of a node."""
 
     def __init__(self, host: Host, mesh: str) -> None:
         self._host = host

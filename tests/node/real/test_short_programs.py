@@ -170,9 +170,7 @@ async def test_a_node_that_leaves_hands_over_to_new_nodes_what_it_alone_holds(
     monkeypatch.setattr(
         "zmesh.state.weak.placement_epochs.EpochPlannerSettings", partial(EpochPlannerSettings, settle_s=PATIENCE_S)
     )
-    monkeypatch.setattr(
-        "zmesh.state.weak.placement_epochs.EpochFollower.hand_over_to_last", lambda *_: asyncio.sleep(0)
-    )
+    monkeypatch.setattr("zmesh.state.weak.placement_epochs.EpochTracker.hand_over_to_last", lambda *_: asyncio.sleep(0))
     if is_ablated:
         monkeypatch.setattr(shard_map.ShardMap, "choose_fallback_replicas", lambda *_: {})
     async with Mesh(home) as mesh:

@@ -16,7 +16,7 @@ from zmesh.state.protocol.crdt import SHARDS, shard_of
 from zmesh.state.protocol.kv_store import Get, Put
 from zmesh.state.protocol.placement import Epoch, Placement, PlacementCandidate
 from zmesh.state.strong.client import StrongClient
-from zmesh.state.weak.placement_epochs import EPOCH_KEY, READY_PREFIX, EpochFollower
+from zmesh.state.weak.placement_epochs import EPOCH_KEY, READY_PREFIX, EpochTracker
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.shard_map import ShardMap
 from zmesh.state.weak.store import WeakStore
@@ -182,8 +182,8 @@ def test_unless_they_wait_for_that_quorums_are_refused(monkeypatch: pytest.Monke
     async def leave_at_once(self, least_wait_s):
         """Wait for nobody."""
 
-    monkeypatch.setattr(EpochFollower, "step_down", leave_at_once)
-    monkeypatch.setattr(EpochFollower, "hand_over_to_last", leave_at_once)
+    monkeypatch.setattr(EpochTracker, "step_down", leave_at_once)
+    monkeypatch.setattr(EpochTracker, "hand_over_to_last", leave_at_once)
     assert refused_while_three_leave()
 
 
@@ -213,7 +213,7 @@ def test_the_last_nodes_wait_for_nobody() -> None:
 
 @pytest.mark.slow
 def test_unless_they_hope_for_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(EpochFollower, "is_enough_without", lambda *_: True)
+    monkeypatch.setattr(EpochTracker, "is_enough_without", lambda *_: True)
     assert last_leaves_after_s() > 2.0
 
 

@@ -68,13 +68,13 @@ class AttachedLock:
         self._denial = ""
         self._in_use = threading.Lock()
         self._lease: _Lease | None = None
-        self._wait_for_follower: Callable[[], Awaitable[object]] | None = None
+        self._wait_for_stream: Callable[[], Awaitable[object]] | None = None
 
     @property
     def held_until(self) -> float:
         lease = self._lease
         if lease is not None and lease.is_resuming and self.clock() >= lease.ends_at:
-            lease.is_lost = True  # The follower cannot notice this while it waits for a node.
+            lease.is_lost = True  # ``_follow`` cannot notice this while it waits for a node.
         return 0.0 if lease is None or lease.is_lost or lease.pid != os.getpid() else lease.ends_at
 
     @property
@@ -85,8 +85,8 @@ class AttachedLock:
         return self._denial
 
     async def lost(self) -> None:
-        while self._wait_for_follower is not None and not self.is_lost:
-            await self._wait_for_follower()
+        while self._wait_for_stream is not None and not self.is_lost:
+            await self._wait_for_stream()
 
     async def acquire(self) -> None:
         if not self._in_use.acquire(blocking=False):
@@ -103,7 +103,7 @@ class AttachedLock:
             self.fencing_token = fence.revision
             self._lease = _Lease(fence, ends_at, os.getpid())
             start = _start_thread if isinstance(self._sender, BlockingSender) else _start_task
-            self._wait_for_follower = start(self._follow(stream, self._lease))
+            self._wait_for_stream = start(self._follow(stream, self._lease))
         except BaseException:
             self._lease = None
             self._in_use.release()

@@ -63,27 +63,27 @@ from zmesh.gateway.services.functions import (
 from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions, GroupPaused
 from zmesh.gateway.services.values import encoding_of, value_fields
 
-if TYPE_CHECKING:  # the tools are described before the library is loaded
+if TYPE_CHECKING:  # The tools are described before the library is loaded.
     from zmesh import Agent, AgentNetwork, FunctionInfo
 
-# derived from the assistants' names, so that they stay the same
+# An assistant's agent id lies in this range. It is derived from the assistant's name, so that it stays the same.
 FIRST_ID = 1_000_000_000
 IDS = 1_000_000_000
 MAX_WAIT_S: Final = 600.0
-MAX_MESSAGES: Final = 20  # that one call reads
-MAX_REPEATED: Final = 200  # that are kept while one answer after the other is late
+MAX_MESSAGES: Final = 20  # One call of the tool ``read`` returns at most this many new messages.
+MAX_REPEATED: Final = 200  # While every answer is late, at most this many earlier messages are kept for repeating.
 DEFAULT_TIMEOUT_S: Final = 60.0
 ALONE: Final = "no other machine was found: run 'zmesh-node' on this machine to see how to join a mesh"
 MAX_LISTED: Final = 200
-MAX_HELD: Final = 1000  # unread direct messages, not counting durable ones; further ones are refused
-MAX_HELD_BYTES: Final = 256 * 1024  # the same in bytes. Each holds credit that the other agents of the node need too
-CLIENT_TIMEOUT_S: Final = 1.0  # every client waits this long; a later answer may come after its timeout
+MAX_HELD: Final = 1000  # Beyond this many unread direct messages, further ones are refused. Durable ones are exempt.
+MAX_HELD_BYTES: Final = 256 * 1024  # Those messages also hold credit, which the node's other agents need too.
+CLIENT_TIMEOUT_S: Final = 1.0  # Every client waits this long. A later answer may come after its timeout.
 REPEATED: Final = (
     "the messages in 'repeated' were already returned by your last 'read', but are repeated in case that result did "
     "not reach you. Ignore those whose numbers you have already seen. Pass 'seen' to get each message once"
 )
 
-_call: ContextVar[ToolRequest] = ContextVar("call")  # of the running tool
+_call: ContextVar[ToolRequest] = ContextVar("call")  # This holds the request of the running tool.
 
 
 class InboxFull(HandledElsewhere):
@@ -128,11 +128,11 @@ class AssistantInbox:
         self._first = next(numbers) + 1
         self.buffer = EventBuffer(Overflow.DROP_OLDEST, numbers)
         self._entries = self.buffer.entries
-        self._count = 0  # of all messages so far
-        self._wakeup = asyncio.Event()  # of the latest ``read``
-        self._reader: Message | None = None  # the request of that ``read``
+        self._count = 0  # This counts all messages so far.
+        self._wakeup = asyncio.Event()  # Setting this wakes the latest ``read``.
+        self._reader: Message | None = None  # The latest ``read`` was called with this request.
         self._read_last: list[BufferedMessage] = []
-        self._is_in_doubt = False  # whether those may not have reached the assistant
+        self._is_in_doubt = False  # If this is true, ``_read_last`` may not have reached the assistant.
 
     def take(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
         """Handle a message to the assistant's agent. Raises ``InboxFull``."""
@@ -181,7 +181,7 @@ class AssistantInbox:
         new = self._unread()[:MAX_MESSAGES]
         for entry in new:
             entry.is_read = True
-        repeated = self._read_last  # without those that ``retain`` has dropped meanwhile
+        repeated = self._read_last  # This lacks the messages that ``retain`` has dropped meanwhile.
         self._read_last = [*repeated[-MAX_REPEATED:], *new]
         self._is_in_doubt = asyncio.get_running_loop().time() - call.began >= CLIENT_TIMEOUT_S
         return new, repeated
@@ -212,7 +212,7 @@ class AssistantInbox:
         if not entry.is_read:
             raise UsageError(f"you have not read message {number}: call 'read' first, and answer what it asks")
         self.buffer.end(entry, encoded_answer(text.encode(), encoding_of(text.encode())))
-        if entry in self._read_last:  # so the assistant has got them
+        if entry in self._read_last:  # The assistant has therefore received the last messages.
             self._is_in_doubt = False
 
     @property
@@ -225,7 +225,7 @@ class AssistantInbox:
 ToolMethod = Callable[..., Awaitable[object]]
 TOOLS: Final[dict[str, tuple[str, ToolMethod]]] = {}
 _FROM_0: Final = msgspec.Meta(ge=0)
-# By annotation: the schema for 'tools/list', the type for validation, and its name for people.
+# This maps an annotation to its schema for 'tools/list', its type for validation, and its name in error messages.
 _KINDS: Final[dict[str, tuple[dict[str, object], Any, str]]] = {
     "str": ({"type": "string"}, str, "a string"),
     "str | None": ({"type": "string"}, str, "a string"),
@@ -284,8 +284,8 @@ class Assistant:
         self.inbox = AssistantInbox()
         self.tasks = Tasks(IncidentLog(self._report))
         self._name = name
-        self._renamed: dict[str, str] = {}  # the functions whose tools have other names, as of the last list
-        self._reported: set[str] = set()  # the patterns of functions that have matched nothing
+        self._renamed: dict[str, str] = {}  # In the last list, the tools of these functions had other names.
+        self._reported: set[str] = set()  # These patterns have matched no function.
         self._registered: tuple[ClientRights, ClientSubscriptions] | None = None
         self._agent: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
 
@@ -295,7 +295,7 @@ class Assistant:
         if not functions:
             return own
         await self.wait_until_registered()
-        found = {} if self._agent.exception() else await self._function_tools(functions)  # each tool reports the error
+        found = {} if self._agent.exception() else await self._function_tools(functions)  # Each tool reports an error.
         if not self.has_builtin_tools:
             # There is no tool that could report a failure to join the mesh.
             self._agent.result()
@@ -427,11 +427,11 @@ class Assistant:
         )
         self._registered = rights, subscriptions
         if capabilities:
-            rights.decide(OFFER, self._name)  # an observed policy counts it
+            rights.decide(OFFER, self._name)  # A policy that is only observed counts this offer.
         elif self.has_builtin_tools:
             subscriptions.offer_when_allowed(self._name)
         agent.on_missed(lambda missed: self.inbox.buffer.miss(missed.count))
-        if self._agent.done():  # an earlier attempt has failed
+        if self._agent.done():  # An earlier attempt has failed.
             self._agent = asyncio.get_running_loop().create_future()
         self._agent.set_result(agent)
         return agent
@@ -475,7 +475,7 @@ class Assistant:
         if self._agent.done():
             self._agent = asyncio.get_running_loop().create_future()
         self._agent.set_exception(error)
-        self._agent.exception()  # marks the error as seen, because no tool may be waiting
+        self._agent.exception()  # This marks the error as seen, because there may be no tool that waits for it.
 
     @property
     def _network_and_agent(self) -> tuple[AgentNetwork, Agent]:

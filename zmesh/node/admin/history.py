@@ -122,7 +122,7 @@ class HistoryCollector:
         self._totals = HistoryTotals()
         self._cursors: dict[str, _HistoryCursor] = {}
         # This maps each node id to the node's incarnation and the task that polls the node.
-        self._followers: dict[str, tuple[int, asyncio.Task[None]]] = {}
+        self._pollers: dict[str, tuple[int, asyncio.Task[None]]] = {}
         # The next call to ``read`` waits for these nodes to send their first statistics.
         self._first_reports: dict[str, asyncio.Future[None]] = {}
         self._turns = QueryTurns()
@@ -168,7 +168,7 @@ class HistoryCollector:
     async def _watch_nodes(self) -> None:
         async for event in self._registry.watch():
             if self._has_functions:
-                self._update_follower(event.node)
+                self._update_poller(event.node)
             elif event.agent is not None and DESCRIPTION_HASH_KEY in event.agent.metadata:
                 self._follow_all()
 
@@ -177,17 +177,17 @@ class HistoryCollector:
         if not self._has_functions:
             self._has_functions = True
             for node in self._registry.nodes():
-                self._update_follower(node)
+                self._update_poller(node)
 
-    def _update_follower(self, node: NodeInfo) -> None:
+    def _update_poller(self, node: NodeInfo) -> None:
         name = node.node_id
         is_wanted = node.status is not NodeStatus.DISCONNECTED and (node.is_self or not node.is_client)
-        if name in self._followers:
-            incarnation, task = self._followers[name]
+        if name in self._pollers:
+            incarnation, task = self._pollers[name]
             if is_wanted and incarnation == node.incarnation:
                 return
             task.cancel()
-            del self._followers[name]
+            del self._pollers[name]
             self._reporting.discard(name)
             self._end_first_report(name)
             self._forget_departed(name)
@@ -195,11 +195,11 @@ class HistoryCollector:
             cursor = self._cursors.setdefault(name, _HistoryCursor())
             self._first_reports[name] = self._runtime.loop.create_future()
             task = self._runtime.tasks.spawn(self._follow(name, cursor), "following the history of a node")
-            self._followers[name] = node.incarnation, task
+            self._pollers[name] = node.incarnation, task
 
     def _forget_departed(self, latest: str) -> None:
         self._cursors[latest] = self._cursors.pop(latest)
-        departed = [name for name in self._cursors if name not in self._followers]
+        departed = [name for name in self._cursors if name not in self._pollers]
         for name in departed[:-MAX_DEPARTED]:
             del self._cursors[name]
 
@@ -220,7 +220,7 @@ class HistoryCollector:
         self._end_first_report(node_id)
 
     def _is_visited(self, node_id: str) -> bool:
-        return len(self._followers) > MAX_QUERIED and node_id != self._runtime.node_id
+        return len(self._pollers) > MAX_QUERIED and node_id != self._runtime.node_id
 
     @asynccontextmanager
     async def _visit(self) -> AsyncIterator[None]:
@@ -234,7 +234,7 @@ class HistoryCollector:
         node = self._registry.table.nodes.get(node_id)
         if cursor.latest or (node is not None and node.record.serves_functions):
             self._reporting.add(node_id)
-        competing = self._reporting if node_id in self._reporting else self._followers
+        competing = self._reporting if node_id in self._reporting else self._pollers
         return max(POLL_INTERVAL_S, len(competing) / VISITS_PER_S)
 
     async def _is_supported(self, node_id: str) -> bool:

@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 
 class MemberRulings:
-    """Implements ``RulingKeeper``: the authority's rulings for the membership protocol."""
+    """Implements ``RulingStore``: the authority's rulings for the membership protocol."""
 
     def __init__(self, rulings: Rulings, verifier: Verifier, own: str, incidents: IncidentLog) -> None:
         self._rulings = rulings

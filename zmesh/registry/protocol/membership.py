@@ -38,7 +38,7 @@ from zmesh.registry.protocol.messages import (
     outlives,
     signed,
 )
-from zmesh.registry.protocol.ruling_gossip import NoRulings, RulingExchange, RulingKeeper
+from zmesh.registry.protocol.ruling_gossip import NoRulings, RulingExchange, RulingStore
 from zmesh.registry.protocol.self_state import HeartbeatSender, SelfState
 from zmesh.registry.protocol.view import (
     MembershipState,
@@ -85,7 +85,7 @@ class Membership:
         random: random.Random,
         store: ViewStore | None = None,
         record: bytes = b"",
-        rulings: RulingKeeper | None = None,
+        rulings: RulingStore | None = None,
     ) -> None:
         """``own`` need not be signed yet, nor contain the hash of ``record``, this node's encoded ``NodeRecord``.
 

@@ -23,7 +23,7 @@ EXCHANGE: Final = Backoff(1.0, 64.0)  # between two exchanges with one neighbour
 MAX_TRACKED: Final = 1024
 
 
-class RulingKeeper(Protocol):
+class RulingStore(Protocol):
     """Holds the rulings of this node, and checks the signatures of new ones."""
 
     @property
@@ -62,14 +62,14 @@ class RulingExchange:
         self,
         state: MembershipState,
         detector: FailureDetector,
-        keeper: RulingKeeper,
+        store: RulingStore,
         remove: Callable[[list[Departure]], None],
     ) -> None:
         """``remove`` installs the view without these members."""
         self.state = state
         self._remove = remove
         self._detector = detector
-        self._keeper = keeper
+        self._store = store
         self.digests: dict[str, int] = {}  # by neighbour that supports rulings: its digest
         # by neighbour: the time of the last exchange, and the backoff after it
         self._exchanged: dict[str, tuple[float, float]] = {}
@@ -78,23 +78,23 @@ class RulingExchange:
     @property
     def digest(self) -> int:
         """The digest of the rulings known here, for heartbeats."""
-        return self._keeper.digest
+        return self._store.digest
 
     def process_digest(self, sender: str, digest: int) -> None:
         """Process the digest in a numbered heartbeat; 0 comes from a node of an earlier version."""
         neighbour = self._detector.get(sender)
         if neighbour is not None:
-            neighbour.rulings = digest if digest in (0, self._keeper.digest) else -1
+            neighbour.rulings = digest if digest in (0, self._store.digest) else -1
         if not digest:
             self.digests.pop(sender, None)
             return
         if len(self.digests) >= MAX_TRACKED and sender not in self.digests:
             self.digests.clear()
         self.digests[sender] = digest
-        if digest == self._keeper.digest:
+        if digest == self._store.digest:
             self._exchanged.pop(sender, None)
         elif self._may_exchange(sender):
-            self.state.send(sender, RulingUpdate(self._keeper.digest, self._keeper.data(), True))
+            self.state.send(sender, RulingUpdate(self._store.digest, self._store.data(), True))
 
     def _may_exchange(self, sender: str) -> bool:
         at, wait_s = self._exchanged.get(sender, (-EXCHANGE.longest_s, 0.0))
@@ -109,9 +109,9 @@ class RulingExchange:
         """Process rulings from a neighbour."""
         if update.digest:
             self.digests[sender] = update.digest
-        self.spread(self._keeper.merge(update.rulings), sender)
-        if update.wants_answer and update.digest != self._keeper.digest:
-            self.state.send(sender, RulingUpdate(self._keeper.digest, self._keeper.data()))
+        self.spread(self._store.merge(update.rulings), sender)
+        if update.wants_answer and update.digest != self._store.digest:
+            self.state.send(sender, RulingUpdate(self._store.digest, self._store.data()))
 
     def spread(self, rulings: tuple[bytes, ...], source: str = "") -> None:
         """Forward new rulings, and apply them. Revoked nodes get them too, so that they can tell their users why."""
@@ -124,7 +124,7 @@ class RulingExchange:
         audience = state.view.ring_neighbours(own_id) if source else state.view.neighbours(own_id)
         for node_id in dict.fromkeys((*audience, *state.beside)):
             if node_id != source and node_id not in state.unconnected and self._reads_rulings(node_id):
-                state.send(node_id, RulingUpdate(self._keeper.digest, rulings))
+                state.send(node_id, RulingUpdate(self._store.digest, rulings))
         self._apply_revocations()
         state.effects.append(RulingsChanged())
 
@@ -136,16 +136,16 @@ class RulingExchange:
 
     def _apply_revocations(self) -> None:
         state = self.state
-        own_end = self._keeper.revocation_of(state.own.certificate)
+        own_end = self._store.revocation_of(state.own.certificate)
         if own_end and not self._has_reported_own:
             state.report(IncidentKind.REVOKED, source=state.own.node_id, reason=own_end)
         self._has_reported_own = bool(own_end)
         for node_id, certificate in list(state.excluded.items()):
-            if not self._keeper.revocation_of(certificate):
+            if not self._store.revocation_of(certificate):
                 del state.excluded[node_id]
         known = {**state.lost, **state.view.members}  # another machine may have taken a lost node's name by now
         for node_id, alive in known.items():
-            if node_id != state.own.node_id and self._keeper.revocation_of(alive.certificate):
+            if node_id != state.own.node_id and self._store.revocation_of(alive.certificate):
                 self.exclude(node_id, alive.certificate)
         revoked = [alive for node_id, alive in state.view.members.items() if node_id in state.excluded]
         if revoked:

@@ -320,7 +320,7 @@ class _Reader:
         )
         if not self.problems and not is_signed:
             self._check_roles()
-            self._check_keepers(policy)
+            self._check_state_holders(policy)
             self._check_examples(policy)
         return policy
 
@@ -508,7 +508,7 @@ class _Reader:
                     )
                     self._report((party.name, "roles", str(number)), text)
 
-    def _check_keepers(self, policy: Policy) -> None:
+    def _check_state_holders(self, policy: Policy) -> None:
         """Check that some machine may read and write everything, and so can hold shared state and locks."""
         uses = [grant for grant in policy.grants if grant.act in STATE_ACTS]
         if uses and not policy.has_keeper:

@@ -206,7 +206,7 @@ class Shard:
         self.hashes = BucketHashes()  # The hashes cover only committed items.
         self._keys: dict[str, KeyItems] = {}
         # This maps each key to the change trackers that ``follow`` has created for that key.
-        self.followers: dict[str, list[PartChanges]] = {}
+        self.trackers: dict[str, list[PartChanges]] = {}
         # ``_sums`` buffers each counter's increments until the next read or commit. ``_sums_before`` holds how much
         # this replica had already added to the counter. ``count`` adds the two to check for overflow.
         self._sums: dict[str, int] = {}
@@ -259,13 +259,13 @@ class Shard:
         The returned tracker initially reports that everything has changed.
         """
         changes = PartChanges(kind)
-        self.followers.setdefault(key, []).append(changes)
+        self.trackers.setdefault(key, []).append(changes)
         return changes
 
     def unfollow(self, key: str, changes: PartChanges) -> None:
-        self.followers[key].remove(changes)
-        if not self.followers[key]:
-            del self.followers[key]
+        self.trackers[key].remove(changes)
+        if not self.trackers[key]:
+            del self.trackers[key]
 
     def all_keys(self) -> list[str]:
         """All keys that have items, in no particular order."""
@@ -591,8 +591,8 @@ class Shard:
             heappush(self._expiries, (item.expires_ms, key, item.dot))
             if len(self._expiries) > self._prune_expiries_at:
                 self._prune_expiries()
-        if self.followers:
-            self._notify_followers(key, item)
+        if self.trackers:
+            self._notify_trackers(key, item)
 
     def _prune_expiries(self) -> None:
         keys = self._keys
@@ -604,8 +604,8 @@ class Shard:
         item = key_items.drop(dot)
         if item is None:
             return None
-        if self.followers:
-            self._notify_followers(key, item)
+        if self.trackers:
+            self._notify_trackers(key, item)
         is_long = item.kind == ItemKind.VERSIONED and (item.name or len(item.clock) > self.many_writers)
         if is_long and not self.may_amend(dot):
             self.replaced[dot] = item
@@ -613,8 +613,8 @@ class Shard:
                 del self.replaced[next(iter(self.replaced))]
         return item
 
-    def _notify_followers(self, key: str, item: CrdtItem) -> None:
-        for changes in self.followers.get(key, ()):
+    def _notify_trackers(self, key: str, item: CrdtItem) -> None:
+        for changes in self.trackers.get(key, ()):
             changes.record(item)
 
     def may_amend(self, dot: Dot) -> bool:

@@ -1,4 +1,4 @@
-"""``HistoryKeeper``: stores and exchanges the histories that reveal a replica whose disk was rolled back."""
+"""``HistoryExchange``: stores and exchanges the histories that reveal a replica whose disk was rolled back."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class _TableVersion(NamedTuple):
     at: float
 
 
-class HistoryKeeper:
+class HistoryExchange:
     """Does the I/O for one member's ``RollbackDetector``: saves its table, and attaches that to Raft messages.
 
     Other members hear of this start only after it is on the disk. Otherwise a crash would look like a rollback.

@@ -47,7 +47,7 @@ from zmesh.state.protocol.raft.rollback_detection import History
 from zmesh.state.protocol.recovery import leaped, recovered_id, replay, supersedes
 from zmesh.state.storage import VoterMemory
 from zmesh.state.strong.disk import ReplicaDisk, ReplicaStorage
-from zmesh.state.strong.histories import SEND_TABLE_S, UNKNOWN, HistoryKeeper, StoredHistories
+from zmesh.state.strong.histories import SEND_TABLE_S, UNKNOWN, HistoryExchange, StoredHistories
 from zmesh.state.strong.replica import RaftReplica, StrongServer
 
 logger = logging.getLogger("zmesh.strong")
@@ -128,7 +128,7 @@ class ReplicaLifecycle:
         self._is_leaving = False
         self._damage = ""  # why the file must not be used
         self._superseded_by = b""  # the recovered group for which the last file was set aside
-        self._histories = HistoryKeeper(self._own, settings.incarnation, storage, clock, self._tasks)
+        self._histories = HistoryExchange(self._own, settings.incarnation, storage, clock, self._tasks)
         self._check: _StartCheck | None = None
         self._is_readmitted = False  # the log was emptied, and has not reached its floor yet
         self._ask_at = 0.0  # when to ask for readmission again

@@ -13,7 +13,7 @@ from zmesh.errors import NetworkError
 from zmesh.state.protocol.anti_entropy import AntiEntropy, Effect
 from zmesh.state.protocol.crdt import Commit
 from zmesh.state.weak.disk import ShardsDisk
-from zmesh.state.weak.placement_epochs import EpochFollower
+from zmesh.state.weak.placement_epochs import EpochTracker
 from zmesh.state.weak.recovery import RollbackRecovery
 from zmesh.state.weak.redaction import DiskRedactor
 
@@ -42,7 +42,7 @@ class Committer:
         self,
         recovery: RollbackRecovery,
         redactor: DiskRedactor,
-        epochs: EpochFollower,
+        epochs: EpochTracker,
         perform: Callable[[Iterable[Effect]], None],
         clock: Callable[[], float],
         incidents: IncidentLog,

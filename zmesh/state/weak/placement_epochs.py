@@ -60,7 +60,7 @@ _encode_epoch = msgspec.msgpack.Encoder().encode
 _decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
 
 
-class EpochFollower:
+class EpochTracker:
     """Follows the placement epochs in the Raft store. One node at a time also plans and writes them.
 
     Before the first epoch, a node places shards on the nodes that it sees (epoch 0). That is good enough for values

@@ -40,7 +40,7 @@ from zmesh.state.protocol.placement import Epoch
 from zmesh.state.weak.access_check import WeakAccessCheck
 from zmesh.state.weak.committer import Committer
 from zmesh.state.weak.disk import ShardsDisk
-from zmesh.state.weak.placement_epochs import EpochFollower
+from zmesh.state.weak.placement_epochs import EpochTracker
 from zmesh.state.weak.recovery import RollbackRecovery
 from zmesh.state.weak.redaction import DiskRedactor
 from zmesh.state.weak.shard_map import ShardMap
@@ -67,7 +67,7 @@ class Replicator:
         *,
         access_check: WeakAccessCheck,
         shard_map: ShardMap,
-        epochs: EpochFollower,
+        epochs: EpochTracker,
         recovery: RollbackRecovery,
         redactor: DiskRedactor,
         watchers: KeyWatchers,

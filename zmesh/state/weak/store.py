@@ -25,7 +25,7 @@ from zmesh.state.protocol.interests import Need
 from zmesh.state.strong.store import StrongStore
 from zmesh.state.weak.access_check import WeakAccessCheck
 from zmesh.state.weak.disk import MemoryDisk, ShardsDisk, ShardsStorage
-from zmesh.state.weak.placement_epochs import EpochFollower
+from zmesh.state.weak.placement_epochs import EpochTracker
 from zmesh.state.weak.recovery import RollbackRecovery
 from zmesh.state.weak.redaction import DiskRedactor
 from zmesh.state.weak.replicator import Replicator
@@ -110,7 +110,7 @@ class WeakStore:
         self.shard_map = ShardMap(own, registry, self.access_check)
         self._recovery = RollbackRecovery(own, incarnation, self.shard_map, wall_ms, incidents)
         self._redactor = DiskRedactor(own, access, self.access_check, clock, incidents, str(storage))
-        self.epochs = EpochFollower(
+        self.epochs = EpochTracker(
             strong,
             own,
             self._is_transient,

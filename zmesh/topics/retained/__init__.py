@@ -10,6 +10,6 @@ for shared state. A node imports this package when it first needs it.
 - ``clock``: the time that all servers share, whatever their own clocks say.
 - ``server``: reads and writes the registers in the weak store.
 - ``writer``: conflates and writes the values that this node publishes.
-- ``follower``: merges the stored values with the events that one agent receives.
+- ``merger``: merges the stored values with the events that one agent receives.
 - ``service``: ``RetainedValues``, which connects these parts.
 """

@@ -48,16 +48,16 @@ class RetainedChannel:
         self._chosen_for: tuple[int, object] | None = None
         self._servers: list[str] = []
         self._rankings: dict[int, list[str]] = {}
-        self._has_released_nodes = False
+        self._has_older_nodes = False
         self._avoided_until: dict[str, float] = {}
         self._took_s: dict[str, float] = {}  # by server: how long the last request has waited
         # For each server, this has how far its clock is ahead of this node's, and the wall time of that measurement.
         self._offsets_ms: dict[str, tuple[int, float]] = {}
 
     def server_of(self, shard: int, *, is_write: bool = False) -> str | None:
-        """Return None if no node may store shared state, or if a write must wait for released nodes to leave."""
+        """Return None if no node may store shared state, or if a write must wait for nodes older than 0.7 to leave."""
         self._choose_servers()
-        if is_write and self._has_released_nodes:
+        if is_write and self._has_older_nodes:
             return None
         if shard not in self._rankings:
             self._rankings[shard] = sorted(self._servers, key=lambda name: _hash(f"{name} {shard}"))
@@ -76,7 +76,7 @@ class RetainedChannel:
         self._chosen_for = state
         records = [record for record in self._registry.records_up() if not record.client]
         # A replica of version 0.6 or earlier would list the registers among its user's keys. Clients store nothing.
-        self._has_released_nodes = not all(record.is_revision_7 for record in records)
+        self._has_older_nodes = not all(record.is_revision_7 for record in records)
         # The first process of a permanent machine is the most likely one to keep running, and to be a replica.
         ranks = {
             record.node_id: (is_ephemeral(record.certificate), "/" in record.node_id)

@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 from zmesh.messaging.validation import checked_group
 from zmesh.node_interface import NodeParts
 from zmesh.topics.retained.channel import RetainedChannel
-from zmesh.topics.retained.follower import RetainedFollower
+from zmesh.topics.retained.merger import RetainedMerger
 from zmesh.topics.retained.server import RetainedServer
 from zmesh.topics.retained.writer import RetainedWriter
 
@@ -28,26 +28,26 @@ class RetainedValues:
         self.channel = RetainedChannel(node)
         self.writer = RetainedWriter(node, self.channel)
         self._server = RetainedServer(node, self.channel)
-        # These are keyed by agent id. A follower is freed when it follows no more patterns.
-        self._followers: WeakValueDictionary[int, RetainedFollower] = WeakValueDictionary()
+        # These are keyed by agent id. A merger is freed when it follows no more patterns.
+        self._mergers: WeakValueDictionary[int, RetainedMerger] = WeakValueDictionary()
 
     @asynccontextmanager
     async def following(
         self, agent_id: int, patterns: Sequence[str], *, is_newest: bool = False, is_observer: bool = False
-    ) -> AsyncIterator[RetainedFollower]:
+    ) -> AsyncIterator[RetainedMerger]:
         """Give an agent the stored values of the topics that it joins within the block, until it leaves them.
 
         An observer's messages bypass its mailbox, so the caller must pass them through ``filter_observed``.
         """
         mailbox = self._node.plane.mailboxes[agent_id]
-        follower = self._followers.get(agent_id)
-        if follower is None or follower.mailbox is not mailbox:
-            follower = self._followers[agent_id] = RetainedFollower(self._node, self.channel, mailbox)
+        merger = self._mergers.get(agent_id)
+        if merger is None or merger.mailbox is not mailbox:
+            merger = self._mergers[agent_id] = RetainedMerger(self._node, self.channel, mailbox)
         joined = asyncio.Event()
         try:
             for pattern in patterns:
-                await follower.follow(checked_group(pattern), joined, is_observer=is_observer)
-            yield follower
+                await merger.follow(checked_group(pattern), joined, is_observer=is_observer)
+            yield merger
         finally:
             if is_newest or is_observer:
                 self._node.plane.runtime.loop.call_later(MEMORY_FIRST_S, joined.set)
@@ -55,8 +55,8 @@ class RetainedValues:
                 joined.set()
 
     def unfollow(self, agent_id: int, pattern: str) -> None:
-        if follower := self._followers.get(agent_id):
-            follower.unfollow(pattern)
+        if merger := self._mergers.get(agent_id):
+            merger.unfollow(pattern)
 
     async def leave(self, timeout_s: float) -> None:
         """Store the last values, and refuse further requests. Call this before the weak store hands over its data."""

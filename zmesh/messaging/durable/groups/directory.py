@@ -43,7 +43,7 @@ logger = logging.getLogger("zmesh.topics")
 
 KEEPER_MACHINES: Final = 3
 KEEPERS_PER_MACHINE: Final = 2  # With a second one, the machine has a copy while either process is being replaced.
-FORWARD_S: Final = 2.0  # how long a keeper waits for its followers to receive a change
+FORWARD_S: Final = 2.0  # how long a keeper waits for its listeners to receive a change
 ANSWER_S: Final = 2 * FORWARD_S  # how long a node waits for a keeper that is up
 CHECK_S: Final = 0.25  # the minimum interval between checks of the keepers, and of this node's own groups
 # Without a directory, a node counts the machines at most once per this time per member, because that scans them all.
@@ -99,7 +99,7 @@ class GroupDirectory:
         # Maps each followed node to its incarnation, and to the task of the first exchange with it.
         self._followed: dict[str, tuple[int, asyncio.Task[None]]] = {}
         self._answers: dict[str, bool | None] = {}  # ``has_quorum`` of the followed nodes whose directory has arrived
-        self._followers: dict[str, int] = {}  # the incarnation of each node that gets all changes from this one
+        self._listeners: dict[str, int] = {}  # the incarnation of each node that gets all changes from this one
         self._unsaved: dict[Key, None] = {}
         self._settling: asyncio.Task[None] | None = None  # ends when all changes so far are stored and passed on
         self._members: dict[int, Key] = {}  # the agents of this node that serve groups
@@ -259,7 +259,7 @@ class GroupDirectory:
     async def _answer(self, outbox: Outbox, question: AskGroups) -> None:
         node_id = outbox.origin.node_id
         if question.follows:
-            self._followers[node_id] = self._registry.incarnation_of(node_id)
+            self._listeners[node_id] = self._registry.incarnation_of(node_id)
             _send_groups(outbox, list(self.table.records.values()))
         await self._settled()
         self._update()
@@ -303,13 +303,13 @@ class GroupDirectory:
             return
         self._unsaved |= dict.fromkeys(group.key for group in news)
         self._keep_copy()
-        # A follower's incarnation is 0 if its question has arrived before its record.
-        self._followers = {
+        # A listener's incarnation is 0 if its question has arrived before its record.
+        self._listeners = {
             name: incarnation
-            for name, incarnation in self._followers.items()
+            for name, incarnation in self._listeners.items()
             if incarnation in (0, self._registry.incarnation_of(name))
         }
-        receivers = dict.fromkeys(self._followers)
+        receivers = dict.fromkeys(self._listeners)
         if source not in self._keepers or self._own in self._keepers:
             receivers |= dict.fromkeys(self._followed)
         receivers.pop(source, None)
@@ -357,7 +357,7 @@ class GroupDirectory:
         await self._save()
 
     async def _commit(self, groups: Sequence[DurableGroup]) -> None:
-        """Make a change, and wait until the keepers have stored it, and their followers have it."""
+        """Make a change, and wait until the keepers have stored it, and their listeners have it."""
         self._apply(groups)
         if groups:
             await asyncio.gather(self._settled(), self._ask_keepers())

@@ -1,4 +1,4 @@
-"""``RetainedFollower``: gives one agent the stored values of its topics, whenever they are newer than its events."""
+"""``RetainedMerger``: gives one agent the stored values of its topics, whenever they are newer than its events."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ from zmesh.topics.retained.messages import (
 
 T = TypeVar("T")
 POLL_S: Final = 2.0
-# After this many polls without a sign of a missed value, the follower skips all but one of every ``IDLE_POLLS``.
+# After this many polls without a sign of a missed value, the merger skips all but one of every ``IDLE_POLLS``.
 ALERT_POLLS: Final = 5
 IDLE_POLLS: Final = 15
 # A subscription begins after this long, even if the store has not answered. The stored values then arrive later.
 FIRST_READ_S: Final = 2.0
 # If a server fails during the first read, the next one is asked at once instead of at the next poll.
 FIRST_READ_ATTEMPTS: Final = 3
-# Beyond this many keys without a stored value, the follower forgets which of their events the agent has received.
+# Beyond this many keys without a stored value, the merger forgets which of their events the agent has received.
 MAX_UNSTORED_KEYS: Final = 100_000
 
 
@@ -60,15 +60,15 @@ class EventVersion(Struct, frozen=True, gc=False):
         return (self.ordered_at_us, self.id_prefix) > (other.ordered_at_us, other.id_prefix)
 
 
-class RetainedFollower:
+class RetainedMerger:
     """Makes the last event that an agent receives for each topic and key at least as new as the stored value.
 
     An agent gets values in three ways: live, from a publisher's memory, and from the store. ``_admit`` sees all of
     them in the order of delivery, and drops the retained ones that are outdated or repeated. Live events are always
     delivered, even if one publisher's overtake another's.
 
-    The follower also polls the store. If a stored value is newer than the agent's last event, and no event for its key
-    arrives until the next poll, the follower delivers that value. So it needs to detect neither outages nor losses.
+    The merger also polls the store. If a stored value is newer than the agent's last event, and no event for its key
+    arrives until the next poll, the merger delivers that value. So it needs to detect neither outages nor losses.
     It only polls more often after an event, a failed read, or a change of the members or the policy.
     """
 
@@ -103,7 +103,7 @@ class RetainedFollower:
         self._cursors[pattern] = dict.fromkeys(shards, ("", 0))
         was_read = asyncio.Event()
         self._tasks[pattern] = self._runtime.tasks.supervise(
-            "follower of retained values", partial(self._run, pattern, was_read, joined)
+            "merger of retained values", partial(self._run, pattern, was_read, joined)
         )
         with suppress(TimeoutError):
             async with asyncio.timeout(self._runtime.with_min_wait(FIRST_READ_S)):
