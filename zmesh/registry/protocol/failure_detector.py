@@ -341,6 +341,8 @@ class FailureDetector:
         is_small = state.view.is_small_mesh
         may_pause = not is_small and state.accepts_pauses(state.own.node_id)
         for neighbour in self:
+            if is_small and neighbour.is_lossy:  # Only a wide view removes lossy nodes.
+                self._withdraw_lossy(neighbour)
             if neighbour.kind is None:
                 neighbour.kind = state.kind_of(neighbour.alive) if is_sparse else NodeKind.EARLIER
             is_sparse_too = neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
@@ -775,12 +777,15 @@ class FailureDetector:
             return
         for neighbour in self._neighbours.values():
             if neighbour.is_lossy and neighbour.lost_share <= SOUND_SHARE:
-                neighbour.is_lossy = neighbour.is_accused = False
-                self._proposals.withdraw(neighbour.alive.node_id)
+                self._withdraw_lossy(neighbour)
         for neighbour in lossy:
             if not neighbour.is_lossy:
                 neighbour.is_lossy = True
                 self._accuse(neighbour, AccusationReason.LOSSY)
+
+    def _withdraw_lossy(self, neighbour: Neighbour) -> None:
+        neighbour.is_lossy = neighbour.is_accused = False
+        self._proposals.withdraw(neighbour.alive.node_id)
 
     def _next_due(self, silent: int) -> float:
         factor = self._timeout_factor(silent)

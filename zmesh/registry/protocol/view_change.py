@@ -351,7 +351,8 @@ class ViewLeader:
     def _is_convicted(self, suspect: Suspect) -> bool:
         if suspect.is_lossy:
             lossy = suspect.count(AccusationReason.LOSSY)
-            return lossy >= self.needed(suspect, lossy)
+            # In a small view, such accusations are left from a wide one, and a single accuser would be enough.
+            return not self.state.view.is_small_mesh and lossy >= self.needed(suspect, lossy)
         accusers = len(suspect.accusations)  # an observer that finds it lossy does not hear it either
         return not suspect.is_refuted and accusers >= self.needed(suspect, accusers)
 

@@ -191,3 +191,9 @@ def test_path_to_a_neighbour_that_falls_silent_is_tested_only_if_it_stays_a_memb
 @pytest.mark.parametrize("seed", range(4))
 def test_mesh_that_grows_and_shrinks_agrees_and_removes_nobody_healthy(seed: int) -> None:
     assert run_trial(draw_scenario(ResizingMembershipSubject.settings, seed), ResizingMembershipSubject).failure == ""
+
+
+@pytest.mark.slow
+def test_an_accusation_as_lossy_removes_nobody_once_the_view_is_small() -> None:
+    """With this seed, one node finds a healthy neighbour lossy, and then a third of the nodes leave."""
+    assert run_trial(draw_scenario(ResizingMembershipSubject.settings, 3002), ResizingMembershipSubject).failure is None
