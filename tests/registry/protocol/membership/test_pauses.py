@@ -196,4 +196,4 @@ def test_mesh_that_grows_and_shrinks_agrees_and_removes_nobody_healthy(seed: int
 @pytest.mark.slow
 def test_an_accusation_as_lossy_removes_nobody_once_the_view_is_small() -> None:
     """With this seed, one node finds a healthy neighbour lossy, and then a third of the nodes leave."""
-    assert run_trial(draw_scenario(ResizingMembershipSubject.settings, 3002), ResizingMembershipSubject).failure is None
+    assert run_trial(draw_scenario(ResizingMembershipSubject.settings, 3002), ResizingMembershipSubject).failure == ""
