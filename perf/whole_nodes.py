@@ -190,7 +190,12 @@ def parse(argv: list[str]) -> argparse.Namespace:
     add("--memory-mb", type=at_least(1), help="stop a run that needs more (default: 3/4 of the available memory)")
     add_number(parser, "--limit-s", 3600.0, "stop a run after this many real seconds")
     add_number(parser, "--timeout-s", 120.0, "the timeout of a node's operations, by its clock")
-    return parser.parse_args(argv)
+    options = parser.parse_args(argv)
+    if "fleet/1000" in options.case and options.clock != "fair":
+        parser.error("fleet/1000 needs --clock fair. For real time, use --case thousand")
+    if options.homes and options.homes.is_file():
+        parser.error(f"--homes needs a directory, and {options.homes} is a file")
+    return options
 
 
 def main(argv: list[str]) -> int:

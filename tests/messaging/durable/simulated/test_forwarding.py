@@ -259,9 +259,11 @@ async def test_unrelated_node_of_an_earlier_version_keeps_only_messages_for_unkn
     assert (waiting(web), waiting(server)) == (1, 3)
 
 
-@pytest.mark.parametrize("kind", ["agent", "capability", "group"])
+@pytest.mark.parametrize(
+    ("kind", "restarts"), [("agent", 0), ("capability", 0), ("group", 0), ("agent", 1), ("group", 1), ("group", 2)]
+)
 @directed
-async def test_sender_takes_its_messages_back_for_an_earlier_version_that_appears_later(mesh, kind):
+async def test_sender_takes_its_messages_back_for_an_earlier_version_that_appears_later(mesh, kind, restarts):
     server = await mesh.node("server")
     web = await ephemeral(mesh)
     sender = await web.agent()
@@ -280,6 +282,11 @@ async def test_sender_takes_its_messages_back_for_an_earlier_version_that_appear
                 await web.call(sender.send, to, bytes([number]), durable=True)
 
     await send(range(5))
+    for _ in range(restarts):
+        await server.leave()
+        await asyncio.sleep(1)
+        await server.start(bootstrap=web.network.info().addresses)
+        await asyncio.sleep(3)
     assert (waiting(web), waiting(server)) == (0, 5)
     old = await earlier_node(mesh)
     got = []

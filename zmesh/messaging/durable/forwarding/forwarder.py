@@ -56,6 +56,7 @@ class ForwardedSpan(Struct, eq=False):
     futures: list[asyncio.Future[Receipt]] = []
     progress: SpanProgress | None = None  # It is set until the senders have their receipts.
     is_in_journal: bool = False
+    is_unreported: bool = False  # Its server has restarted, and reports no progress. It is kept only for a recall.
     ticket: str = ""  # the name of the server's copy; "" if there is none
 
     @property
@@ -250,9 +251,15 @@ class Forwarder:
         # Until now they have counted as undelivered, so that a server that fails meanwhile loses none.
         for each in reversed(spans):
             if not each.ticket:
-                self._forget(each.key)
-                self._outbox.count_bytes(each.stored.payload_bytes)
-                self._queue.appendleft(each)
+                self._queue_again(each)
+
+    def _queue_again(self, each: ForwardedSpan) -> None:
+        """Put a span that was sent at the head of the queue, where its payloads count against the limit."""
+        self._forget(each.key)
+        if self._unconfirmed.pop(each.key, None) is None:
+            self._outbox.count_bytes(each.stored.payload_bytes)
+        each.is_unreported = False
+        self._queue.appendleft(each)
 
     async def _wait_for_answers(self) -> None:
         """Raises ``PeerLost``."""
@@ -300,16 +307,18 @@ class Forwarder:
 
     def _give_up_server(self) -> None:
         recalls = self._recalls.setdefault(self._server, {})
-        held = (each for each in self._undelivered.values() if each.ticket and each.ticket not in self._asked_back)
-        recalls |= {_identity(each.stored): each.ticket for each in held}
+        held = [each for each in self._undelivered.values() if each.ticket and each.ticket not in self._asked_back]
+        recalls |= {_identity(each.stored): each.ticket for each in held if not each.is_unreported}
         uncertain = *self._unconfirmed.values(), *self._asked_back.values()
         recalls |= {(each.ticket, 0): each.ticket for each in uncertain}
-        sent = [*self._undelivered.values(), *self._unconfirmed.values()]
-        self._queue.extendleft(each for each in reversed(sent) if not each.is_in_journal)
-        self._undelivered = {}
+        staying = {each for each in held if each.is_unreported}  # They may have been delivered long ago.
+        for each in reversed((*self._undelivered.values(), *self._unconfirmed.values())):
+            if not (each.is_in_journal or each in staying):
+                self._queue_again(each)
+        self._undelivered = {key: each for key, each in self._undelivered.items() if each in staying}
+        self._undelivered_bytes = sum(each.cost_bytes for each in staying)
         self._unconfirmed = {}
         self._asked_back = {}
-        self._undelivered_bytes = 0
         self._link = None
         self._has_mesh_changed = True
 
@@ -349,8 +358,11 @@ class Forwarder:
             stored = each.stored
             # A server that has returned still has what it had confirmed, but it has forgotten the receipts.
             if _identity(stored) in recalls and not self._outbox.receipts.is_tracked(sent_span(stored)):
-                del recalls[_identity(stored)]
+                each.ticket = recalls.pop(_identity(stored))
                 self._release(each)
+                each.is_unreported = True
+                each.is_in_journal = False
+                self._keep(each)
                 continue
             room -= each.cost_bytes
             each.ticket = f"{batch.producer_id:x}:{next(self._tickets):x}"
@@ -407,12 +419,15 @@ class Forwarder:
             elif node_id not in self._avoided and (each := self._unconfirmed.pop(key, None)) is not None:
                 _confirm(each)
                 self._renew_deadline()
-                self._undelivered[key] = each
-                self._undelivered_bytes += each.cost_bytes
+                self._keep(each)
                 if report.to_agent == HELD:
                     self._forget(key)
                 if not self._unconfirmed:
                     self._wakeup.set()
+
+    def _keep(self, each: ForwardedSpan) -> None:
+        self._undelivered[each.key] = each
+        self._undelivered_bytes += each.cost_bytes
         while self._undelivered_bytes > WINDOW_BYTES:
             self._forget(next(iter(self._undelivered)))
 
@@ -428,7 +443,7 @@ class Forwarder:
             self._release(each)
 
     def _release(self, each: ForwardedSpan) -> None:
-        if not each.is_in_journal:
+        if not (each.is_in_journal or each.is_unreported):
             self._outbox.count_bytes(-each.stored.payload_bytes)
 
     def _fail(self, spans: Iterable[ForwardedSpan], error: NetworkError) -> None:
