@@ -103,6 +103,24 @@ async def test_new_publisher_keeps_events_for_a_stopped_subscriber_after_a_power
 
 
 @directed
+async def test_group_whose_first_write_fails_is_stored_later(mesh):
+    (a,) = await nodes(mesh, "a")
+    await serve(a, [], pattern="refunds.*", name="refund")  # This opens the journal.
+    a.host.disk.conditions.capacity_bytes = a.host.disk.used_bytes
+    await serve(a, got := [])
+    assert "cannot store the list of durable queue groups" in str(a.network.problems())
+    a.host.disk.conditions.capacity_bytes = None
+    await mesh.until(lambda: not a.network.problems(), 2 * directory.RETRY_S)
+    stored = await a.call(node_of(a.network).durable.stored_groups)
+    assert sorted(group.pattern for group in stored) == ["orders.*", "refunds.*"]
+    mesh.power_off("a")
+    await a.start()
+    await publish(a, 1)
+    await serve(a, got)
+    await mesh.until(lambda: got == [1], 5)
+
+
+@directed
 async def test_publisher_knows_a_group_as_soon_as_its_subscription_has_begun(mesh):
     started = await nodes(mesh, "abcdef")
     for node in started:

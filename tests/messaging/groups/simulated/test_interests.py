@@ -243,6 +243,18 @@ async def test_a_publisher_that_leaves_at_once_still_reaches_a_new_subscription(
     assert member.payloads == [b"last"]
 
 
+def give_each_other_up(first, second):
+    for network, other in ((first, second), (second, first)):
+        node_of(network).plane.links.close(other.node_id, "as after a long partition")
+        node_of(network).agent_manager.groups.forget_peer(other.node_id)
+
+
+async def return_to_each_other(*networks):
+    await asyncio.sleep(1)
+    for network in networks:
+        await network.register_agent()  # The new record stands for the node's return.
+
+
 @simulated
 async def test_nothing_arrives_twice_after_both_nodes_have_given_each_other_up(mesh):
     speaker, depot, robot = await fleet(mesh, "depot", "robot")
@@ -250,14 +262,24 @@ async def test_nothing_arrives_twice_after_both_nodes_have_given_each_other_up(m
     watcher = await Watcher.start(robot, "orders")
     await speaker.publish("orders", b"1")
     await soon(mesh, lambda: member.payloads and watcher.payloads)
-    for network, other in ((robot, depot), (depot, robot)):
-        node_of(network).plane.links.close(other.node_id, "as after a long partition")
-        node_of(network).agent_manager.groups.forget_peer(other.node_id)
+    give_each_other_up(robot, depot)
     await speaker.publish("orders", b"2")
-    await asyncio.sleep(1)
-    for network in (robot, depot):
-        await network.register_agent()  # The new record stands for the node's return.
+    await return_to_each_other(robot, depot)
     await soon(mesh, lambda: member.payloads == watcher.payloads == [b"1", b"2"])
+
+
+@simulated
+async def test_newest_members_get_nothing_old_after_both_nodes_have_given_each_other_up(mesh):
+    speaker, depot, robot = await fleet(mesh, "depot", "robot")
+    member = await Member.join(robot, "doors", newest=True)
+    await speaker.publish("doors", b"1", key="front")
+    await soon(mesh, lambda: member.payloads)
+    later = await Member.join(robot, "doors", newest=True)
+    give_each_other_up(robot, depot)
+    await speaker.publish("doors", b"2", key="back")
+    await return_to_each_other(robot, depot)
+    await soon(mesh, lambda: b"2" in member.payloads and b"2" in later.payloads)
+    assert (member.payloads, later.payloads) == ([b"1", b"2"], [b"2"])
 
 
 @simulated
