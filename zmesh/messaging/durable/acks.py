@@ -61,6 +61,11 @@ class DurableBatchAcks:
         self._is_scheduled = False  # whether ``_send_all`` runs in the next tick
         self._timer: asyncio.TimerHandle | None = None  # The timer sends the outcomes that were deferred.
 
+    def forget_senders(self, busy: Iterable[bytes]) -> None:
+        """Forget the nodes that the registry has forgotten, unless their journals are ``busy``."""
+        kept = {*busy, *self._open}
+        self.senders = {key: node for key, node in self.senders.items() if key in kept or self._locator.is_known(node)}
+
     def add_stored(self, effect: AckStored) -> None:
         key = effect.sequence
         self._ack_for(key.journal_id).acked.append(SequencePosition(key.to_agent, key.priority, effect.last))

@@ -120,6 +120,9 @@ class AgentLocator(Protocol):
     def may_serve(self, node_id: str) -> bool:
         """Whether a node is trusted to keep the messages of ephemeral machines."""
 
+    def is_known(self, node_id: str) -> bool:
+        """Whether a node is up, or has not been gone for long."""
+
     def is_up(self, node_id: str) -> bool:
         """Whether a node is up, as far as this node knows."""
 

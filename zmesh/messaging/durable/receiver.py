@@ -49,6 +49,7 @@ from zmesh.transport.interfaces import BroadcastSigning
 
 SLOTS: Final = 256  # One agent may handle this many sequences at once.
 MAX_OUTCOMES: Final = 10_000  # The outcomes of this many reassigned or replayed messages are remembered.
+FORGET_IDLE_S: Final = 10.0  # the interval at which the state of sequences without messages is released
 DAMAGED: Final = "the message is corrupt in the receiver's journal (checksum mismatch)"
 SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's node is currently unknown"
 
@@ -193,6 +194,7 @@ class DurableInbox:
         self._has_ended_at_last_attempt = False
         self._refused_on_arrival: dict[int, None] = {}  # the rows of refused spans, which end within the same tick
         self._is_leaving = False
+        self._forget_at = 0.0
         self._restored = self.table.load_now()
 
     def start(self) -> None:
@@ -201,8 +203,7 @@ class DurableInbox:
         wall_ms = self._runtime.wall_ms()
         restored = [part for stored in self._restored for part in self._restore(stored, now, wall_ms)]
         self._restored = []
-        lasts = {SequenceKey(*key): last for key, last in self.table.last_numbers.items()}
-        self._apply(self.machine.restore(now, lasts, restored))
+        self._apply(self.machine.restore(now, self.table.last_numbers, restored))
 
     def _restore(self, stored: StoredSpan, now: float, wall_ms: int) -> list[ReceivedSpan]:
         self.spans.add(stored)
@@ -272,7 +273,7 @@ class DurableInbox:
             return
         try:
             self.table.store(fresh, done)
-        except JournalError as error:  # the journal is closed, or has had too many sequences
+        except JournalError as error:  # the journal is closed, or too many sequences have messages
             done(None, error)
 
     def _committed(self, checked: Checked, fresh: list[StoredSpan]) -> None:
@@ -330,7 +331,12 @@ class DurableInbox:
             self._apply(self.machine.handle_timeout(now))
         self.work.handle_timeout(now)
         due = self._dispatcher.handle_timeout(now)
-        return earliest(due, self.machine.next_deadline(), self.work.next_deadline())
+        if now >= self._forget_at:
+            self._forget_at = now + FORGET_IDLE_S
+            self.machine.forget_idle()
+            self._acks.forget_senders(key.journal_id for key in self.machine.sequences)
+        forget_at = self._forget_at if self.machine.sequences else None
+        return earliest(due, self.machine.next_deadline(), self.work.next_deadline(), forget_at)
 
     def _apply(self, effects: Iterable[ReceiverEffect]) -> None:
         self._runtime.timers.wake(TimerGroup.MESSAGES)
@@ -637,12 +643,11 @@ class DurableInbox:
         ``prefix`` is the first part of the message's id: its producer id, or with earlier versions the beginning of its
         journal's id.
         """
-        at_start = self.table.last_numbers
-        for journal_id in dict.fromkeys((*self._acks.senders, *(key[0] for key in at_start))):
-            key = SequenceKey(journal_id, to_agent, priority)
-            producer_id = self.table.history_of(*key).at(number)
-            if self.machine.accepted(key) and prefix in (journal_id[:6].hex(), f"{producer_id:012x}"):
-                return at_start.get(key, 0), self.machine.last(key)
+        for key in map(SequenceKey._make, self.table.last_numbers):
+            if key[1:] == (to_agent, priority) and self.machine.accepted(key):
+                producer_id = self.table.history_of(*key).at(number)
+                if prefix in (key.journal_id[:6].hex(), f"{producer_id:012x}"):
+                    return self.table.last_at_start(key), self.machine.last(key)
         return 0, 0
 
     @property

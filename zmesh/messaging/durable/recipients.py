@@ -168,6 +168,9 @@ class Recipients:
         is_permanent = not is_ephemeral(self._registry.certificate_of(node_id))
         return is_permanent and self._runtime.access.may_replicate_state(node_id)
 
+    def is_known(self, node_id: str) -> bool:
+        return node_id in self._registry.table.nodes
+
     def is_up(self, node_id: str) -> bool:
         return bool(self._registry.incarnation_of(node_id)) and self._registry.is_alive(node_id)
 

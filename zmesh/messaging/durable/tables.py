@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import sqlite3
 import struct
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol, TypeVar, cast
@@ -27,9 +27,11 @@ from zmesh.errors import JournalError, check
 from zmesh.messaging.durable.sender_epochs import UNKNOWN, ProducerHistory
 
 T = TypeVar("T")
+K = TypeVar("K", bound=tuple[object, ...])
 NUMBER_BITS: Final = 43  # This width of a message number lasts 339 days at 300,000 messages per second.
 MAX_NUMBER: Final = (1 << NUMBER_BITS) - 1
 MAX_SEQUENCES: Final = (1 << (63 - NUMBER_BITS)) - 1  # 1,048,575: rows are positive signed 64-bit integers
+RECYCLED_IDS: Final = 256  # Once all ids of sequences are taken, one blocking commit frees this many.
 MAX_DEAD_LETTERS: Final = 10_000  # Beyond this limit, the oldest dead letter is deleted, and counted.
 MAX_REFUSED_BYTES: Final = 256 * 1024 * 1024  # Refused messages are dropped once dead letters take this much space.
 MAX_VIEW_BYTES: Final = 32 * 1024  # Larger payloads bypass the insert view, whose trigger would copy them.
@@ -186,10 +188,12 @@ def consecutive_ids(first_id: str, count: int, skipped: int = 0) -> Iterator[str
 class SpanTable:
     """The base class of ``OutboxTable`` and ``InboxTable``."""
 
-    def __init__(self, journal: MessageJournal, table: str) -> None:
+    def __init__(self, journal: MessageJournal, table: str, max_sequences: int) -> None:
         self.journal = journal
-        self._table = MessageTable(journal, table)
-        self._producers = ProducerTable(journal, table)
+        self._table = MessageTable(journal, table, max_sequences)
+        self._sequences = self._table.sequences
+        journal.run(self._table.prepare)
+        self._producers = ProducerTable(journal, table, self._sequences)
 
     def payloads(self, rows: Iterable[int], done: Done[dict[int, list[bytes]]]) -> None:
         """Read the payloads of rows. Rows missing from the result were deleted, or are damaged and reported."""
@@ -209,28 +213,25 @@ class OutboxTable(SpanTable):
     return at once, and the journal calls ``done`` after the commit.
     """
 
-    def __init__(self, journal: MessageJournal, wall_ms: int = 0) -> None:
+    def __init__(self, journal: MessageJournal, wall_ms: int = 0, max_sequences: int = MAX_SEQUENCES) -> None:
         """All sequences continue after ``wall_ms``, the present time.
 
         A file that was restored from an earlier copy does not contain the numbers used since. The time is usually
         beyond them, so that nothing needs new numbers, and receivers without producer ids see no false duplicates.
         """
-        super().__init__(journal, "outbox")
+        super().__init__(journal, "outbox", max_sequences)
         # An implausibly late clock is ignored, because it would use up the numbers.
         begin = wall_ms if wall_ms < MAX_NUMBER // 2 else 0
-        lasts = journal.run(self._table.prepare)
-        self._used = lasts  # the last number that each sequence has used
-        self.last_numbers: defaultdict[tuple[int, int], int] = defaultdict(lambda: begin)
-        self.last_numbers.update((_OUTBOX_KEY.unpack(key), max(last, begin)) for key, last in lasts.items())
+        self.last_numbers = LastNumbers[tuple[int, int]](self._sequences, _OUTBOX_KEY, begin)
 
     def append(self, spans: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
         """Store messages, all or none. In each sequence numbers must ascend, also between calls."""
-        rows = [pack_row(self._number(span), span) for span in spans]
+        rows = list(map(pack_row, self._number(spans), spans))
         self._producers.store(self._table.insert, rows, done)
 
     def move(self, old_rows: Sequence[int], spans: Sequence[StoredSpan], done: Done[None]) -> None:
         """Like ``append``, and delete rows in the same transaction. This also works on a full disk."""
-        rows = [pack_row(self._number(span), span) for span in spans]
+        rows = list(map(pack_row, self._number(spans), spans))
 
         def move(connection: sqlite3.Connection, _: Sequence[Row]) -> None:
             self._table.delete(connection, old_rows)
@@ -240,13 +241,13 @@ class OutboxTable(SpanTable):
 
     def heads(self, sequence: tuple[int, int], after: int, limit: int, done: Done[list[StoredSpan]]) -> None:
         """Read up to ``limit`` spans of a sequence that end after this number, in order and without payloads."""
-        base = self._table.sequences.id_of(_OUTBOX_KEY.pack(*sequence)) << NUMBER_BITS
+        base = self._table.ids_of([_OUTBOX_KEY.pack(*sequence)])[0] << NUMBER_BITS
         self.journal.submit(partial(self._table.load, after=base | after, last=base | MAX_NUMBER, limit=limit), done)
 
     def renumber(self, spans: Mapping[int, StoredSpan], done: Done[None]) -> None:
         """Move the messages of rows to the numbers that these spans have, all or none. They need no payloads."""
-        for span in spans.values():
-            span.row = self._number(span) << NUMBER_BITS | span.last
+        for sequence, span in zip(self._number(list(spans.values())), spans.values(), strict=True):
+            span.row = sequence << NUMBER_BITS | span.last
 
         def move(connection: sqlite3.Connection, _: Sequence[Row]) -> None:
             for row, span in spans.items():
@@ -257,18 +258,19 @@ class OutboxTable(SpanTable):
 
         self._producers.store(move, (), done)
 
-    def _number(self, span: StoredSpan) -> int:
-        """Record that a span's numbers are used. Returns the number of its sequence."""
-        key = _OUTBOX_KEY.pack(span.to_agent, span.priority)
-        sequence = self._table.sequences.id_of(key)
-        self._producers.record(key, span, self._used.get(key, 0))
-        self._used[key] = span.last
-        return sequence
+    def _number(self, spans: Sequence[StoredSpan]) -> list[int]:
+        """Record that the spans' numbers are used. Returns the id of each span's sequence."""
+        keys = [_OUTBOX_KEY.pack(span.to_agent, span.priority) for span in spans]
+        ids = self._table.ids_of(keys)
+        for key, span in zip(keys, spans, strict=True):
+            self._producers.record(key, span, self._sequences.get(key).stored)
+            self._sequences.update(key, stored=span.last)
+        return ids
 
     def known_producers(self, to_agent: int, priority: int) -> list[tuple[int, int]]:
         """The ids of the producers that have numbered messages of a sequence, each with its last number."""
         key = _OUTBOX_KEY.pack(to_agent, priority)
-        ranges = self._producers.of(key).ranges(self._used.get(key, 0))
+        ranges = self._producers.of(key).ranges(self._sequences.get(key).stored)
         return [(producer_id, last) for producer_id, _, last in ranges]
 
     def delete(self, spans: Iterable[StoredSpan], done: Done[int] | None = None) -> None:
@@ -373,18 +375,20 @@ class DeadLetter(NamedTuple):
 class InboxTable(SpanTable):
     """The tables of received messages, for one thread. Creating this blocks, as it reads the sequences' numbers.
 
-    ``last_numbers`` has the last number of each sequence (journal_id, to_agent, priority) when the file was opened.
+    ``last_numbers`` has the last number of each sequence when the file was opened, until the receiver updates it.
     Methods with ``done`` return at once, and the journal calls ``done`` after the commit.
     """
 
-    def __init__(self, journal: MessageJournal, max_dead_letters: int = MAX_DEAD_LETTERS) -> None:
-        super().__init__(journal, "inbox")
+    def __init__(
+        self, journal: MessageJournal, max_dead_letters: int = MAX_DEAD_LETTERS, max_sequences: int = MAX_SEQUENCES
+    ) -> None:
+        super().__init__(journal, "inbox", max_sequences)
         self._letters = DeadLetterTable(journal, max_dead_letters)
-        lasts = journal.run(self._table.prepare)
         journal.run(self._letters.begin)
-        self.last_numbers: dict[tuple[bytes, int, int], int] = {
-            _INBOX_KEY.unpack(key): last for key, last in lasts.items()
-        }
+        self.last_numbers = LastNumbers[tuple[bytes, int, int]](self._sequences, _INBOX_KEY)
+
+    def last_at_start(self, sequence: tuple[bytes, int, int]) -> int:
+        return self._sequences.get(_INBOX_KEY.pack(*sequence)).stored
 
     def store(self, spans: Sequence[StoredSpan], done: Done[None] | None = None) -> None:
         """Store messages and the last numbers of their sequences, all or none.
@@ -392,12 +396,10 @@ class InboxTable(SpanTable):
         In each sequence the numbers must ascend, also between calls. If an earlier message could not be stored,
         ``done`` gets a ``JournalError``.
         """
-        sequences = self._table.sequences
-        rows = []
-        for span in spans:
-            check(len(span.journal_id) == JOURNAL_ID_BYTES, "a journal id does not have 16 bytes")
-            key = _INBOX_KEY.pack(span.journal_id, span.to_agent, span.priority)
-            rows.append(pack_row(sequences.id_of(key), span))
+        check(all(len(span.journal_id) == JOURNAL_ID_BYTES for span in spans), "a journal id does not have 16 bytes")
+        keys = [_INBOX_KEY.pack(span.journal_id, span.to_agent, span.priority) for span in spans]
+        rows = list(map(pack_row, self._table.ids_of(keys), spans))
+        for key, span in zip(keys, spans, strict=True):
             self._producers.record(key, span, span.follows)
         self._producers.store(self._table.insert_next, rows, done)
 
@@ -492,7 +494,7 @@ class InboxTable(SpanTable):
         return spans
 
     def _journal_id_of(self, row: int) -> bytes:
-        key = self._table.sequences.key_of(row >> NUMBER_BITS)
+        key = self._sequences.key_of(row >> NUMBER_BITS)
         return b"" if key is None else bytes(_INBOX_KEY.unpack(key)[0])
 
     def _attempts(self, connection: sqlite3.Connection) -> dict[int, int]:
@@ -582,35 +584,33 @@ class ProducerTable:
     Creating this blocks, as it reads them.
     """
 
-    def __init__(self, journal: MessageJournal, table: str) -> None:
+    def __init__(self, journal: MessageJournal, table: str, sequences: SequenceNumbers) -> None:
         self._journal = journal
         self._prefix = f"epochs:{table}:"
-        self._producers = journal.run(self._load)
+        self._sequences = sequences
+        journal.run(self._load)
         self._unsaved: dict[bytes, None] = {}
         self._to_write: dict[bytes, None] = {}  # the unsaved sequences that the next ``store`` writes
 
-    def _load(self, connection: sqlite3.Connection) -> dict[bytes, ProducerHistory]:
-        found = {}
+    def _load(self, connection: sqlite3.Connection) -> None:
         query = "SELECT name, value, checksum FROM meta WHERE name GLOB ?"
         for name, value, checksum in connection.execute(query, (f"{self._prefix}*",)).fetchall():
             if isinstance(name, bytes) and isinstance(value, bytes) and crc32(name + value) == checksum:
-                found[bytes.fromhex(name.decode().removeprefix(self._prefix))] = ProducerHistory(
-                    _starts_decoder.decode(value)
-                )
+                key = bytes.fromhex(name.decode().removeprefix(self._prefix))
+                self._sequences.update(key, starts=value)
             else:
                 connection.execute("DELETE FROM meta WHERE name = CAST(? AS TEXT)", (name,))  # it was read as bytes
                 detail = "the recovery metadata (epochs) of a durable message stream was corrupt, and has been reset"
                 self._journal.report_loss(JournalLoss("repaired_stream", detail))
-        return found
 
     def of(self, key: bytes) -> ProducerHistory:
-        return self._producers.get(key) or ProducerHistory()
+        return ProducerHistory(_starts_decoder.decode(self._sequences.get(key).starts))
 
     def record(self, key: bytes, span: StoredSpan, after: int) -> None:
         """Record the producer id of a span that follows the number ``after``. Call ``store`` for the span next."""
         history = self.of(key)
         if history.record(span.producer_id, after, span.oldest):
-            self._producers[key] = history
+            self._sequences.update(key, starts=msgpack.encode(history.starts))
             self._unsaved[key] = None
         if key in self._unsaved:
             self._to_write[key] = None
@@ -623,20 +623,19 @@ class ProducerTable:
         if rows and not self._to_write:
             self._journal.store(sink, rows, done, is_atomic=len(rows) == 1 and len(rows[0][2]) <= MAX_VIEW_BYTES)
             return
-        written = {key: list(self._producers[key].starts) for key in self._to_write}
+        written = {key: self._sequences.get(key).starts for key in self._to_write}
         self._to_write.clear()
 
         def write(connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
             sink(connection, rows)
-            for key, starts in written.items():
+            for key, value in written.items():
                 name = f"{self._prefix}{key.hex()}"
-                value = msgpack.encode(starts)
                 row = name, value, crc32(name.encode() + value)
                 connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
 
         def finish(_: None, error: Exception | None) -> None:
             for key, starts in written.items():
-                if error is None and starts == self._producers[key].starts:
+                if error is None and starts == self._sequences.get(key).starts:
                     self._unsaved.pop(key, None)
             if done is not None:
                 done(None, error)
@@ -870,10 +869,13 @@ def _unpack_failure(letter: int, row: object, packed: object) -> FailedAttempts 
 
 
 class MessageTable:
-    """The outbox or the inbox, with its sequences. Its methods are called in tasks of the journal's thread."""
+    """The outbox or the inbox, with its sequences. All methods but ``ids_of`` run in the journal's thread."""
 
-    def __init__(self, journal: MessageJournal, table: str) -> None:
+    def __init__(self, journal: MessageJournal, table: str, max_sequences: int = MAX_SEQUENCES) -> None:
         self.sequences = SequenceNumbers(f"{table}_streams")
+        self._max_id = max_sequences
+        self._free_ids: deque[int] = deque()
+        self._checked_id = 0  # The search for ids without rows continues after this one.
         self.journal = journal
         self._table = table
         self._newest_row = 0  # the last committed row if that is known for certain, and otherwise 0
@@ -885,11 +887,61 @@ class MessageTable:
         self._one = f"SELECT head, payload FROM {table} WHERE row = ?"  # noqa: S608  # as above
         self._deletes = BulkStatement(f"DELETE FROM {table} WHERE row IN (", "?", ")")  # noqa: S608  # as above
 
-    def prepare(self, connection: sqlite3.Connection) -> dict[bytes, int]:
-        """Create the view for ``insert``. Returns the result of ``SequenceNumbers.read``. Call this first."""
+    def prepare(self, connection: sqlite3.Connection) -> None:
+        """Create the view for ``insert``, and read the sequences. Call this first."""
         for statement in _VIEW:
             connection.execute(statement.format(self._table))
-        return self.sequences.read(connection)
+        self.sequences.read(connection)
+
+    def ids_of(self, keys: Sequence[bytes]) -> list[int]:
+        """The ids under which these sequences can store rows now. Raises ``JournalError``.
+
+        Rows have room for ``MAX_SEQUENCES`` ids. Once all are taken, sequences without rows move to higher ids, where
+        they keep their last numbers. Only then does this block, for the commit that moves sequences.
+        """
+        sequences = self.sequences
+        ids = []
+        for key in keys:
+            sequence = sequences.get(key).id
+            if not 0 < sequence <= self._max_id:
+                if sequences.next_id <= self._max_id:
+                    free = sequences.next_id
+                else:
+                    # Refilling early lets late deletions of old rows finish before their id is used again.
+                    if len(self._free_ids) < RECYCLED_IDS:
+                        self._free_more_ids(set(keys))
+                    free = self._free_ids.popleft()
+                sequences.move(self.journal, {key: free})
+                sequence = free
+            ids.append(sequence)
+        return ids
+
+    def _free_more_ids(self, needed: Container[bytes]) -> None:
+        idle = self.journal.run(partial(self._idle_ids, needed))
+        keys = filter(None, map(self.sequences.key_of, idle))
+        self.sequences.move(self.journal, {key: new for new, key in enumerate(keys, self.sequences.next_id)})
+        self._free_ids += idle
+        if not self._free_ids:
+            raise JournalError(
+                f"the journal has messages of {self._max_id:,} streams (one per agent and priority), which is its "
+                "limit: start the receiving agents, or purge waiting messages and dead letters"
+            )
+
+    def _idle_ids(self, needed: Container[bytes], connection: sqlite3.Connection) -> list[int]:
+        """The next ids that have neither rows nor dead letters."""
+        self._newest_row = 0
+        letters = connection.execute("SELECT row FROM dead_letters").fetchall()
+        skipped = {*self._free_ids, *(row >> NUMBER_BITS for (row,) in letters)}
+        idle = []
+        for _ in range(self._max_id):
+            sequence = self._checked_id = self._checked_id % self._max_id + 1
+            base = sequence << NUMBER_BITS
+            has_rows = connection.execute(self._heads, (base, base | MAX_NUMBER, 1)).fetchall()
+            if not (has_rows or sequence in skipped or self.sequences.key_of(sequence) in needed):
+                idle.append(sequence)
+                if len(idle) == RECYCLED_IDS:
+                    break
+        return idle
 
     def insert(self, connection: sqlite3.Connection, rows: Sequence[Row]) -> None:
         """Store rows, and the last numbers of their sequences. Only a single row needs no transaction."""
@@ -1002,27 +1054,61 @@ _VIEW: Final = (
 )
 
 
+class SequenceState(Struct, array_like=True, frozen=True):
+    """All that a table remembers of a sequence whose messages have ended."""
+
+    id: int = 0  # the upper bits of its row numbers, or 0 if it has never had a row
+    stored: int = 0  # the last number in the file. The inbox keeps the one that it has read at the start.
+    last: int = 0  # the value in ``LastNumbers``
+    starts: bytes = msgpack.encode([])  # those of its ``ProducerHistory``, encoded as in the file
+
+
+_state_decoder: Final = msgpack.Decoder(SequenceState)
+
+
+class LastNumbers(MutableMapping[K, int]):
+    """A view of each sequence's last number. Every sequence, also an unknown one, has at least ``lowest``."""
+
+    def __init__(self, sequences: SequenceNumbers, layout: struct.Struct, lowest: int = 0) -> None:
+        self._sequences = sequences
+        self._layout = layout
+        self._lowest = lowest
+
+    def __getitem__(self, key: K) -> int:
+        return max(self._sequences.get(self._layout.pack(*key)).last, self._lowest)
+
+    def __setitem__(self, key: K, last: int) -> None:
+        if last != self[key]:
+            self._sequences.update(self._layout.pack(*key), last=last)
+
+    def __delitem__(self, key: K) -> None:
+        raise TypeError("a sequence's last number is never forgotten")
+
+    def __iter__(self) -> Iterator[K]:
+        return cast("Iterator[K]", map(self._layout.unpack, self._sequences.states))
+
+    def __len__(self) -> int:
+        return len(self._sequences.states)
+
+
 class SequenceNumbers:
-    """The last number of each sequence in a table.
+    """The state of each sequence in a table, by its ``key``.
 
-    A sequence has a ``key`` and a numeric id, which forms the upper bits of its row numbers.
-
-    ``id_of`` is called by the thread that appends, ``write`` and ``read`` in tasks of the journal's thread.
+    A sender may return at any time, so no sequence is ever forgotten. The states are therefore kept encoded, which
+    takes a third of the memory. Methods with a connection are called in tasks of the journal's thread.
     """
 
     def __init__(self, table: str) -> None:
         check(table in SEQUENCE_TABLES, "the journal's schema has no such table of streams")
         self._tables = (table, f"{table}_copy")
         self._write = [_WRITE.format(name, "?, ?, ?, ?") for name in self._tables]
-        self._ids: dict[bytes, int] = {}
-        self._keys: dict[int, bytes] = {}
-        self._next = 1
+        self.states: dict[bytes, bytes] = {}
+        self._keys: list[bytes | None] = [None]  # by id
         self.repaired = 0
 
-    def read(self, connection: sqlite3.Connection) -> dict[bytes, int]:
-        """Read the last number of each sequence, by key. Raises ``Unreadable`` if both copies of one are damaged."""
+    def read(self, connection: sqlite3.Connection) -> None:
+        """Read the last number of each sequence. Raises ``Unreadable`` if both copies of one are damaged."""
         copies = [self._read_copy(connection, table) for table in self._tables]
-        lasts: dict[bytes, int] = {}
         for sequence in sorted(copies[0].keys() | copies[1].keys()):
             found = [copy.get(sequence) for copy in copies]
             best = max((one for one in found if one is not None), key=lambda one: one[1], default=None)
@@ -1033,25 +1119,40 @@ class SequenceNumbers:
             if found[0] != found[1]:
                 self.repaired += 1
                 self._put(connection, sequence, *best)
-            self._enter(best[0], sequence)
-            lasts[best[0]] = best[1]
-        return lasts
+            key, last = best
+            self._enter(key, sequence, stored=last, last=last)
 
-    def id_of(self, key: bytes) -> int:
-        """Return a sequence's id, assigning one if it is new. Raises ``JournalError`` if there are too many."""
-        sequence = self._ids.get(key)
-        if sequence is None:
-            sequence = self._next
-            if sequence > MAX_SEQUENCES:
-                raise JournalError(
-                    f"the journal has reached its limit of {MAX_SEQUENCES:,} message streams (one per agent and "
-                    "priority): when all its messages are delivered, move the file away, and a new one will be created"
-                )
-            self._enter(key, sequence)
-        return sequence
+    def get(self, key: bytes) -> SequenceState:
+        encoded = self.states.get(key)
+        return SequenceState() if encoded is None else _state_decoder.decode(encoded)
+
+    def update(self, key: bytes, **fields: object) -> None:
+        self.states[key] = msgpack.encode(replace(self.get(key), **fields))
+
+    @property
+    def next_id(self) -> int:
+        return len(self._keys)
 
     def key_of(self, sequence: int) -> bytes | None:
-        return self._keys.get(sequence)
+        return self._keys[sequence] if sequence < len(self._keys) else None
+
+    def move(self, journal: MessageJournal, new_ids: Mapping[bytes, int]) -> None:
+        """Give unused ids to sequences without rows. Blocks if any has had an id. Raises ``JournalError``."""
+        moved = {old: key for key in new_ids if (old := self.get(key).id)}
+
+        def write(connection: sqlite3.Connection) -> None:
+            for old, key in moved.items():
+                if last := self.last(connection, old):
+                    self._put(connection, new_ids[key], key, last)
+                for table in self._tables:
+                    connection.execute(f"DELETE FROM {table} WHERE stream = ?", (old,))  # noqa: S608  # as below
+
+        if moved:
+            journal.run(write)
+        for old in moved:
+            self._keys[old] = None
+        for key, sequence in new_ids.items():
+            self._enter(key, sequence)
 
     def last(self, connection: sqlite3.Connection, sequence: int) -> int:
         """The last number stored of a sequence, or 0, as seen by this transaction."""
@@ -1070,13 +1171,13 @@ class SequenceNumbers:
         """The columns for a sequence that ends with this row of messages."""
         sequence = row >> NUMBER_BITS
         last = row & MAX_NUMBER
-        key = self._keys[sequence]
+        key = cast("bytes", self._keys[sequence])
         return sequence, key, last, _sequence_checksum(sequence, key, last)
 
-    def _enter(self, key: bytes, sequence: int) -> None:
-        self._ids[key] = sequence
+    def _enter(self, key: bytes, sequence: int, **fields: int) -> None:
+        self._keys += [None] * (sequence + 1 - len(self._keys))
         self._keys[sequence] = key
-        self._next = max(self._next, sequence + 1)
+        self.update(key, id=sequence, **fields)
 
     def _put(self, connection: sqlite3.Connection, sequence: int, key: bytes, last: int) -> None:
         for table in self._tables:

@@ -501,7 +501,7 @@ class ReceivedWork:
         return found
 
     def _sender_of(self, sequence: SequenceKey) -> str:
-        return self._acks.senders[sequence.journal_id]
+        return self._acks.senders.get(sequence.journal_id, "")
 
     # -- asking senders what is left -----------------------------------------------------------------------------------
 
@@ -511,11 +511,12 @@ class ReceivedWork:
     def mesh_changed(self) -> None:
         """Find senders that are back after an absence: they may have reassigned work that is stored here."""
         sequences = [sequence for of_agent in self._sequences.values() for sequence in of_agent]
+        were_absent = self._absent_senders
+        self._absent_senders = {}
         for node_id in dict.fromkeys(map(self._sender_of, sequences)):
             if not self._locator.is_up(node_id):
                 self._absent_senders[node_id] = None
-            elif node_id in self._absent_senders:
-                del self._absent_senders[node_id]
+            elif node_id in were_absent:
                 self.suspend_and_ask(sequence for sequence in sequences if self._sender_of(sequence) == node_id)
 
     def suspend_and_ask(self, sequences: Iterable[SequenceKey]) -> None:

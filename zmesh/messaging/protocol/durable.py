@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import enum
 from collections import OrderedDict, deque
-from collections.abc import Callable, Container, Iterable, Iterator, KeysView, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, KeysView, Mapping, MutableMapping, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -923,6 +923,8 @@ class DurableReceiver:
         self._random = random
         self._attempts = attempts
         self.sequences: dict[SequenceKey, InboundSequence] = {}
+        # A sequence that is not in ``sequences`` has no messages, and only its last number is kept.
+        self._lasts: MutableMapping[tuple[bytes, int, int], int] = {}
         self._agents: dict[int, ReceivingAgent] = {}
         self.timers: list[tuple[float, int, Callable[[float, Any], Iterable[ReceiverEffect]], Any]] = []
         # These agents may be ready for another delivery. ``settle`` checks each of them.
@@ -941,23 +943,22 @@ class DurableReceiver:
     # -- arriving messages ---------------------------------------------------------------------------------------------
 
     def restore(
-        self, now: float, lasts: Mapping[SequenceKey, int], spans: Iterable[ReceivedSpan]
+        self, now: float, lasts: MutableMapping[tuple[bytes, int, int], int], spans: Iterable[ReceivedSpan]
     ) -> tuple[ReceiverEffect, ...]:
         """Load the stored messages at startup. ``spans`` must be in order.
 
-        ``lasts`` maps each sequence to its highest message number.
+        ``lasts`` maps each sequence to its highest message number. ``forget_idle`` updates it.
 
         One of the oldest messages may have crashed the previous process. To limit such crashes, each attempt to deliver
         those messages is recorded before the handler starts (see ``COUNTED_AT_START``).
         """
-        for key, last in lasts.items():
-            self.sequences[key] = InboundSequence(key, last, self._agent(key.to_agent))
+        self._lasts = lasts
         effects: list[ReceiverEffect] = []
         # This counts the messages of each sequence restored so far.
         before: dict[SequenceKey, int] = {}
         for span in spans:
-            sequence = self.sequences.get(span.sequence)
-            if sequence is None or span.last > sequence.last:
+            sequence = self._inbound(span.sequence)
+            if span.last > sequence.last:
                 raise InternalError(f"{span} is beyond the last sequence number of its stream")
             # A message with no attempts left becomes a dead letter. Postpone that if the sender may have reassigned the
             # message to another node, because both nodes could then create a dead letter.
@@ -971,10 +972,24 @@ class DurableReceiver:
             self._keep(sequence, PendingSpan(span, may_begin=count >= COUNTED_AT_START and not span.attempts))
         return self.settle(now, effects)
 
+    def forget_idle(self) -> None:
+        """Keep only the last numbers of sequences that have no messages, and wait for nothing."""
+        busy = {}
+        for key, sequence in self.sequences.items():
+            is_receiving = sequence.in_flight or sequence.undone_at == sequence.last
+            if is_receiving or sequence.head() is not None or not self.can_deliver(sequence):
+                busy[key] = sequence
+            else:
+                self._lasts[key] = sequence.last
+                sequence.queue.pop(sequence, None)
+        self.sequences = busy
+        used = {key.to_agent for key in busy}
+        self._agents = {number: agent for number, agent in self._agents.items() if agent.slots or number in used}
+
     def readmit(self, now: float, spans: Iterable[ReceivedSpan]) -> tuple[ReceiverEffect, ...]:
         """Queue dead letters that are being retried, behind the messages that are already waiting."""
         for span in spans:
-            self._keep(self.sequences[span.sequence], PendingSpan(span, may_begin=False))
+            self._keep(self._inbound(span.sequence), PendingSpan(span, may_begin=False))
         return self.settle(now, [])
 
     def upcoming(self, sequence: SequenceKey, limit: int) -> list[ReceivedSpan]:
@@ -984,12 +999,12 @@ class DurableReceiver:
     def accepted(self, sequence: SequenceKey) -> int:
         """Return the sequence's highest message number, including messages that are still being committed."""
         state = self.sequences.get(sequence)
-        return state.accepted if state is not None else 0
+        return state.accepted if state is not None else self.last(sequence)
 
     def last(self, sequence: SequenceKey) -> int:
         """Return the sequence's highest committed message number."""
         state = self.sequences.get(sequence)
-        return state.last if state is not None else 0
+        return state.last if state is not None else self._lasts.get(sequence, 0)
 
     def first_new(self, sequence: SequenceKey, first: int, last: int, after: int) -> int | None:
         """Check the incoming messages ``first`` to ``last``, and return the number of the first new message.
@@ -999,27 +1014,23 @@ class DurableReceiver:
 
         The driver commits the new messages, and then calls ``stored``. If the commit fails, it calls ``undo`` instead.
         """
-        state = self.sequences.get(sequence)
-        checked = state.accepted if state is not None else 0
+        state = self._inbound(sequence)
+        checked = state.accepted
         if first > checked and after > checked:
             self.gaps += 1
-            if state is not None:
-                # If ``first`` has not advanced since the last rejected span, the sender has started over without
-                # filling the gap. The gap report was probably lost, so allow another report.
-                if first <= state.gap_at:
-                    state.is_gap_reported = False
-                state.gap_at = first
+            # If ``first`` has not advanced since the last rejected span, the sender has started over without filling
+            # the gap. The gap report was probably lost, so allow another report.
+            if first <= state.gap_at:
+                state.is_gap_reported = False
+            state.gap_at = first
             return None
         new = first if first > checked else min(checked, last) + 1
         self.duplicates += new - first
         if new <= last:
-            if state is None:
-                state = self.sequences[sequence] = InboundSequence(sequence, 0, self._agent(sequence.to_agent))
             state.accepted = last
             state.in_flight.append(last)
-        if state is not None:
-            state.is_gap_reported = False
-            state.gap_at = 0
+        state.is_gap_reported = False
+        state.gap_at = 0
         return new
 
     def answers(self, checked: Iterable[tuple[SequenceKey, int | None]]) -> tuple[AckStored | Gap, ...]:
@@ -1034,12 +1045,10 @@ class DurableReceiver:
                 gaps[key] = None
             else:
                 acked[key] = None
-        answers: list[AckStored | Gap] = [AckStored(key, self.sequences[key].last) for key in acked]
+        answers: list[AckStored | Gap] = [AckStored(key, self.last(key)) for key in acked]
         for key in gaps:
-            state = self.sequences.get(key)
-            if state is None:
-                answers.append(Gap(key, 0))
-            elif not state.is_gap_reported:
+            state = self._inbound(key)
+            if not state.is_gap_reported:
                 answers.append(Gap(key, state.last))
                 state.is_gap_reported = True
         return tuple(answers)
@@ -1241,7 +1250,7 @@ class DurableReceiver:
         self, now: float, sequence: SequenceKey, spans: Container[ReceivedSpan]
     ) -> tuple[ReceiverEffect, ...]:
         """Delete ``spans``, which this node has reassigned to other agents. Then resume delivering the rest."""
-        state = self.sequences[sequence]
+        state = self._inbound(sequence)
         effects = self._cut(state, ANY_NUMBER, (), spans.__contains__)
         state.suspended_until = None
         self.wake(state)
@@ -1298,7 +1307,7 @@ class DurableReceiver:
         """Return the message number up to which all messages of the sequence are finished."""
         state = self.sequences.get(sequence)
         if state is None:
-            return 0
+            return self.last(sequence)
         first = state.out if state.out is not None else state.head()
         return state.last if first is None else min(state.last, first.span.first - 1)
 
@@ -1411,6 +1420,12 @@ class DurableReceiver:
 
     def can_deliver(self, sequence: InboundSequence) -> bool:
         return sequence.out is None and sequence.retry_at is None and sequence.suspended_until is None
+
+    def _inbound(self, key: SequenceKey) -> InboundSequence:
+        found = self.sequences.get(key)
+        if found is None:
+            found = self.sequences[key] = InboundSequence(key, self.last(key), self._agent(key.to_agent))
+        return found
 
     def _agent(self, agent: int) -> ReceivingAgent:
         found = self._agents.get(agent)

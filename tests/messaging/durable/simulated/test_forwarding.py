@@ -301,7 +301,7 @@ async def test_sender_takes_its_messages_back_for_an_earlier_version_that_appear
     numbers = [each.value if kind == "group" else each.payload[0] for each in got]
     # Work for a lost agent waits for the takeover, and later work does not.
     assert (sorted(numbers) if kind == "capability" else numbers) == list(range(8))
-    journal_ids = {key.journal_id for key in node_of(old.network).durable.inbox.machine.sequences}
+    journal_ids = {journal_id for journal_id, _, _ in node_of(old.network).durable.inbox.table.last_numbers}
     assert journal_ids == {node_of(web.network).durable.outbox.table.journal.journal_id}
     assert web.statistics.durable_outbox_bytes == server.statistics.durable_outbox_bytes == 0
 
