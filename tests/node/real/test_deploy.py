@@ -120,6 +120,14 @@ def test_the_unit_neither_limits_startup_nor_stops_with_a_killed_worker() -> Non
     assert (UNIT["TimeoutStartSec"], UNIT["StartLimitIntervalSec"], UNIT["OOMPolicy"]) == ("infinity", "0", "continue")
 
 
+@pytest.mark.parametrize(("status", "pause"), [("KILL", ""), ("0", ""), ("1", ""), ("2", "10"), ("3", "10")])
+def test_the_unit_restarts_a_crashed_node_at_once_and_pauses_after_a_failed_start(status: str, pause: str) -> None:
+    shell, option, script = shlex.split(UNIT["ExecStopPost"].replace("$$", "$"))
+    command = [shell, option, f'sleep() {{ echo "$1"; }}; {script}']
+    done = subprocess.run(command, env={"EXIT_STATUS": status}, capture_output=True, text=True, check=True)
+    assert (UNIT["RestartSec"], done.stdout.strip()) == ("100ms", pause)
+
+
 def test_the_unit_outlasts_temporary_failures_and_keeps_its_data(engine: Engine) -> None:
     mounts = {f"/var/lib/{name}": engine.volume(name) for name in UNIT["StateDirectory"].split()}
     files = mounts[UNIT["WorkingDirectory"]]
