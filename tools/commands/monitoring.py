@@ -20,6 +20,7 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import Capability, NodeStatus, now_ms
 from zmesh.base.process.portability import open_descriptors
 from zmesh.base.process.tasks import Tasks
+from zmesh.base.statistics import FAULTY_LOSSES
 from zmesh.base.version import __version__
 from zmesh.errors import NetworkError, UsageError
 from zmesh.tools.commands.messages import parse_destination
@@ -322,9 +323,6 @@ def _rates(before: Statistics, now: Statistics, took_s: float) -> list[float]:
     def rate(*names: str) -> float:
         return sum(getattr(now, name) - getattr(before, name) for name in names) / took_s
 
-    lost = [name for name in zmesh.Statistics.__struct_fields__ if name.startswith("lost_")]
-    # A superseded message is not a real loss, because its receiver has asked for only the latest message.
-    lost.remove("lost_superseded")
     return [
         rate("messages_sent"),
         rate("messages_delivered"),
@@ -333,7 +331,7 @@ def _rates(before: Statistics, now: Statistics, took_s: float) -> list[float]:
         rate("bytes_sent") / 1000,
         rate("frames_resent"),
         rate("handlers_failed", "requests_timed_out"),
-        rate(*lost),
+        rate(*FAULTY_LOSSES),
     ]
 
 

@@ -243,9 +243,12 @@ class Statistics(Counters, frozen=True):  # type: ignore[misc]  # a dataclass co
     """Jobs that have failed on this node, after all their retries."""
 
 
-# A superseded message is dropped at its receiver's request, and is no sign of a fault.
+# A superseded message is dropped at its receiver's request, and is no sign of a fault. A subscriber that seems to lag
+# may have been killed, and otherwise counts what it misses.
 FAULTY_LOSSES: Final = tuple(
-    name for name in Statistics.__struct_fields__ if name.startswith("lost_") and name != "lost_superseded"
+    name
+    for name in Statistics.__struct_fields__
+    if name.startswith("lost_") and name not in ("lost_superseded", "lost_lagging_subscriber")
 )
 
 

@@ -139,6 +139,8 @@ def loop_series(node: str, blocked_s: float, *, has_long_block: bool = False) ->
 
 GUARDS: Final = {  # by node: its alert, if any, and its series
     "refusing": ("PolicyRefuses", "refusals_total", ',cause="policy"', "0+0x9 1+0x30"),
+    "publisher": ("", "messages_lost_total", ',cause="lagging_subscriber"', "0+0x9 1+0x30"),
+    "subscriber": ("MessagesLost", "messages_lost_total", ',cause="topic_gap"', "0+0x9 1+0x30"),
     "long ago": ("", "refusals_total", ',cause="policy"', "5+0x40"),
     "observing": ("ObservedPolicyWouldRefuse", "refusals_total", ',cause="observed_policy"', "0+1x40"),
     "guessed at": ("StrangersRefused", "refusals_total", ',cause="token"', "0+1x40"),

@@ -18,7 +18,7 @@ groups:
         annotations:
           summary: "{{ $labels.node_id }} cannot use strong keys, locks and elections"
       - alert: ZmeshMessagesLost
-        expr: sum by (node_id, cause) (increase(zmesh_messages_lost_total{cause!~"cancelled|superseded"}[10m])) > 0
+        expr: sum by (node_id, cause) (increase(zmesh_messages_lost_total{cause!~"cancelled|superseded|lagging_subscriber"}[10m])) > 0
         annotations:
           summary: "{{ $labels.node_id }} has lost messages: {{ $labels.cause }}. 'zmesh losses --all' lists them"
       # Blocked for a fifth of the time, or once for more than 2.5 s. A percentile would see neither: a block of any

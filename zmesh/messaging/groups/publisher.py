@@ -428,17 +428,13 @@ class Publisher:
         self._end_subscriptions(node_id)
 
     def _receive_withdrawal(self, node_id: str, _withdrawal: Withdrawal, _body: bytes | None) -> None:
-        for name in self.conflating_publisher.topics_of(node_id):
-            self.conflating_publisher.unsubscribe(node_id, name)
         self._end_subscriptions(node_id)
         self.invitations.reset(node_id)
 
     def _end_subscriptions(self, node_id: str) -> None:
         self._patterns.forget(node_id)
         for name in self.conflating_publisher.topics_of(node_id):
-            self.conflating_publisher.unsubscribe(
-                node_id, name, LossCause.PEER_LOST, f"node {node_id} has left or restarted"
-            )
+            self.conflating_publisher.unsubscribe(node_id, name)
         self._forbidden.pop(node_id, None)
         link = self._links.by_node.get(node_id)
         # Drop the unsent control messages about the peer's subscriptions. Keep the messages about this node's own

@@ -632,14 +632,15 @@ class PublishedTopic(SendQueue):
         for effect in effects:
             link = self._parts.links.link_to_node(effect.node_id)
             if isinstance(effect, SubscriberLagging):
-                self._runtime.losses.record(
-                    LossCause.LAGGING_SUBSCRIBER,
-                    self.receipt_prefix,
-                    self.machine.acked,
-                    detail="the publisher stopped waiting for this slow node, which counts the messages that it misses",
-                    to_node=effect.node_id,
-                )
                 if effect.node_id not in self._parts.away:
+                    self._runtime.losses.record(
+                        LossCause.LAGGING_SUBSCRIBER,
+                        self.receipt_prefix,
+                        self.machine.acked,
+                        detail="the publisher stopped waiting for this slow node, which counts the messages that it "
+                        "misses",
+                        to_node=effect.node_id,
+                    )
                     logger.warning(
                         "node %s is falling behind on %s; publishing continues without waiting for it",
                         effect.node_id,

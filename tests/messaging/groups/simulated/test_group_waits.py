@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 
@@ -14,6 +15,7 @@ from tests.messaging.groups.real.test_last_values import publish, publishers_ign
 from tests.messaging.groups.real.test_subscriptions import groups_at
 from tests.messaging.groups.real.test_wildcards import groups_of, member
 from tests.messaging.groups.real.test_wildcards import publish as publish_names
+from tests.support.directed import DirectedMesh, directed
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.processes import number_payload
 from tests.support.real_meshes import PATIENCE_S, Ear, agents, link_of, near_size, until
@@ -40,6 +42,27 @@ async def test_joining_a_group_does_not_wait_for_a_node_that_has_left(
     await seven.join_group("lab")
     assert groups_at(a).subscriptions.feed("b", topic_of("lab")), "its last messages may still come"
     assert "did not confirm" not in caplog.text
+
+
+@pytest.mark.parametrize("size", [1, 512 * KIB], ids=["small", "large"])
+@pytest.mark.parametrize("way", ["group", "pattern", "newest", "broadcast"])
+@directed
+async def test_a_killed_subscriber_is_no_lost_message(mesh: DirectedMesh, way: str, size: int) -> None:
+    a, b = await mesh.node("a"), await mesh.node("b")
+    heard: list[zmesh.AgentMessage] = []
+    seven, nine = await a.agent(7), await b.agent(9, handler=heard.append)
+    await b.call(nine.join_group, "lab.*" if way == "pattern" else "lab.door", newest=way == "newest")
+    send = seven.broadcast if way == "broadcast" else partial(seven.publish, "lab.door")
+    await a.call(send, b"")
+    await mesh.until(lambda: heard, 5.0)
+    b.host.kill()
+    mesh.nodes.remove(b)
+    for _ in range(10):
+        await a.call(send, bytes(size))
+        await asyncio.sleep(0.1)
+    await asyncio.sleep(45.0)
+    assert [loss for loss in a.network.losses() if loss.cause != "superseded"] == []
+    assert not a.incidents("lagging_subscriber")
 
 
 @simulated
