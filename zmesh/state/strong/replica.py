@@ -582,6 +582,7 @@ class PendingRequests:
         self._large: deque[_Proposal] = deque()  # not yet admitted to the log
         self._admitted_bytes = 0
         self._readers: list[Readable] = []
+        self._is_urgent = False  # whether any of those reads is
         self._batches: deque[_Batch] = deque()
         self._reads: deque[tuple[int, list[Readable]]] = deque()
         self._is_closed = False
@@ -607,9 +608,10 @@ class PendingRequests:
         self._admit_large()
         proposal.settled(results)
 
-    def read(self, readable: Readable) -> None:
+    def read(self, readable: Readable, *, is_urgent: bool = True) -> None:
         """Confirm with the voters that this node still leads. The store then has everything acknowledged before."""
         self._gather()
+        self._is_urgent = is_urgent or (self._is_urgent and bool(self._readers))
         self._readers.append(readable)
 
     def _gather(self) -> None:
@@ -622,7 +624,9 @@ class PendingRequests:
         readers = self._readers
         self._readers = []
         if readers:
-            ticket, effects = (0, []) if self._is_closed else self._machine.read(self._clock())
+            ticket, effects = (
+                (0, []) if self._is_closed else self._machine.read(self._clock(), is_urgent=self._is_urgent)
+            )
             if ticket:
                 self._reads.append((ticket, readers))
                 self._perform(effects)
@@ -805,7 +809,7 @@ class StrongServer:
             is_ours = is_readable and leases is not None and self._leases is leases
             reply(LeasesRenewed(message.ticket, renewed) if is_ours else self._not_leader(message.ticket))
 
-        self._open_replica.pending.read(readable)
+        self._open_replica.pending.read(readable, is_urgent=False)
 
     def _watch(self, node_id: str, message: WatchKeys, reply: Reply) -> None:
         self._unwatch(node_id, CancelWatch(message.watch), reply)

@@ -51,8 +51,8 @@ def members(raft: Raft) -> tuple[str, str, str]:
     return "".join(configuration.voters), "".join(configuration.learners), "".join(configuration.outgoing)
 
 
-def read(group: Group, name: str) -> int:
-    ticket, effects = group.rafts[name].read(group.now)
+def read(group: Group, name: str, *, is_urgent: bool = True) -> int:
+    ticket, effects = group.rafts[name].read(group.now, is_urgent=is_urgent)
     group.do(name, effects)
     return ticket
 
@@ -311,6 +311,66 @@ def test_a_deposed_leader_reports_its_reads_as_lost() -> None:
     assert ReadsLost(ticket) in group.members["a"].seen
     assert ready(group, "a") == []
     assert raft.read(group.now) == (0, [])
+
+
+def idle_group(names: str) -> Group:
+    group = Group(names)
+    group.elect("a")
+    group.pass_time(1.0)
+    return group
+
+
+def asked(group: Group) -> str:
+    return "".join(to for to, _, what in group.waiting if isinstance(what, Append))
+
+
+@pytest.mark.parametrize(("names", "turns"), [("abc", ["b", "c"]), ("abcde", ["bc", "de"])])
+def test_reads_that_are_not_urgent_ask_voters_in_turn_and_replace_heartbeats(names: str, turns: list[str]) -> None:
+    group = idle_group(names)
+    for turn in 10 * turns:
+        ticket = read(group, "a", is_urgent=False)
+        assert asked(group) == turn
+        assert ticket not in ready(group, "a")
+        group.run()
+        assert ticket in ready(group, "a")
+        group.now += 0.07
+        group.do("a", group.rafts["a"].handle_timeout(group.now))
+        assert not group.waiting or ticket < 3
+        group.run()
+    assert group.rafts["a"].next_deadline() < group.now + 0.07
+
+
+def test_a_silent_voter_delays_one_read_by_20_ms() -> None:
+    group = idle_group("abc")
+    group.cut["b"] = None
+    ticket = read(group, "a", is_urgent=False)
+    group.run()
+    assert ticket not in ready(group, "a")
+    group.pass_time(0.021)
+    assert ticket in ready(group, "a")
+    for _ in range(2):
+        ticket = read(group, "a", is_urgent=False)
+        group.run()
+        assert ticket in ready(group, "a")
+
+
+def test_an_urgent_read_does_not_wait_for_a_silent_voter() -> None:
+    group = idle_group("abc")
+    group.cut["b"] = None
+    read(group, "a", is_urgent=False)
+    ticket = read(group, "a")
+    group.run()
+    assert ticket in ready(group, "a")
+
+
+def test_a_learner_gets_heartbeats_while_reads_replace_those_of_the_voters() -> None:
+    group = Group("abc", learners="d")
+    group.elect("a")
+    for _ in range(50):
+        read(group, "a", is_urgent=False)
+        group.run()
+        group.pass_time(0.07)
+        assert max(peer.silent_s for peer in group.rafts["a"].status(group.now).peers) < 0.201
 
 
 # -- 6.2, 9.6: who leads, and who would like to ------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections import deque
+from math import inf
 from typing import Final
 
 from msgspec import Struct, field
@@ -29,6 +30,7 @@ from zmesh.state.protocol.raft.messages import (
 LONE_INTERVALS: Final = 50  # between the timeouts of a leader that has nobody to send heartbeats to
 NO_PIECE: Final = 1 << 62  # no snapshot has this piece, so a follower answers with the number that it needs
 NEVER: Final = float("-inf")  # a time for events that have not happened
+PATIENCE_INTERVALS: Final = 0.1  # of heartbeats, until the other voters get a question that only some were asked
 PROBE_BYTES: Final = 4096  # of entries in a probe. A new member drops its first one while it opens its file.
 
 
@@ -61,6 +63,7 @@ class Leader:
         self._last_append: tuple[Append, int, int] | None = None
         self._uncommitted_bytes = 0
         self._heartbeat_at = now + state.settings.heartbeat_s
+        self._ask_all_at = inf  # when the open question goes to the voters that it has left out
         self._update_peers(now)
         self.first_index = state.log.last_index + 1  # of this term
         self._catch_up_at: float | None = None  # when to send all peers the entries and the commit index that they lack
@@ -73,7 +76,7 @@ class Leader:
 
     @property
     def deadline(self) -> float:
-        return self._heartbeat_at if self._catch_up_at is None else min(self._heartbeat_at, self._catch_up_at)
+        return min(self._heartbeat_at, self._ask_all_at, inf if self._catch_up_at is None else self._catch_up_at)
 
     def handle_timeout(self, now: float) -> None:
         """Send heartbeats. Give up leading after as long without a majority as followers wait before an election."""
@@ -81,6 +84,8 @@ class Leader:
             self._catch_up_at = None
             self._replicate()
             self._send_commit()
+        if now >= self._ask_all_at:
+            self._ask_all(now)
         if now < self._heartbeat_at:
             return
         self._heartbeat_at = now + self.state.settings.heartbeat_s * (1 if self.peers else LONE_INTERVALS)
@@ -159,7 +164,7 @@ class Leader:
         if self.peers:
             self._schedule_catch_up(now)
         self._finish_change(now)
-        self._confirm_leadership()
+        self._confirm_leadership(now)
 
     # -- sending the log -----------------------------------------------------------------------------------------------
 
@@ -263,7 +268,7 @@ class Leader:
         peer.heard_at = now
         peer.round = max(peer.round, round_number)
         if self.reads.are_asked:
-            self._answer_reads()
+            self._answer_reads(now)
         return peer
 
     def peer_lost(self, name: str) -> None:
@@ -431,31 +436,64 @@ class Leader:
 
     # -- reads ---------------------------------------------------------------------------------------------------------
 
-    def read(self) -> int:
+    def read(self, now: float, *, is_urgent: bool) -> int:
         """Begin a read. Returns its ticket."""
         self.reads.ticket += 1
-        self._confirm_leadership()
+        if is_urgent and self._ask_all_at < inf:
+            self._ask_all(now)
+        self._confirm_leadership(now, is_urgent=is_urgent)
         return self.reads.ticket
 
-    def _confirm_leadership(self) -> None:
+    def _confirm_leadership(self, now: float, *, is_urgent: bool = True) -> None:
         """Ask the voters whether they still follow, if reads wait for that."""
         if self.reads.are_waiting and self.has_committed:
             self.round += 1
-            configuration = self.state.configuration
-            for peer in self.peers.values():
-                if configuration.is_voter(peer.name):
-                    self._send_heartbeat(peer)
             self.reads.asked(self.round)
-            self._answer_reads()
+            if is_urgent or not self._ask_majority(now):
+                self._ask_all(now)
+            self._answer_reads(now)
 
-    def _answer_reads(self) -> None:
+    def _ask_majority(self, now: float) -> bool:
+        """Ask only as many voters as a majority needs, in turn. Returns False if too few are certain to be idle.
+
+        These questions replace the heartbeats, so that regular renewals of leases add few messages to an idle group.
+        """
+        configuration = self.state.configuration
+        last_index = self.state.log.last_index
+        peers = sorted(self.peers.values(), key=lambda peer: peer.asked_at)
+        idle = [peer for peer in peers if peer.match == last_index and peer.round >= peer.asked_round]
+        voters = [peer for peer in idle if configuration.is_voter(peer.name)]
+        needed = len(configuration.voters) // 2
+        if not 0 < needed <= len(voters) or self.is_changing_members or self._successor:
+            return False
+        for peer in voters[:needed]:
+            self._ask(now, peer)
+        heartbeat_s = self.state.settings.heartbeat_s
+        self._ask_all_at = now + PATIENCE_INTERVALS * heartbeat_s
+        if len(idle) == len(peers):
+            self._heartbeat_at = max(self._heartbeat_at, min(peer.asked_at for peer in peers) + heartbeat_s)
+        return True
+
+    def _ask_all(self, now: float) -> None:
+        self._ask_all_at = inf
+        for peer in self.peers.values():
+            if self.state.configuration.is_voter(peer.name) and peer.asked_round < self.round:
+                self._ask(now, peer)
+
+    def _ask(self, now: float, peer: Peer) -> None:
+        peer.asked_at = now
+        peer.asked_round = self.round
+        self._send_heartbeat(peer)
+
+    def _answer_reads(self, now: float) -> None:
         """Release the reads whose question a majority has answered."""
         rounds = {name: peer.round for name, peer in self.peers.items()}
         rounds[self.state.name] = self.round
         ready = self.reads.confirmed(self.state.configuration.majority_value(rounds))
         if ready is not None:
             self.state.effects.append(ready)
-            self._confirm_leadership()
+            self._ask_all_at = inf
+            self._confirm_leadership(now)
 
     # -- handing over --------------------------------------------------------------------------------------------------
 
@@ -496,6 +534,8 @@ class Peer(Struct, eq=False):
     first_round: int  # earlier answers are from another process of that name, perhaps with another disk
     match: int = 0
     round: int = 0  # the last one that it has answered
+    asked_round: int = 0  # the last one in which it was asked for reads,
+    asked_at: float = NEVER  # and when
     commit: int = 0  # the last commit index sent to it
     state: PeerState = PeerState.PROBE
     is_probed: bool = False  # a message is unanswered

@@ -89,15 +89,15 @@ class Raft:
             return range(0), []
         return role.propose(now, list(payloads)), self._finish(now)
 
-    def read(self, now: float) -> tuple[int, list[RaftEffect]]:
+    def read(self, now: float, *, is_urgent: bool = True) -> tuple[int, list[RaftEffect]]:
         """Begin a read that sees everything acknowledged before it. Returns its ticket; 0 if this node does not lead.
 
         Answer it from the state machine after a ``ReadsReady`` with this ticket or a later one, which may be among the
-        returned effects.
+        returned effects. A read that is not urgent costs fewer messages, but takes a little longer if a voter is slow.
         """
         if not isinstance(self._role, Leader):
             return 0, []
-        return self._role.read(), self._finish(now)
+        return self._role.read(now, is_urgent=is_urgent), self._finish(now)
 
     def change(
         self, now: float, voters: Sequence[str], learners: Sequence[str]
