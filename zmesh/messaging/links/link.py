@@ -85,6 +85,7 @@ LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
 REPLY = Kind.REPLY
 FAILURE = Kind.FAILURE
 REQUEST = Kind.REQUEST
+STATE = Kind.STATE
 DELIVER: Final = Verdict.DELIVER
 
 
@@ -908,6 +909,11 @@ class InboundSession:
             return True
         if len(record_groups) > 1 or frame.age_ms:
             held = self._deliver_record_groups(now, frame, size, credit_bytes, outbox)
+        elif record_group.kind is STATE:
+            # These records are never held. If an answer leaves during the delivery, it also returns their credit.
+            state.consumed(now, size, ack_delay_s)
+            self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
+            return True
         else:
             held = credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
         state.consumed(now, size - held, ACK_DELAY_S if held else ack_delay_s)
