@@ -43,6 +43,7 @@ from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeo
 from zmesh.state.budget import StoreBudget
 from zmesh.state.protocol.chunks import JOBS, reference_in
 from zmesh.state.protocol.kv_store import (
+    RENEWALS,
     AgeRange,
     Compare,
     CompareTarget,
@@ -466,6 +467,7 @@ class StrongStatus(msgspec.Struct, frozen=True, kw_only=True):
 TICK_S: Final = 0.05  # while somebody relies on a lease: no timer counts the time in which the machine sleeps
 ASK_S: Final = 1.0  # the shortest timeout of a renewal
 OVERLAPPING_RENEWALS: Final = 4  # how many are sent within a lease's duration while none is answered
+RENEWED_TOGETHER: Final = 100  # A request for so many leases is still small enough to bypass congestion.
 NO_RENEWAL: Final = "the Raft store did not respond in time"
 MEASURED: Final = 5  # the last renewals, which show how slow the store is
 
@@ -563,8 +565,7 @@ class HeldLeases:
                     "this node's locks, elections or session could not be renewed, and have expired: %s", why
                 )
                 self._drop(over, f"its lease could not be renewed in time: {why}")
-            answered_at = now + self._took_s[-1]  # the slower the store, the earlier a renewal must be sent
-            due = [number for number, (lease, _) in self._held.items() if answered_at >= lease.renew_at]
+            due = self._due(now + self._took_s[-1])  # the slower the store, the earlier a renewal must be sent
             ttl_s = min((self._held[number][0].ttl_s for number in due), default=inf)
             # An overdue renewal is not abandoned for the next one: its answer still extends the leases.
             if due and (not is_waiting or now >= sent_at + ttl_s / OVERLAPPING_RENEWALS):
@@ -577,6 +578,13 @@ class HeldLeases:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(lease.renew_at for lease in leases) - self._clock()):
                         await self._has_changed.wait()
+
+    def _due(self, answered_at: float) -> list[int]:
+        """The leases to renew now. If there are any, those that would be due before the next request join them."""
+        leases = [lease for lease, _ in self._held.values()]
+        if len(leases) <= RENEWED_TOGETHER and any(answered_at >= lease.renew_at for lease in leases):
+            answered_at += min(lease.validity_s for lease in leases) / RENEWALS
+        return [lease.lease_id for lease in leases if answered_at >= lease.renew_at]
 
     def _is_over(self, number: int, now: float, is_waiting: bool) -> bool:
         """A holder is told at once. A candidate keeps its place a little longer if a renewal may still succeed.
