@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import pytest
 
 import zmesh
+from tests.support.real_meshes import node_of
 from tests.tools.programs import Program, config_of, example, run, soon, start_node
 from zmesh import ConsistencyLevel
 
@@ -78,6 +79,33 @@ def test_counters_flags_registers_sets_and_maps(api):
     tiers.add(Limits(2))
     tiers.discard(Limits(1))
     assert tiers.value() == [Limits(2)]
+
+
+def test_causal_crdt_is_written_read_and_watched(api):
+    board = api.state.map("board", Limits, consistency=ConsistencyLevel.CAUSAL)
+    with closing(board.watch()) as watch:
+        assert next(watch) == {}
+        board.set("ada", Limits(3))
+        assert board.value() == next(watch) == {"ada": Limits(3)}
+        board.discard("ada")
+        assert board.value() == next(watch) == {}
+
+
+def test_crdts_refuse_other_levels(api):
+    state = api.state
+    for make in (state.counter, state.flag, state.register, state.multi_register, state.set, state.map):
+        for level in (ConsistencyLevel.QUORUM, ConsistencyLevel.STRONG, "causal"):
+            with pytest.raises(zmesh.UsageError, match="EVENTUAL or CAUSAL"):
+                make("k", consistency=level)
+
+
+@CLIENTS
+def test_causal_crdt_of_a_client_enters_the_history_of_its_node(api, node):
+    history = node_of(node.network).state_host.past.vectors
+    api.state.counter("visits").add()
+    assert not history
+    api.state.counter("visits", consistency=ConsistencyLevel.CAUSAL).add()
+    assert history
 
 
 def test_compare_and_set_compares_values_and_not_their_spelling(api):

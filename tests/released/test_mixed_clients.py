@@ -72,3 +72,15 @@ async def test_queue_member_acknowledges_its_events_on_a_node_that_skips_no_empt
                         assert events.receive(60).value == order
                     count = len(mesh.registry.agents())
                 await until(lambda count=count: len(mesh.registry.agents()) < count, "the subscription is closed")
+
+
+@pytest.mark.parametrize("commit", ["fa555892"])
+@in_loop
+async def test_causal_crdt_is_refused_by_a_node_that_would_ignore_the_level(tmp_path, commit):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    async with node(source_of(commit, tmp_path), tmp_path, signal.SIGTERM):
+        with zmesh.connect() as mesh:
+            with pytest.raises(zmesh.ConfigurationError, match="restart the node with the new version"):
+                mesh.state.counter("visits", consistency=zmesh.ConsistencyLevel.CAUSAL).add()
+            mesh.state.counter("visits").add()
+            assert mesh.state.counter("visits").value() == 1

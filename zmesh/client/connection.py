@@ -176,7 +176,7 @@ class Connection:
 
         Raises ``MessageTooLarge``, ``UsageError``, and ``ConfigurationError`` if the node is too old for the request.
         """
-        if request.op.rules.since > self.version and self.is_usable:
+        if max(request.op.rules.since, request.min_version) > self.version and self.is_usable:
             raise ConfigurationError(
                 f"{request.function or request.op}: {self.node_id}, the node that this client is attached to, runs an "
                 "older zmesh that does not support this operation: restart the node with the new version"

@@ -108,7 +108,7 @@ class AttachedSession:
 
     def start(self, request: Request, limits: TimeLimits) -> AttachedAttempt:
         connection = self._connection
-        if request.op.rules.since > connection.version:
+        if max(request.op.rules.since, request.min_version) > connection.version:
             self.poll()  # The node may have been upgraded while this connection was idle.
         call, data = connection.begin(request, limits, self._on_progress)
         if not (connection.is_usable and self.send(data, call)) and not call.is_done:

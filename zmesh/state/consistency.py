@@ -1,13 +1,14 @@
-"""How each consistency level reads, writes and deletes versioned bytes. docs/reference/state.md has the details."""
+"""How each consistency level reads, writes and deletes its values. docs/reference/state.md has the details."""
 
 from __future__ import annotations
 
 import asyncio
 import zlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from functools import partial
 from itertools import count
-from typing import Annotated, Final, Protocol
+from typing import Annotated, Any, Final, Protocol
 
 import msgspec
 from msgspec import Meta
@@ -16,15 +17,17 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.limits import FRAME_BYTES, MAX_NUMBER, DefaultTimeout
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.errors import InternalError, MinorityPartition, ProtocolViolation, UsageError
+from zmesh.security.policy.rules import Act
 from zmesh.state.api.shared_state import Seen
+from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.anti_entropy import LOST_AFTER_S, QuorumRefused, ReadAnswered
 from zmesh.state.protocol.anti_entropy_messages import ReadAnswer, ReadRequest
-from zmesh.state.protocol.crdt import MAX_VALUE_BYTES, SHARDS, CausalContext, Dot, Shard
+from zmesh.state.protocol.crdt import MAX_VALUE_BYTES, SHARDS, CausalContext, Dot, ItemKind, Shard
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally
 from zmesh.state.strong.store import StrongStore
-from zmesh.state.values import Versioned, is_replica_id
+from zmesh.state.values import LocalCrdt, PartsView, Versioned, is_replica_id, joined_clocks
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.store import WeakStore
 from zmesh.state.weak.usage import WHOLE_SHARD, ShardUse
@@ -97,7 +100,7 @@ class Causal(Eventual):
         written = self._versioned.put(
             shard, state.state_id, state, ttl_s=ttl_s, seen=seen, causes=causes, archive=archive
         )
-        self._add_seen({use.number: _writes_of(written, shard)})
+        await self._add_when_stored(use, shard, _writes_of([written], shard), timeout_s)
         return written
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
@@ -107,15 +110,25 @@ class Causal(Eventual):
             self._add_seen(_decode_archive(archive))
         for causes in self._versioned.causes_of(shard, key):
             self._add_seen(decode_causes(causes))
-        for state in self._versioned.siblings(shard, key):
-            self._add_seen({use.number: _writes_of(state, shard)})
+        siblings = self._versioned.siblings(shard, key)
+        writes = _writes_of(siblings, shard) if siblings else _writes_in(shard, key)
+        await self._add_when_stored(use, shard, writes, timeout_s)
         return found
 
     async def delete(self, key: str, timeout_s: float) -> None:
         use, shard = await self._caught_up(key, timeout_s)
         shard.delete(key)
         self._store.wrote(use, key)
-        self._add_seen({use.number: {shard.replica_id: shard.last_counter}})
+        await self._add_when_stored(use, shard, {shard.replica_id: shard.last_counter}, timeout_s)
+
+    async def access(self, act: Act, key: str, operation: Callable[[], Awaitable[Any]]) -> Any:
+        """Order a read or write of a CRDT after the causal history, and then add what it has seen to that history."""
+        self._store.access_check.check(act, key)
+        use, _ = await self._caught_up(key, TIMEOUT_S)
+        result = await operation()
+        shard = self._store.shard(use)
+        await self._add_when_stored(use, shard, _writes_in(shard, key), TIMEOUT_S)
+        return result
 
     def _need(self, key: str) -> Need:
         """A read waits until the copy has all earlier writes of the shard's writers, whatever their keys."""
@@ -124,6 +137,18 @@ class Causal(Eventual):
     def _add_seen(self, vectors: Vectors) -> None:
         if unseen := self._past.add(vectors):
             self._announce(unseen)
+
+    async def _add_when_stored(self, use: ShardUse, shard: Shard, writes: dict[str, int], timeout_s: float) -> None:
+        """Wait for the commit of this node's own writes first. If a crash undid them, peers would wait forever.
+
+        A disk that fails does not fail the operation, because the level must stay writable.
+        """
+        is_stored = writes.get(shard.replica_id, 0) <= shard.committed_context.last_of(shard.replica_id)
+        if not is_stored and self._store.committer.disk_error is None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await self._store.committer.wait_until_committed()
+        self._add_seen({use.number: writes})
 
     async def _caught_up(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
         use, shard = await self._copy(key, timeout_s)
@@ -139,13 +164,44 @@ class Causal(Eventual):
         return use, shard
 
 
-def _writes_of(state: DistributedState, shard: Shard) -> dict[str, int]:
-    """A value's clock, limited to writes that exist. A program may have raised it, and reads would wait forever."""
-    return {name: min(counter, shard.context.last_of(name)) for name, counter in state.vector_clock.items()}
+def _writes_of(states: Iterable[DistributedState], shard: Shard) -> dict[str, int]:
+    """The values' clocks, limited to writes that exist. A program may have raised one, and reads would wait forever."""
+    return {name: min(counter, shard.context.last_of(name)) for name, counter in joined_clocks(states).items()}
+
+
+def _writes_in(shard: Shard, key: str) -> dict[str, int]:
+    """All writes that the copy has without a gap, since a removal leaves no item, and those of the key's writers."""
+    items = shard.items(key)  # This also gives a counter's buffered additions their dot.
+    context = shard.context
+    early = {dot.replica_id: context.last_of(dot.replica_id) for dot in items} if context.cloud else {}
+    return context.vector | early
+
+
+class CausalCrdt(LocalCrdt):
+    """A CRDT at the level CAUSAL. Its items store no history, because their causes were announced before them."""
+
+    def __init__(self, store: WeakStore, key: str, kind: ItemKind, level: Causal) -> None:
+        super().__init__(store, key, kind)
+        self._level = level
+
+    async def read(self, name: bytes | None = None) -> Any:
+        return await self._level.access(Act.READ, self._key, partial(super().read, name))
+
+    async def _read_view(self, view: PartsView) -> Any:
+        return await self._level.access(Act.READ, self._key, partial(super()._read_view, view))
+
+    async def count(self, amount: int) -> None:
+        await self._level.access(Act.WRITE, self._key, partial(super().count, amount))
+
+    async def put(self, name: bytes, value: bytes, ttl_s: float | None) -> None:
+        await self._level.access(Act.WRITE, self._key, partial(super().put, name, value, ttl_s))
+
+    async def discard(self, name: bytes | None) -> None:
+        await self._level.access(Act.WRITE, self._key, partial(super().discard, name))
 
 
 class CausalPast:
-    """The causal history of a node's agents: the writes to CAUSAL keys that they have seen.
+    """The causal history of a node's agents: the writes that they have seen at the level CAUSAL.
 
     It ensures that no agent sees an effect before its cause. It is a version vector for each shard. A value carries the
     vectors of its writer, and an agent that reads the value has seen those writes too. When the vectors have grown,

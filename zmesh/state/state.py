@@ -36,6 +36,7 @@ from zmesh.state.budget import StoreUsage
 from zmesh.state.channel import Channel, Service
 from zmesh.state.consistency import (
     Causal,
+    CausalCrdt,
     CausalPast,
     Eventual,
     Level,
@@ -198,7 +199,10 @@ class LocalState:
         self._levels = levels
         self._sealer = sealer
 
-    def crdt(self, key: str, kind: ItemKind) -> LocalCrdt:
+    def crdt(self, key: str, kind: ItemKind, consistency: ConsistencyLevel) -> LocalCrdt:
+        level = self._levels[consistency]
+        if isinstance(level, Causal):
+            return CausalCrdt(self.weak, self.checked_unsealed(key), kind, level)
         return LocalCrdt(self.weak, self.checked_unsealed(key), kind)
 
     def checked_unsealed(self, key: str) -> str:

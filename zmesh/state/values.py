@@ -73,14 +73,13 @@ class LocalCrdt:
     async def _watch_parts(self) -> AsyncGenerator[Any]:
         """Watch a set or a map, and decode only the parts that change."""
         view = PartsView(self._key, self._kind, self._parts, self._decode, self._store.wall_ms)
-
-        async def read() -> Any:
-            return self._build(view.read(await self._store.readable(self._use, self._key)))
-
         with closing(view):
-            async with aclosing(watch_key(self._store, self._key, read)) as values:
+            async with aclosing(watch_key(self._store, self._key, partial(self._read_view, view))) as values:
                 async for value in values:
                     yield value
+
+    async def _read_view(self, view: PartsView) -> Any:
+        return self._build(view.read(await self._store.readable(self._use, self._key)))
 
     async def count(self, amount: int) -> None:
         shard = self._store.writable_now(self._use, None) or await self._store.writable(self._use, self._key, None)
@@ -297,7 +296,7 @@ class Versioned:
         if len(state.data) > VALUE_BYTES:
             raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
         present = crdt.siblings(shard.items(key), self._store.wall_ms())
-        clock = _union(seen) if seen is not None else None
+        clock = joined_clocks(seen) if seen is not None else None
         if clock is None and self._policy_of(key) is Resolution.KEEP_ALL and len(present) > 1:
             clock = {}  # the writer has not read the values, so it must not replace them
         node = _node_of(shard.replica_id)
@@ -397,7 +396,7 @@ def _node_of(replica_id: str) -> str:
     return replica_id.partition("~")[0]
 
 
-def _union(states: Iterable[DistributedState]) -> dict[str, int]:
+def joined_clocks(states: Iterable[DistributedState]) -> dict[str, int]:
     """Join version vectors."""
     clock: dict[str, int] = {}
     for state in states:

@@ -36,8 +36,8 @@ class AttachedState:
         self.strong = AttachedStrongKeys(sender)
         self._sender = sender
 
-    def crdt(self, key: str, kind: ItemKind) -> AttachedCrdt:
-        return AttachedCrdt(self._sender, check_state_key(key), kind)
+    def crdt(self, key: str, kind: ItemKind, consistency: ConsistencyLevel) -> AttachedCrdt:
+        return AttachedCrdt(self._sender, check_state_key(key), kind, consistency)
 
     async def put(
         self, given: DistributedState, seen: Seen, ttl_s: float | None, timeout_s: float, readers: Sequence[str] | None
@@ -92,16 +92,17 @@ class AttachedState:
 class AttachedCrdt:
     """A client's ``CrdtBackend``."""
 
-    def __init__(self, sender: RequestSender, key: str, kind: ItemKind) -> None:
+    def __init__(self, sender: RequestSender, key: str, kind: ItemKind, consistency: ConsistencyLevel) -> None:
         self._sender = sender
         self._key = key
         self._kind = kind
+        self._consistency = consistency
 
     async def read(self, name: bytes | None = None) -> Any:
         return decode_value(await self._perform(Op.CRDT_READ, name=name))
 
     def watch(self, timeout: WatchTimeout) -> AsyncGenerator[Any]:
-        return _watch(self._sender, state_request(Op.CRDT_WATCH, self._key, kind=self._kind), timeout)
+        return _watch(self._sender, self._request(Op.CRDT_WATCH), timeout)
 
     async def count(self, amount: int) -> None:
         await self._perform(Op.CRDT_COUNT, amount=amount)
@@ -113,7 +114,13 @@ class AttachedCrdt:
         await self._perform(Op.CRDT_DISCARD, name=name)
 
     async def _perform(self, op: Op, **arguments: Any) -> bytes:
-        return await self._sender.perform(state_request(op, self._key, kind=self._kind, **arguments))
+        return await self._sender.perform(self._request(op, **arguments))
+
+    def _request(self, op: Op, **arguments: Any) -> Request:
+        request = state_request(op, self._key, kind=self._kind, consistency=self._consistency, **arguments)
+        if self._consistency is ConsistencyLevel.CAUSAL:
+            request.min_version = 6  # An older node would ignore the level.
+        return request
 
 
 class AttachedStrongKeys:

@@ -20,7 +20,7 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.model import Capability, MessagePriority
 from zmesh.errors import NO_JOURNAL, InternalError, JournalError, NetworkError, ProtocolViolation
 
-VERSION: Final = 5
+VERSION: Final = 6
 # The version of the first release with clients. Neither a node nor a client accepts an older one.
 MIN_VERSION: Final = 3
 SOCKET_NAME: Final = "clients"  # in the directory of a node
@@ -191,6 +191,7 @@ class Request(Struct, tag="request", omit_defaults=True):
     job_id: str | None = None
     arguments: dict[str, Any] = {}  # further arguments of the operation, by name
     is_on_demand: bool = False  # The client holds back each credit until its reader asks for the next item.
+    min_version: int = 0  # The client does not send the request to an older node.
     # The rest is set when the request is sent over a socket.
     id: int = 0  # greater than that of each earlier request of the connection
     wants_progress: bool = False

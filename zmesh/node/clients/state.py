@@ -42,7 +42,7 @@ class StateOperations:
         state = self._state
         match op:
             case Op.CRDT_READ:
-                return await state.crdt(key, given.kind).read(given.name)
+                return await state.crdt(key, given.kind, given.consistency).read(given.name)
             case Op.STRONG_READ:
                 return await state.strong.value(check_state_key(key), _timeout_s(given))
             case Op.STRONG_ITEMS:
@@ -60,11 +60,11 @@ class StateOperations:
             case Op.STRONG_COMMIT:
                 return await state.strong.commit(_checked_txn(given.data), _timeout_s(given), given.fence, given.ttl_s)
             case Op.CRDT_COUNT:
-                await state.crdt(key, given.kind).count(given.amount)
+                await state.crdt(key, given.kind, given.consistency).count(given.amount)
             case Op.CRDT_PUT:
-                await state.crdt(key, given.kind).put(given.name or b"", given.data, given.ttl_s)
+                await state.crdt(key, given.kind, given.consistency).put(given.name or b"", given.data, given.ttl_s)
             case Op.CRDT_DISCARD:
-                await state.crdt(key, given.kind).discard(given.name)
+                await state.crdt(key, given.kind, given.consistency).discard(given.name)
             case Op.STATE_PUT if given.state is not None:
                 written = await state.put(given.state, given.seen, given.ttl_s, _timeout_s(given), given.readers)
             case Op.STATE_DELETE:
@@ -87,7 +87,7 @@ class StateOperations:
         key = request.function
         match request.op:
             case Op.CRDT_WATCH:
-                return self._state.crdt(key, given.kind).watch(WatchTimeout())
+                return self._state.crdt(key, given.kind, given.consistency).watch(WatchTimeout())
             case Op.STRONG_WATCH:
                 strong = self._state.strong
                 return strong.watch_value(check_state_key(key), given.since, _timeout_s(given), WatchTimeout())

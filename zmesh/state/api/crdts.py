@@ -53,7 +53,8 @@ class Shared(Generic[T]):
 
         Raises:
             UsageError: The stored value does not have the declared type.
-            MinorityPartition: This is a node with ``client=True``, and no other node answered within 10 s.
+            MinorityPartition: This is a node with ``client=True``, and no other node answered within 10 s. Or
+                the value is CAUSAL, and a write that it depends on did not arrive within 5 s.
         """
         return self._convert(await self._backend.read())
 

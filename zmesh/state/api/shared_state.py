@@ -25,7 +25,7 @@ class StateBackend(Protocol):
 
     @property
     def strong(self) -> StrongBackend: ...
-    def crdt(self, key: str, kind: ItemKind) -> CrdtBackend: ...
+    def crdt(self, key: str, kind: ItemKind, consistency: ConsistencyLevel) -> CrdtBackend: ...
     async def put(
         self, given: DistributedState, seen: Seen, ttl_s: float | None, timeout_s: float, readers: Sequence[str] | None
     ) -> DistributedState: ...
@@ -107,8 +107,9 @@ class SharedState:
         await mesh.state.counter("visits").add()
         limits = await mesh.state.strong("limits", Limits).get()
 
-    Replicated values, such as counters and sets, can be written on any node at any time, and converge. Strong keys are
-    linearizable, and need a majority of the voters. A ``kind`` can be any type that functions accept.
+    Replicated values, such as counters and sets, can be written on any node at any time, and converge. If writers and
+    readers pass ``consistency=CAUSAL``, the receiver of a message or reply sees what its sender has written. Strong
+    keys are linearizable, and need a majority of the voters. A ``kind`` can be any type that functions accept.
 
     An access that the mesh's policy forbids raises ``Refused``. If a client loses its node during a write, the write
     raises ``PeerLost``. It may have been applied, and it is not repeated.
@@ -118,45 +119,57 @@ class SharedState:
         self._backend = backend
         self._codec_for = codec_for
 
-    def counter(self, key: str) -> Counter:
+    def _crdt(self, key: str, kind: ItemKind, consistency: ConsistencyLevel) -> CrdtBackend:
+        if consistency is not EVENTUAL and consistency is not ConsistencyLevel.CAUSAL:
+            raise UsageError(
+                f"the {kind.name.lower()} {key!r} needs consistency=zmesh.ConsistencyLevel.EVENTUAL or CAUSAL, not "
+                f"{consistency!r}: for QUORUM or STRONG, use state.key()"
+            )
+        return self._backend.crdt(key, kind, consistency)
+
+    def counter(self, key: str, *, consistency: ConsistencyLevel = EVENTUAL) -> Counter:
         """Return a number that any agent can add to."""
-        return Counter(self._backend.crdt(key, ItemKind.COUNTER), key)
+        return Counter(self._crdt(key, ItemKind.COUNTER, consistency), key)
 
-    def flag(self, key: str) -> Flag:
+    def flag(self, key: str, *, consistency: ConsistencyLevel = EVENTUAL) -> Flag:
         """Return a flag that is on or off. If both are written concurrently, it is on."""
-        return Flag(self._backend.crdt(key, ItemKind.FLAG), key)
+        return Flag(self._crdt(key, ItemKind.FLAG, consistency), key)
 
     @overload
-    def register(self, key: str, kind: type[T]) -> Register[T | None]: ...
+    def register(self, key: str, kind: type[T], *, consistency: ConsistencyLevel = ...) -> Register[T | None]: ...
     @overload
-    def register(self, key: str, kind: object = None) -> Register[Any]: ...
-    def register(self, key: str, kind: object = None) -> Register[Any]:
+    def register(self, key: str, kind: object = None, *, consistency: ConsistencyLevel = ...) -> Register[Any]: ...
+    def register(self, key: str, kind: object = None, *, consistency: ConsistencyLevel = EVENTUAL) -> Register[Any]:
         """Return a register for a value of the type ``kind``, or for plain data. The last write wins."""
-        return Register(self._backend.crdt(key, ItemKind.REGISTER), key, self._codec_for(key, kind))
+        return Register(self._crdt(key, ItemKind.REGISTER, consistency), key, self._codec_for(key, kind))
 
     @overload
-    def multi_register(self, key: str, kind: type[T]) -> MultiRegister[T]: ...
+    def multi_register(self, key: str, kind: type[T], *, consistency: ConsistencyLevel = ...) -> MultiRegister[T]: ...
     @overload
-    def multi_register(self, key: str, kind: object = None) -> MultiRegister[Any]: ...
-    def multi_register(self, key: str, kind: object = None) -> MultiRegister[Any]:
+    def multi_register(
+        self, key: str, kind: object = None, *, consistency: ConsistencyLevel = ...
+    ) -> MultiRegister[Any]: ...
+    def multi_register(
+        self, key: str, kind: object = None, *, consistency: ConsistencyLevel = EVENTUAL
+    ) -> MultiRegister[Any]:
         """Return a register for values of the type ``kind``, or for plain data, that keeps all concurrent writes."""
-        return MultiRegister(self._backend.crdt(key, ItemKind.MULTI_REGISTER), key, self._codec_for(key, kind))
+        return MultiRegister(self._crdt(key, ItemKind.MULTI_REGISTER, consistency), key, self._codec_for(key, kind))
 
     @overload
-    def set(self, key: str, kind: type[T]) -> SharedSet[T]: ...
+    def set(self, key: str, kind: type[T], *, consistency: ConsistencyLevel = ...) -> SharedSet[T]: ...
     @overload
-    def set(self, key: str, kind: object = None) -> SharedSet[Any]: ...
-    def set(self, key: str, kind: object = None) -> SharedSet[Any]:
+    def set(self, key: str, kind: object = None, *, consistency: ConsistencyLevel = ...) -> SharedSet[Any]: ...
+    def set(self, key: str, kind: object = None, *, consistency: ConsistencyLevel = EVENTUAL) -> SharedSet[Any]:
         """Return a set whose elements have the type ``kind``, or are plain data. Adding wins over removing."""
-        return SharedSet(self._backend.crdt(key, ItemKind.SET), key, self._codec_for(key, kind))
+        return SharedSet(self._crdt(key, ItemKind.SET, consistency), key, self._codec_for(key, kind))
 
     @overload
-    def map(self, key: str, kind: type[T]) -> SharedMap[T]: ...
+    def map(self, key: str, kind: type[T], *, consistency: ConsistencyLevel = ...) -> SharedMap[T]: ...
     @overload
-    def map(self, key: str, kind: object = None) -> SharedMap[Any]: ...
-    def map(self, key: str, kind: object = None) -> SharedMap[Any]:
+    def map(self, key: str, kind: object = None, *, consistency: ConsistencyLevel = ...) -> SharedMap[Any]: ...
+    def map(self, key: str, kind: object = None, *, consistency: ConsistencyLevel = EVENTUAL) -> SharedMap[Any]:
         """Return a map from strings to values of the type ``kind``, or to plain data. Each field is a register."""
-        return SharedMap(self._backend.crdt(key, ItemKind.MAP), key, self._codec_for(key, kind))
+        return SharedMap(self._crdt(key, ItemKind.MAP, consistency), key, self._codec_for(key, kind))
 
     @overload
     def key(

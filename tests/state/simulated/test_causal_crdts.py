@@ -1,0 +1,133 @@
+"""CRDTs at the level CAUSAL, and causal writers that are killed."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+
+import pytest
+
+import zmesh
+from tests.support.directed import DirectedMesh, directed
+from tests.support.meshes import SimulatedMesh, simulated
+from tests.support.real_meshes import agents
+from zmesh.state.weak.committer import COMMIT_S
+
+CAUSAL = zmesh.ConsistencyLevel.CAUSAL
+ROUNDS = range(1, 4)
+# For each method of ``SharedState``: the write of a round, and the value after it.
+WRITES = {
+    "map": (lambda shared, n: shared.set("field", n), lambda n: {"field": n}),
+    "set": (lambda shared, n: shared.add(n), lambda n: list(range(1, n + 1))),
+    "counter": (lambda shared, n: shared.add(), lambda n: n),
+    "flag": (lambda shared, n: shared.enable() if n % 2 else shared.disable(), lambda n: bool(n % 2)),
+    "register": (lambda shared, n: shared.set(n), lambda n: n),
+    "multi_register": (lambda shared, n: shared.set(n), lambda n: [n]),
+}
+
+
+async def writer_and_observer(mesh: SimulatedMesh) -> tuple[zmesh.AgentNetwork, zmesh.AgentNetwork]:
+    """Neither is a replica, so a write takes a detour that a reply does not."""
+    await mesh.node("replica")
+    return await mesh.node("writer", client=True), await mesh.node("observer", client=True)
+
+
+@pytest.mark.parametrize("kind", WRITES)
+@simulated
+async def test_caller_reads_what_the_agent_wrote_before_its_reply(mesh: SimulatedMesh, kind: str) -> None:
+    writer, observer = await writer_and_observer(mesh)
+    write, expected = WRITES[kind]
+
+    async def handle(message: zmesh.AgentMessage) -> bytes:
+        await write(getattr(writer.state, kind)("board", consistency=CAUSAL), int(message.payload))
+        return b""
+
+    caller, agent = await agents(observer, writer, b_handler=handle)
+    board = getattr(observer.state, kind)("board", consistency=CAUSAL)
+    await board.value()
+    for number in ROUNDS:
+        await caller.request(agent.agent_id, b"%d" % number)
+        assert await board.value() == expected(number)
+
+
+@simulated
+async def test_new_watch_begins_with_what_the_agent_wrote_before_its_reply(mesh: SimulatedMesh) -> None:
+    writer, observer = await writer_and_observer(mesh)
+
+    async def handle(message: zmesh.AgentMessage) -> bytes:
+        await writer.state.map("board", consistency=CAUSAL).set("field", int(message.payload))
+        return b""
+
+    caller, agent = await agents(observer, writer, b_handler=handle)
+    board = observer.state.map("board", consistency=CAUSAL)
+    await board.value()
+    for number in ROUNDS:
+        await caller.request(agent.agent_id, b"%d" % number)
+        async with aclosing(board.watch()) as values:
+            assert await anext(values) == {"field": number}
+
+
+@simulated
+async def test_removal_that_was_read_reaches_the_receiver_of_a_message(mesh: SimulatedMesh) -> None:
+    reader, observer = await writer_and_observer(mesh)
+    sender, receiver = await agents(reader, observer)
+    await reader.state.set("todo", consistency=CAUSAL).add("task")
+    await reader.state.put("plan", b"go", consistency=CAUSAL)
+
+    async def read(node: zmesh.AgentNetwork) -> tuple[object, object]:
+        todo = await node.state.set("todo", consistency=CAUSAL).value()
+        return todo, await node.state.key("plan", consistency=CAUSAL).get()
+
+    async def read_after_message() -> tuple[object, object]:
+        await read(reader)
+        await sender.send(receiver.agent_id, b"")
+        await anext(receiver)
+        return await read(observer)
+
+    assert await read_after_message() == (["task"], b"go")
+    await reader.state.set("todo").discard("task")
+    assert await read_after_message() == ([], b"go")
+    await reader.state.delete("plan")
+    assert await read_after_message() == ([], None)
+
+
+@pytest.mark.parametrize("operation", ["put", "get", "delete", "map"])
+@directed
+async def test_writer_that_is_killed_before_its_commit_blocks_nobody(mesh: DirectedMesh, operation: str) -> None:
+    survivor = await mesh.node("survivor")
+    writer = await mesh.node("writer")
+    state = writer.network.state
+    await writer.call(state.put, "board", b"old", consistency=CAUSAL)
+    await asyncio.sleep(2)
+
+    async def write() -> None:
+        match operation:
+            case "put":
+                await state.put("board", b"new", consistency=CAUSAL)
+            case "get":
+                await state.put("board", b"new")
+                await state.get("board", consistency=CAUSAL)
+            case "delete":
+                await state.delete("board", consistency=CAUSAL)
+            case "map":
+                await state.map("board", consistency=CAUSAL).set("field", 1)
+
+    writer.call(write)
+    await asyncio.sleep(COMMIT_S / 2)
+    mesh.kill("writer")
+    await asyncio.sleep(2)
+    assert (await survivor.call(survivor.network.state.get, "board", consistency=CAUSAL)).data == b"old"
+
+
+@directed
+async def test_full_disk_delays_one_write_and_fails_none(mesh: DirectedMesh) -> None:
+    node = await mesh.node("a")
+    visits = node.network.state.counter("visits", consistency=CAUSAL)
+    await node.call(visits.add)
+    node.host.disk.conditions.capacity_bytes = node.host.disk.used_bytes
+    await node.call(visits.add)
+    began = mesh.now
+    await node.call(visits.add)
+    assert await node.call(visits.value) == 3
+    assert mesh.now - began < COMMIT_S
+    assert node.incidents("state_not_stored")
