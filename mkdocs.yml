@@ -73,6 +73,7 @@ nav:
       - tutorial/shared-state.md
       - tutorial/first-function.md
       - tutorial/streams-and-map.md
+      - tutorial/team.md
       - tutorial/jobs.md
       - tutorial/fastapi.md
   - How-to guides:

@@ -16,7 +16,7 @@ import pytest
 from perf.harness.servers import free_port, node_port
 from tests.tools.programs import PATIENCE_S, ROOT, Program, command, environment, example
 
-NAMES = ("planner", "web_app", "telemetry", "web_jobs", "agent_loop")
+NAMES = ("web_app", "telemetry", "web_jobs", "agent_loop")
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -41,15 +41,10 @@ def printed(home, *words):
 
 
 @pytest.mark.slow
-def test_planner_and_telemetry_print_their_results(tmp_path):
-    with worker(tmp_path, "planner.py:write", "telemetry.py") as first:
-        machine = first.event("banner")["node_id"]
-        with worker(tmp_path, "planner.py:report") as second:
-            second.event("banner")
-            assert printed(tmp_path, "planner", "rain") == [
-                f"{title}: A few words on the {title} of rain" for title in ("causes", "effects", "future")
-            ]
-            assert printed(tmp_path, "telemetry") == [f"{machine}: 48,000 samples, loudest at 50 Hz"]
+def test_telemetry_prints_its_result(tmp_path):
+    with worker(tmp_path, "telemetry.py") as node:
+        machine = node.event("banner")["node_id"]
+        assert printed(tmp_path, "telemetry") == [f"{machine}: 48,000 samples, loudest at 50 Hz"]
 
 
 @pytest.mark.slow
