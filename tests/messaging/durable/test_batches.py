@@ -9,10 +9,10 @@ import zmesh
 from tests.messaging.durable.test_sender import Sender, Worker, numbers
 from tests.support.directed import directed
 from zmesh.messaging.durable.batches import as_records, size_of, spans_of
+from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receipts import UNAWAITED_SPANS
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.recipients import Recipients
-from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.protocol.durable import RECORD_BYTES, SPAN_BYTES
 from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchOptions, DurableSpan
 

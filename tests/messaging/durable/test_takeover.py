@@ -11,7 +11,7 @@ from tests.messaging.durable.test_sender import WORK, Sender, Worker, numbers
 from tests.support.directed import directed
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
-from zmesh.messaging.durable.sender import DurableOutbox
+from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.takeover import STUCK_S, UNATTENDED_S, WAITING_S
 from zmesh.messaging.protocol.durable import ISOLATION_S
 from zmesh.messaging.protocol.frames import DurableBatchAck

@@ -15,9 +15,9 @@ from tests.topics.simulated.test_durable_groups import groups, holds_events, nod
 from zmesh.frontend.authorization import ClientRights, Frontend
 from zmesh.frontend.durable_groups import delete_durable_group
 from zmesh.messaging.durable import tables
-from zmesh.messaging.durable.assignment import Assigner
 from zmesh.messaging.durable.groups.backlogs import PAGE_ROWS, QueueBacklogs
 from zmesh.messaging.durable.groups.directory import PRESUMED_S
+from zmesh.messaging.durable.outbox.assignment import Assigner
 from zmesh.messaging.durable.work_queue import WorkQueue
 
 BACKLOG = 4 * PAGE_ROWS

@@ -19,9 +19,7 @@ The modules, in the order of a message's path:
 - ``service``: ``DurableMessages``, the entry point, which opens the journal; ``once``; the journal of a stopped node
 - ``recipients``: who gets the copies of a message to a group, and where agents are
 - ``groups/``: the mesh's directory of durable queue groups, and the backlogs of queue groups
-- ``submission``, ``sender``: ``DurableOutbox`` numbers and commits messages, and processes acks
-- ``assignment``, ``renumbering``: move stored messages to other agents, and to other numbers
-- ``shipping``: ``Shipper`` sends committed spans over the links
+- ``outbox/``: ``DurableOutbox`` numbers, commits and sends messages, and processes acks
 - ``forwarding/``: an ephemeral machine stores its messages in the outbox of a permanent one
 - ``batches``: converts batches into the spans of the inbox, and into the form that earlier versions accept
 - ``receiver``: ``DurableInbox`` deduplicates and commits batches, and decides what becomes of each message

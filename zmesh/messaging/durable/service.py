@@ -39,9 +39,9 @@ from zmesh.messaging.durable.batches import size_of
 from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
 from zmesh.messaging.durable.locator import AgentLocator, encode_target
+from zmesh.messaging.durable.outbox.sender import DurableOutbox, new_producer_id
+from zmesh.messaging.durable.outbox.submission import resent_span, unsent_span
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.durable.sender import DurableOutbox, new_producer_id
-from zmesh.messaging.durable.submission import resent_span, unsent_span
 from zmesh.messaging.durable.tables import (
     MESSAGES_FILE,
     DeadLetter,

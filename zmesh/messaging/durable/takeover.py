@@ -27,8 +27,8 @@ from zmesh.messaging.durable.locator import (
     is_queue,
     may_overtake,
 )
+from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE, SUSPENSION_S
 from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey

@@ -26,8 +26,8 @@ from zmesh.messaging.durable.locator import (
     is_queue,
     may_overtake,
 )
+from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
-from zmesh.messaging.durable.shipping import Shipper
 from zmesh.messaging.durable.spans import InboxSpans, InboxUpdates, OutboxSpans, expiry_of
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.protocol.durable import (

@@ -19,6 +19,7 @@ For the Raft store:
 
 - ``raft/``: the replicated log
 - ``kv_store``: the key-value store that the log's commands build, with leases and watches
+- ``key_expiry``: how keys with a ttl expire on time although leaders change
 - ``kv_codec``: the encoding of Raft's messages, of commands, and of client requests
 - ``chunks``: the keys and the reference of a value that is stored in chunks
 - ``recovery``: the ids of recovered groups, and the state that such a group starts with

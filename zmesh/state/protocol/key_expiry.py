@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from contextlib import suppress
 from typing import Final
 
-from msgspec import DecodeError, msgpack
-
+from zmesh.state.protocol.kv_codec import decode_lease_ages, encode_lease_ages
 from zmesh.state.protocol.kv_store import GRACE, Delete, Get, KeyValueStore, LeaseTimers, Put, ReadResult, Txn
 
 AGES_KEY: Final = "~lease ages"
@@ -30,10 +28,7 @@ class KeyExpiry:
         """Create this together with ``timers``."""
         self._store = store
         self._timers = timers
-        self._marks: list[tuple[int, float]] = []
-        with suppress(DecodeError):
-            ages = msgpack.decode(self._recorded(), type=list[tuple[int, int]])
-            self._marks = [(lease, now - age_s) for lease, age_s in ages]
+        self._marks = [(lease, now - age_s) for lease, age_s in decode_lease_ages(self._recorded())]
         self._marks.append((store.last_lease, now))
         for lease in store.key_leases:
             _, begun = self._marks[bisect_left(self._marks, (lease,))]
@@ -60,7 +55,7 @@ class KeyExpiry:
             self._marks.append((self._store.last_lease, now))
         self._thin_out(now)
         ages = [(lease, int(now - begun)) for lease, begun in self._marks]
-        return Txn((), (Put(AGES_KEY, msgpack.encode(ages)),))
+        return Txn((), (Put(AGES_KEY, encode_lease_ages(ages)),))
 
     def _interval_s(self) -> float:
         return _interval_for(min(map(self._store.ttl_ms_of, self._store.key_leases), default=0))

@@ -424,3 +424,16 @@ def _decoded(decode: Callable[[bytes], T], data: bytes) -> T:
         return decode(data)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         raise ProtocolViolation("malformed_strong", str(error)) from None
+
+
+def encode_lease_ages(ages: list[tuple[int, int]]) -> bytes:
+    """The value of ``KeyExpiry``'s key: pairs of a lease and its age in seconds."""
+    return msgspec.msgpack.encode(ages)
+
+
+def decode_lease_ages(data: bytes) -> list[tuple[int, int]]:
+    """Any other value counts as no pairs, which only makes leases last longer."""
+    try:
+        return msgspec.msgpack.decode(data, type=list[tuple[int, int]])
+    except (msgspec.DecodeError, TypeError):  # A large value is only a reference to the disk.
+        return []

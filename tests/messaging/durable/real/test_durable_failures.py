@@ -14,8 +14,8 @@ import zmesh
 from tests.messaging.durable.real.test_durable import Child, Handler, noted
 from tests.support.real_meshes import PATIENCE_S, Mesh, agents, in_loop, node_of, read, until
 from zmesh.base.sqlite.journal import Journal
+from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
-from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.service import DurableMessages
 from zmesh.messaging.durable.spans import InboxUpdates
 from zmesh.messaging.durable.tables import MESSAGES_FILE, InboxTable

@@ -330,7 +330,7 @@ async def test_a_duplicate_that_arrives_in_chunks_is_acknowledged(home, monkeypa
         a, b = await mesh.pair(unix_sockets=False)  # a new TCP connection begins with small chunks
         seven, _ = await agents(a, b, b_handler=handler)
         with monkeypatch.context() as patch:
-            patch.setattr("zmesh.messaging.durable.sender.DurableOutbox.receive_ack", lambda *_: None)
+            patch.setattr("zmesh.messaging.durable.outbox.sender.DurableOutbox.receive_ack", lambda *_: None)
             receipt = await seven.send(9, bytes(1_000_000), durable=True)
             await until(lambda: handler.done, "it is handled")
             give_up_peer(a, "b")

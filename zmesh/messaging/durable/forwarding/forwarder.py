@@ -17,10 +17,10 @@ from zmesh.base.records import NodeRecord
 from zmesh.errors import JournalError, NetworkError, PeerLost
 from zmesh.messaging.durable.forwarding.proofs import signed_headers
 from zmesh.messaging.durable.locator import HELD, AgentLocator, GroupQueue, decode_target
+from zmesh.messaging.durable.outbox.sender import DurableOutbox
+from zmesh.messaging.durable.outbox.submission import SubmittedSpan
 from zmesh.messaging.durable.receipts import DECLINED, KEPT, RETURNED, STORED, SpanProgress
-from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.spans import RETRY_S, read_payloads, sent_span
-from zmesh.messaging.durable.submission import SubmittedSpan
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE
 from zmesh.messaging.links.receipts import Receipt

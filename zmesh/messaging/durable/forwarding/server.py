@@ -14,8 +14,8 @@ from zmesh.messaging.durable.batches import size_of, stored_span
 from zmesh.messaging.durable.forwarding.forwarder import SPAN_COST_BYTES, WINDOW_BYTES
 from zmesh.messaging.durable.forwarding.proofs import check_origin, ticket_of
 from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
+from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receipts import DECLINED, KEPT, RETURNED, STORED, SpanProgress
-from zmesh.messaging.durable.sender import DurableOutbox
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey

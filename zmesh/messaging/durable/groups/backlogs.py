@@ -17,7 +17,7 @@ from zmesh.messaging.durable.locator import (
     decode_target,
     heir_of,
 )
-from zmesh.messaging.durable.shipping import Shipper
+from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
 from zmesh.messaging.durable.tables import StoredSpan, size_in_row
 from zmesh.messaging.protocol.durable import OutboxKey

@@ -19,14 +19,14 @@ from zmesh.base.model import MessageState, message_sources
 from zmesh.base.process.timers import earliest
 from zmesh.errors import JournalError, NetworkError
 from zmesh.messaging.durable.acks import DurableBatchAcks
-from zmesh.messaging.durable.assignment import Assigner
 from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of, is_in_backlog, is_queue
+from zmesh.messaging.durable.outbox.assignment import Assigner
+from zmesh.messaging.durable.outbox.renumbering import Renumberer
+from zmesh.messaging.durable.outbox.shipping import Shipper
+from zmesh.messaging.durable.outbox.submission import SubmittedSpan, resent_span, unsent_span
 from zmesh.messaging.durable.receipts import STORED, OnSpanOutcome, SpanProgress
-from zmesh.messaging.durable.renumbering import Renumberer
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
-from zmesh.messaging.durable.shipping import Shipper
 from zmesh.messaging.durable.spans import OutboxSpans, expiry_of, sent_span
-from zmesh.messaging.durable.submission import SubmittedSpan, resent_span, unsent_span
 from zmesh.messaging.durable.tables import MessageJournal, OutboxTable, StoredSpan
 from zmesh.messaging.durable.work_queue import MAX_QUEUE_SPAN, WorkQueue
 from zmesh.messaging.links.receipts import Receipt

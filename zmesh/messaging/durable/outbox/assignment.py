@@ -13,10 +13,10 @@ from zmesh.base.sqlite.journal import Done
 from zmesh.errors import JournalError
 from zmesh.messaging.durable.groups.backlogs import PAGE_ROWS, QueueBacklog, QueueBacklogs
 from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of, is_queue
-from zmesh.messaging.durable.renumbering import Renumberer
-from zmesh.messaging.durable.shipping import Shipper
+from zmesh.messaging.durable.outbox.renumbering import Renumberer
+from zmesh.messaging.durable.outbox.shipping import Shipper
+from zmesh.messaging.durable.outbox.submission import SubmittedSpan
 from zmesh.messaging.durable.spans import OutboxSpans, read_payloads, sent_span
-from zmesh.messaging.durable.submission import SubmittedSpan
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.durable.work_queue import MOVED_AT_ONCE, Reassignment, WorkQueue
 from zmesh.messaging.links.receipts import Receipt

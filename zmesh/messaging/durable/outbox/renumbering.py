@@ -13,7 +13,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.sqlite.journal import Done
 from zmesh.errors import JournalError, ProtocolViolation
-from zmesh.messaging.durable.shipping import Shipper
+from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import RETRY_S, OutboxSpans, expiry_of, read_payloads, sent_span
 from zmesh.messaging.durable.tables import MAX_NUMBER, StoredSpan
 from zmesh.messaging.protocol.durable import OutboxKey, SentSpan

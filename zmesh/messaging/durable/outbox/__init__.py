@@ -1,0 +1,8 @@
+"""Durable messages at their sender, in the order of their path:
+
+- ``submission``: ``SubmittedSpan``, the messages of one row until it is committed
+- ``sender``: ``DurableOutbox`` numbers and commits messages, and processes acks
+- ``shipping``: ``Shipper`` sends committed spans over the links
+- ``assignment``: ``Assigner`` moves stored messages to other agents, or out of the outbox
+- ``renumbering``: ``Renumberer`` gives them new numbers after the disk was rolled back
+"""
