@@ -10,7 +10,7 @@ By default, each member of a group gets every message. In a *queue group*, each 
 - ``groups``: the entry point, and the checks of a publication.
 - ``memberships``: joining and leaving.
 - ``publisher``: all published topics, and their subscribers.
-- ``topics``: one published topic, from ``append`` to the frame.
+- ``topics``: one published topic, from ``append`` to the frame, and its rate.
 - ``subscriber``: the subscriptions to peers, and the replay of retained messages.
 - ``interests``: which nodes connect to which publishers, and how a late subscriber catches up.
 - ``local_members``: which local agents receive which topic, and delivery to their mailboxes.
@@ -18,7 +18,6 @@ By default, each member of a group gets every message. In a *queue group*, each 
 - ``queue_groups``: load balancing and redelivery within a queue group.
 - ``conflating_publisher``, ``conflating_subscriber``: the two sides of ``newest=True``.
 - ``observer_feeds``, ``observers``: the two sides of watching a group without slowing its publishers.
-- ``topic_meter``: the rate of a topic.
 - ``retention``: which messages are retained for late joiners.
 - ``unicast``: published messages that are sent over links instead of the PUB socket.
 - ``broadcast_trees``: broadcasts in a mesh that is too large for all nodes to subscribe to each other.

@@ -47,7 +47,6 @@ from zmesh.messaging.groups.local_members import (
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
 from zmesh.messaging.groups.retention import OnRetained
 from zmesh.messaging.groups.slow_consumers import ConsumerCredit
-from zmesh.messaging.groups.topic_meter import TopicMeter
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt
@@ -107,6 +106,44 @@ MAX_BURST_BYTES: Final = 512 * 1024
 # When the flow control window is full, urgent frames may still use a fixed number of extra bytes. Each urgent frame
 # counts as at least this size, so that a flood of tiny frames cannot fit into those bytes.
 URGENT_FRAME_BYTES: Final = 1024
+RATE_PERIOD_S: Final = 5.0
+MAX_LISTED_AGENTS: Final = 8
+
+
+class TopicMeter:
+    """Measures a topic's message and byte rates for ``zmesh topics``, averaged over the last one or two periods."""
+
+    __slots__ = ("_bytes", "_current", "_period_end", "_previous", "agents", "last_at", "messages")
+
+    def __init__(self) -> None:
+        self.messages = 0
+        self.agents: list[int] = []
+        self.last_at = self._period_end = -inf
+        self._bytes = 0
+        # These are (time, total messages, total bytes) at the start of the current and the previous averaging period.
+        self._current = self._previous = (0.0, 0, 0)
+
+    def add(self, now: float, messages: int, size: int, record_groups: Iterable[TopicRecordGroup]) -> None:
+        if now >= self._period_end:
+            start = now, self.messages, self._bytes
+            self._previous = self._current if now - self.last_at < 2 * RATE_PERIOD_S else start
+            self._current = start
+            self._period_end = now + RATE_PERIOD_S
+        self.messages += messages
+        self._bytes += size
+        self.last_at = now
+        for record_group in record_groups:
+            if record_group.from_agent not in self.agents:
+                self.agents.append(record_group.from_agent)
+                del self.agents[:-MAX_LISTED_AGENTS]
+
+    def rates(self, now: float) -> tuple[float, float]:
+        """Return (messages per second, bytes per second). Both are zero after two periods without a message."""
+        if now - self.last_at >= 2 * RATE_PERIOD_S:
+            return 0.0, 0.0
+        since, messages, size = self._previous
+        elapsed_s = max(1.0, now - since)
+        return (self.messages - messages) / elapsed_s, (self._bytes - size) / elapsed_s
 
 
 class FlushBatch:
