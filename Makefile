@@ -20,6 +20,7 @@ help:
 	@echo 'make demo      install into $(VENV) and watch three nodes find each other and talk'
 	@echo 'make test      lint, types and a test of every feature; changes nothing outside this checkout'
 	@echo 'make test-all  the same, then test-standard (as in CI) and test-extended, below TESTS if it is set'
+	@echo 'make test-core the tests of the core, with the imports of functions and the gateway refused'
 	@echo 'make check     lint, types and import contracts'
 	@echo 'make examples  build the examples in C, Node.js, Rust and Zig, in build/examples'
 	@echo 'make mistakes  switch off safety rules and plant mistakes, one at a time, and see the tests catch each'
@@ -189,6 +190,10 @@ TIER_OPTIONS = $(TESTS) $(if $(RECORD),--record)
 .PHONY: test
 test: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.run quick $(TIER_OPTIONS)
+
+.PHONY: test-core
+test-core: $(VENV)/.installed-dev
+	@$(BIN)/python -m tests.run core $(TESTS)
 
 .PHONY: test-standard test-extended
 test-standard test-extended: test-%: test-requirements

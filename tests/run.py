@@ -1,6 +1,7 @@
 """Runs one tier of the tests, which ``selection.py`` describes: ``python -m tests.run TIER [PATH ...]``.
 
-Other arguments go to pytest. The tier ``quick`` includes ``make check``.
+Other arguments go to pytest. The tier ``quick`` includes ``make check``. ``core`` is no tier, but the selection of
+``core.toml``.
 
 Tests that compute run first, one on each core. Tests in real time follow when the cores are free: they mostly wait, so
 more of them run at once, and nothing else makes them miss their deadlines. The tests of whole nodes are then repeated
@@ -15,11 +16,13 @@ import tempfile
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 from xml.etree import ElementTree
 
 from tests import durations, selection
+from tests.support import CORE_ONLY
 
 ROOT = Path(__file__).parents[1]
 CORES = min(len(os.sched_getaffinity(0)), 8)  # each worker collects all tests, so more would gain little
@@ -84,7 +87,9 @@ def read_case(element):
 
 def files_of(tier, paths):
     """The tier's files below these paths. Collecting a file takes longer than running most of its tests."""
-    if tier == "quick":
+    if tier == "core":
+        files = selection.core_files()
+    elif tier == "quick":
         files = {selection.TESTS / name.partition("::")[0] for name in selection.quick_names()}
     else:
         files = set(selection.TESTS.rglob("test_*.py"))
@@ -113,6 +118,15 @@ def run_quick_tier(files, arguments):
     return cases + run_in_shards("tests in real time", "quick and not computes", 2 * CORES, real_time, arguments)
 
 
+def run_core_tests(files, arguments):
+    os.environ["PYTHONPATH"] = str(CORE_ONLY)
+    arguments = [*arguments, *(f"--deselect=tests/{name}" for name in selection.above_the_core() if "::" in name)]
+    simulated = [file for file in files if "/simulated/" in file]
+    others = [file for file in files if file not in simulated]
+    cases = run_in_shards("simulated tests", "quick or (standard and not slow)", CORES, simulated, arguments)
+    return cases + run_in_shards("other tests", "quick", 2 * CORES, others, arguments)
+
+
 def run_large_tier(tier, files, arguments):
     computing, real_time = split_by_kind(files)
     cases = run_with_xdist("tests that compute", f"{tier} and computes", CORES, computing, arguments)
@@ -126,7 +140,7 @@ def run_large_tier(tier, files, arguments):
 
 def main():
     parser = argparse.ArgumentParser(prog="python -m tests.run", description=__doc__, allow_abbrev=False)
-    parser.add_argument("tier", choices=selection.TIERS)
+    parser.add_argument("tier", choices=(*selection.TIERS, "core"))
     parser.add_argument("paths", nargs="*", type=Path, help="folders or files below tests/ (default: all)")
     parser.add_argument("--record", action="store_true", help="update tests/slow.txt from the measured CPU times")
     options, arguments = parser.parse_known_args()
@@ -138,7 +152,8 @@ def main():
     began = time.monotonic()
     os.chdir(ROOT)
     is_quick = options.tier == "quick"
-    cases = run_quick_tier(files, arguments) if is_quick else run_large_tier(options.tier, files, arguments)
+    runners = {"quick": run_quick_tier, "core": run_core_tests}
+    cases = runners.get(options.tier, partial(run_large_tier, options.tier))(files, arguments)
     is_whole = not options.paths and not arguments
     if is_quick and is_whole:
         for name in selection.not_run(selection.quick_names(), {case.name for case in cases}):

@@ -14,6 +14,10 @@ from pathlib import Path
 
 TESTS = Path(__file__).parent
 TIERS = ("quick", "standard", "extended")
+CORE_FOLDERS = (
+    *("base", "serialization", "security", "transport", "registry", "messaging", "state", "coordinator"),
+    *("topics", "node", "client", "testing"),
+)
 COMPUTING = {"protocol", "security", "simulated", "sqlite", "testing"}  # folders whose tests have the marker `computes`
 
 # Nodes of one machine use Unix sockets, so these tests are repeated on each transport between machines.
@@ -48,6 +52,19 @@ def standard_names() -> set[str]:
     promised = {tests[0] for section in read_table("promises.toml").values() for tests in section.values()}
     of_threats = {name for section in read_table("threats.toml").values() for name in section.values()}
     return promised | of_threats | {name for tests in read_table("standard.toml").values() for name in tests}
+
+
+def above_the_core() -> list[str]:
+    """The files and tests in the core's folders that use functions or the gateway."""
+    return read_table("core.toml")["except"]
+
+
+def core_files() -> set[Path]:
+    """The files of ``make test-core``."""
+    quick = {name.partition("::")[0] for name in quick_names()}
+    simulated = {path.relative_to(TESTS).as_posix() for path in TESTS.glob("**/simulated/test_*.py")}
+    names = (quick | simulated) - set(above_the_core())
+    return {TESTS / name for name in names if name.partition("/")[0] in CORE_FOLDERS}
 
 
 def only_computes(path: Path) -> bool:

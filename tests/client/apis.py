@@ -4,14 +4,26 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import os
+import subprocess
+import sys
+import textwrap
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
-from tests.support.real_meshes import PATIENCE_S
+from tests.support.real_meshes import LOOPBACK, PATIENCE_S
 
 EVERY_KIND = ["blocking", "async", "network", "blocking-own-node", "async-own-node"]
+BEGINNING = """
+import zmesh
+
+def double(x: int) -> int: ...
+
+mesh = zmesh.connect()
+call = mesh.remote(double)
+"""
 
 
 class Awaiting:
@@ -70,3 +82,21 @@ def _is_handle(value: object) -> bool:
         isinstance(value, msgspec.Struct | tuple | str | int | Exception) or type(value).__eq__ is not object.__eq__
     )
     return type(value).__module__.startswith("zmesh") and not is_data
+
+
+async def double(x: int) -> int:
+    return 2 * x
+
+
+def output_of(worker, program: str, before: str = "", mdns: str = "no") -> list[str]:
+    worker.serve(double)
+    variables = {"HOME": str(worker.home), "LISTEN": LOOPBACK, "MDNS": mdns, "PRESET": "patient"}
+    done = subprocess.run(
+        [sys.executable, "-W", "ignore::DeprecationWarning", "-c", before + BEGINNING + textwrap.dedent(program)],
+        env=os.environ | {f"ZMESH_{name}": value for name, value in variables.items()},
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+    )
+    assert (done.returncode, done.stderr) == (0, ""), done.stderr
+    return done.stdout.split()

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 import zmesh
-from tests.client.test_programs import output_of
+from tests.client.apis import output_of
 from tests.support.real_meshes import PATIENCE_S, node_of
 from zmesh.base.process.portability import socket_path
 from zmesh.node.clients.messages import SOCKET_NAME, nodes_directory

@@ -12,35 +12,9 @@ import typing
 import pytest
 
 import zmesh
+from tests.client.apis import output_of
 from tests.client.test_client import Hanging, approve, share
-from tests.support.real_meshes import LOOPBACK, PATIENCE_S
-
-BEGINNING = """
-import zmesh
-
-def double(x: int) -> int: ...
-
-mesh = zmesh.connect()
-call = mesh.remote(double)
-"""
-
-
-async def double(x: int) -> int:
-    return 2 * x
-
-
-def output_of(worker, program: str, before: str = "", mdns: str = "no") -> list[str]:
-    worker.serve(double)
-    variables = {"HOME": str(worker.home), "LISTEN": LOOPBACK, "MDNS": mdns, "PRESET": "patient"}
-    done = subprocess.run(
-        [sys.executable, "-W", "ignore::DeprecationWarning", "-c", before + BEGINNING + textwrap.dedent(program)],
-        env=os.environ | {f"ZMESH_{name}": value for name, value in variables.items()},
-        capture_output=True,
-        text=True,
-        timeout=PATIENCE_S,
-    )
-    assert (done.returncode, done.stderr) == (0, ""), done.stderr
-    return done.stdout.split()
+from tests.support.real_meshes import LOOPBACK
 
 
 def test_a_program_leaves_after_its_last_thread_and_its_last_exit_function(worker):

@@ -14,8 +14,7 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.client.apis import Awaiting
-from tests.client.test_programs import output_of
+from tests.client.apis import Awaiting, output_of
 from tests.support.real_meshes import PATIENCE_S, config
 from zmesh.client.connection import OpenCall
 from zmesh.serialization.mismatch import warn_once

@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 import zmesh
-from tests.support import PROGRAMS
+from tests.support import PROGRAMS, python_path
 from tests.support.real_meshes import PATIENCE_S, until
 
 ROOT = Path(__file__).parents[2]
@@ -56,7 +56,7 @@ async def child(
 
 
 def start(command: list[str], source: Path = ROOT) -> subprocess.Popen[bytes]:
-    environment = os.environ | {"PYTHONPATH": str(source)}
+    environment = os.environ | {"PYTHONPATH": python_path(source)}
     return subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
 
 

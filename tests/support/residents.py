@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.support import PROGRAMS
+from tests.support import PROGRAMS, python_path
 from tests.support.namespaces import Machine
 
 ROOT = Path(__file__).parents[2]
@@ -46,7 +46,7 @@ class Resident:
         self.home = Path(settings["home"])
         self._command = [sys.executable, str(PROGRAM), str(agent_id), json.dumps(settings)]
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZMESH_")}
-        self._variables = inherited | {"PYTHONPATH": str(source), "ZMESH_TRANSPORT": TRANSPORT}
+        self._variables = inherited | {"PYTHONPATH": python_path(source), "ZMESH_TRANSPORT": TRANSPORT}
         self.start()
 
     def start(self) -> None:

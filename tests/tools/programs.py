@@ -37,6 +37,7 @@ from unittest import mock
 import pytest
 
 from perf.harness.servers import node_port
+from tests.support import python_path
 from zmesh.base.config import NetworkConfig
 from zmesh.tools import cli, command_server, node
 from zmesh.tools import main as shell
@@ -63,8 +64,8 @@ def environment(home: Path, more: Mapping[str, str] | None = None) -> dict[str, 
     """The variables of a process of this home: the project to import, and none of the developer's own settings."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("ZMESH_")}
     on_loopback = {"ZMESH_LISTEN": "tcp://127.0.0.1:0", "ZMESH_MDNS": "0"}
-    ours = {"PYTHONPATH": str(ROOT), "ZMESH_HOME": str(home), "ZMESH_PRESET": "patient", "TERM": "xterm", **on_loopback}
-    return inherited | ours | dict(more or {})
+    ours = {"PYTHONPATH": python_path(ROOT), "ZMESH_HOME": str(home), "ZMESH_PRESET": "patient", "TERM": "xterm"}
+    return inherited | ours | on_loopback | dict(more or {})
 
 
 def config_of(home: Path, **more: Any) -> NetworkConfig:
