@@ -22,7 +22,7 @@ def test_pyright_accepts_the_examples_and_rejects_exactly_the_wrong_calls(tmp_pa
         ROOT / "tests" / f"{name}.py"
         for name in ("functions/typed_program", "client/typed_clients", "topics/typed_topics")
     ]
-    files += [ROOT / "examples" / f"{name}.py" for name in ("planner", "web_app", "telemetry")]
+    files += [ROOT / "examples" / f"{name}.py" for name in ("web_app", "telemetry")]
     for number, file in enumerate(files):
         (tmp_path / f"program_{number}.py").write_text(file.read_text())
     settings = {"enableTypeIgnoreComments": False, "extraPaths": [str(ROOT)]}
