@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import os
+import signal
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
 import zmesh
-from tests.client.apis import output_of
-from tests.support.real_meshes import PATIENCE_S, node_of
+from tests.client.apis import Awaiting, output_of
+from tests.support.real_meshes import PATIENCE_S, config, node_of
+from tests.tools.programs import soon, start_node
 from zmesh.base.process.portability import socket_path
 from zmesh.node.clients.messages import SOCKET_NAME, nodes_directory
 from zmesh.state.strong.store import lease_in
@@ -71,6 +74,34 @@ def test_lock_outlasts_restarts_of_its_node(api, node, make_worker, caplog):
                 node.do(node.network.coordinator.lock("door", timeout_s=0).acquire())
     assert node.do(node.network.coordinator.holders()) == []
     assert "lost" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("api_kind", ["blocking", "async"])
+def test_waiter_does_not_queue_behind_the_keys_that_its_killed_nodes_have_left(api_kind, make_worker):
+    store = make_worker(accepts_clients=False, voter=True)
+    store.serve()
+    holder = store.network.coordinator.lock("door", ttl_s=600)
+    store.do(holder.acquire())
+    settings = config(store.home, None)
+    client = zmesh.connect(settings) if api_kind == "blocking" else Awaiting(zmesh.AsyncClient(settings), store.loop)
+
+    def waiting_nodes():
+        queue, _ = store.do(node_of(store.network).state_host.strong.client.items("~lock/door/", PATIENCE_S))
+        return {entry.value.decode() for entry in queue} - {"worker"}
+
+    with ThreadPoolExecutor(1) as thread, client as api, ExitStack() as programs:
+        nodes = {name: programs.enter_context(start_node(store.home, "--name", name, "--no-voter")) for name in "abc"}
+        soon(lambda: len(list(store.home.glob("*/nodes/*/clients"))) == 3, "the nodes accept no clients")
+        lock = api.coordinator.lock("door", ttl_s=600)
+        waiter = thread.submit(lambda: lock.acquire().is_held)
+        for _ in range(2):
+            (name,) = soon(lambda: waiting_nodes() & nodes.keys(), "the client does not wait")
+            nodes.pop(name).signal(signal.SIGKILL)
+        soon(lambda: waiting_nodes() == nodes.keys(), "a killed node's key is still in the queue")
+        store.do(holder.release())
+        assert waiter.result(PATIENCE_S)
+        lock.release()
 
 
 @pytest.mark.parametrize("api_kind", ["blocking", "async"])

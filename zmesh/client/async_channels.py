@@ -339,9 +339,9 @@ class Dispatcher:
                 if not pending.handle_failure(error):
                     raise
 
-    def open(self, request: Request) -> AsyncReplyStream:
+    def open(self, request: Request, on_progress: OnProgress | None = None) -> AsyncReplyStream:
         self._check_usable()
-        stream = AsyncReplyStream(self.items(request))
+        stream = AsyncReplyStream(self.items(request, on_progress))
         self._streams.add(stream)
         return stream
 

@@ -45,7 +45,7 @@ class RequestSender(Protocol):
     async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
         """Return the encoded result of a request."""
 
-    def open(self, request: Request) -> ReplyStream:
+    def open(self, request: Request, on_progress: OnProgress | None = None) -> ReplyStream:
         """Start a request that is answered with items. Only its first item shows that the node has received it."""
 
     async def try_attach(self, request: Request) -> bool:
@@ -195,8 +195,8 @@ class BlockingSender:
     async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
         return result_of(self._client, request, on_progress)
 
-    def open(self, request: Request) -> ReplyStream:
-        return BlockingReplyStream(self._client, request)
+    def open(self, request: Request, on_progress: OnProgress | None = None) -> ReplyStream:
+        return BlockingReplyStream(self._client, request, on_progress)
 
     async def try_attach(self, request: Request) -> bool:
         session = self._client._session_for(PendingRequest(request, self._client._attaching), None)
@@ -207,8 +207,8 @@ class BlockingSender:
 class BlockingReplyStream:
     """A ``ReplyStream`` with a connection of its own, which is read only during ``receive``."""
 
-    def __init__(self, client: SessionSource, request: Request) -> None:
-        self._requests = RequestQueue(client, None)
+    def __init__(self, client: SessionSource, request: Request, on_progress: OnProgress | None) -> None:
+        self._requests = RequestQueue(client, on_progress)
         self._is_closed = False
         try:
             self._requests.start(request)

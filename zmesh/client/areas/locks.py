@@ -95,7 +95,8 @@ class AttachedLock:
         request = state_request(Op.LOCK_ACQUIRE, self._name, settings.timeout_s, ttl_s=settings.ttl_s, pid=os.getpid())
         stream = None
         try:
-            stream = self._sender.open(request)
+            # A node reports the key with which it queues. If the request is resent, the next node deletes that key.
+            stream = self._sender.open(request, lambda queued: request.arguments.update(replaces=queued.text))
             fence, ends_at = await self._wait_for_grant(stream)
             lost_fences.discard(fence)
             self._denial = ""

@@ -10,6 +10,7 @@ from typing import Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.errors import LockLost, UsageError
+from zmesh.messaging.protocol.progress import OnProgress, Progress
 from zmesh.node.clients.messages import Request, decode, encode
 from zmesh.node.clients.state_messages import StateArguments
 from zmesh.node.network import AgentNetwork
@@ -18,7 +19,7 @@ from zmesh.state.api.locks import LOCK, Lock, Locks, describe_lock
 from zmesh.state.api.strong_keys import Fence
 from zmesh.state.api.timeouts import TIMEOUT_S
 from zmesh.state.protocol.kv_store import Delete, Txn
-from zmesh.state.strong.store import StrongStore, lease_in, resume_lock
+from zmesh.state.strong.store import StrongStore, lease_in, resume_lock, track_queueing
 
 # The interval of the checks for a renewal or a loss. It is well below the shortest lease, which is 0.5 s.
 CHECK_S: Final = 0.1
@@ -41,13 +42,17 @@ class LockOperations:
     def shut_down(self) -> None:
         self._is_closing = True
 
-    async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
+    async def items(self, request: Request, on_progress: OnProgress | None) -> AsyncGenerator[bytes]:
         """Acquire or resume a lock. Yield its fence and its lease's end, also after each renewal, until it is lost."""
         given = decode(request.payload, type=StateArguments)
         store = self._reference.node().state_host.backend.strong
         locks = Locks(store, self._reference.node().plane.runtime.node_id, given.pid)
         lock = locks.lock(request.function, ttl_s=given.ttl_s, timeout_s=given.timeout_s)
         if given.fence is None:
+            if on_progress is not None:
+                track_queueing(
+                    lock, str(request.arguments.get("replaces")), lambda key: on_progress(Progress(None, key))
+                )
             await lock.acquire()
         elif (store, given.fence) in _endings:
             raise LockLost(f"the lock {request.function!r} is being released, because its connection has ended")

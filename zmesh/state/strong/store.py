@@ -47,6 +47,7 @@ from zmesh.state.protocol.kv_store import (
     AgeRange,
     Compare,
     CompareTarget,
+    Delete,
     Get,
     HeldLease,
     KeyValue,
@@ -708,6 +709,8 @@ class LocalLock:
         self.clock = client.clock
         self.fencing_token = 0
         self.fence: Fence | None = None
+        self.replaces = ""  # See ``track_queueing``.
+        self.on_queueing: Callable[[str], object] | None = None
         self._lease: HeldLease | None = None
         self._client = client
         self._prefix, self._ttl_s, self._timeout_s, self._value, self._queued, self._validity_s, self._label = settings
@@ -757,6 +760,11 @@ class LocalLock:
         lease = self._lease = await self._client.grant(self._ttl_s, ANSWER_S, self._lose)
         lease.is_queued = True
         txn = enter(self._prefix, self._lease.lease_id, self._value, self._label)
+        key = key_of(self._prefix, lease.lease_id, self._label)
+        if self.replaces.startswith(self._prefix):
+            txn = Txn((), (Delete(self.replaces), *txn.then))
+        if self.on_queueing is not None:
+            self.on_queueing(key)
         try:
             self.fencing_token = (await self._client.transact(txn, ANSWER_S)).revision
         except LeaseGone:
@@ -773,7 +781,7 @@ class LocalLock:
             if self._lost.is_set() or all(item.create_revision != self.fencing_token for item in waiting):
                 return False
             if before is None:
-                self._begin_to_hold(self._lease, key_of(self._prefix, self._lease.lease_id, self._label))
+                self._begin_to_hold(lease, key)
                 return True
             if self._timeout_s == 0:
                 raise TimeoutError
@@ -845,6 +853,17 @@ async def resume_lock(lock: Lock, fence: Fence) -> None:
     backend = lock._backend
     if isinstance(backend, LocalLock):
         await backend.resume(fence)
+
+
+def track_queueing(lock: Lock, replaces: str, on_queueing: Callable[[str], object]) -> None:
+    """Let ``acquire`` report its key before it writes it, and delete the key that an interrupted attempt has reported.
+
+    The candidate would otherwise wait behind its own key, until the lease of its killed node has expired.
+    """
+    backend = lock._backend
+    if isinstance(backend, LocalLock):
+        backend.replaces = replaces
+        backend.on_queueing = on_queueing
 
 
 def lease_of(lock: Lock) -> HeldLease:
