@@ -33,6 +33,7 @@ class DirectedNode:
         self._simulation = simulation
         self._settings = {}
         self._jobs = None
+        self.restarts_ephemeral = False
 
     async def start(self, **settings):
         """Start a process in place of the one that runs, with changed settings. Returns when it has joined."""
@@ -46,6 +47,8 @@ class DirectedNode:
 
     async def _main(self, place):
         self._jobs = asyncio.Queue()
+        if self.restarts_ephemeral:  # The node needs the mark before it opens its journal.
+            place.planes.open = functools.partial(_open_marked, place.planes.open)
         self.network = AgentNetwork(place.network.config.with_changes(**self._settings), place.planes)
         await self.network.join_network()
         self._joined.set_result(None)
@@ -90,6 +93,12 @@ class DirectedNode:
     @property
     def statistics(self):
         return self.network.statistics()
+
+
+def _open_marked(open_environment, *arguments):
+    environment = open_environment(*arguments)
+    environment.control.update_record(certificate=MARKED)
+    return environment
 
 
 class DirectedMesh(Simulation):

@@ -455,7 +455,10 @@ class DurableMessages:
             await self._open()
         self._server = self._server or ForwardingServer(self._runtime, self._signer, self.locator)
         try:
-            await self._server.store(link, batch, None if self._is_closed or self._forwarder else self.outbox)
+            if self._forwarder and self._journal and batch.journal_id == self._journal.journal_id:
+                self._forwarder.receive_copies(link.origin.node_id, batch)
+            else:
+                await self._server.store(link, batch, None if self._is_closed or self._forwarder else self.outbox)
         finally:
             release()
 

@@ -208,6 +208,14 @@ async def test_node_that_stops_hands_over_what_waits_for_an_earlier_version(mesh
     assert "undelivered" not in caplog.text
 
 
+def journal_of(node):
+    return node_of(node.network).durable.outbox.table.journal.journal_id
+
+
+def sending_journals(node):
+    return {journal_id for journal_id, _, _ in node_of(node.network).durable.inbox.table.last_numbers}
+
+
 async def earlier_node(mesh, name="old"):
     node = await mesh.node(name)
     await node.call(node_of(node.network).own_record.change, protocol_revision=7)
@@ -260,7 +268,15 @@ async def test_unrelated_node_of_an_earlier_version_keeps_only_messages_for_unkn
 
 
 @pytest.mark.parametrize(
-    ("kind", "restarts"), [("agent", 0), ("capability", 0), ("group", 0), ("agent", 1), ("group", 1), ("group", 2)]
+    ("kind", "restarts"),
+    [
+        *((kind, restarts) for kind in ("agent", "capability", "group") for restarts in ([], ["web"])),
+        ("agent", ["server"]),
+        ("group", ["server"]),
+        ("group", ["server", "server"]),
+        ("group", ["web", "server"]),
+    ],
+    ids=str,
 )
 @directed
 async def test_sender_takes_its_messages_back_for_an_earlier_version_that_appears_later(mesh, kind, restarts):
@@ -282,11 +298,14 @@ async def test_sender_takes_its_messages_back_for_an_earlier_version_that_appear
                 await web.call(sender.send, to, bytes([number]), durable=True)
 
     await send(range(5))
-    for _ in range(restarts):
-        await server.leave()
+    web.restarts_ephemeral = True
+    for name in restarts:
+        node, other = (web, server) if name == "web" else (server, web)
+        await node.leave()
         await asyncio.sleep(1)
-        await server.start(bootstrap=web.network.info().addresses)
+        await node.start(bootstrap=other.network.info().addresses)
         await asyncio.sleep(3)
+        sender = await web.agent()
     assert (waiting(web), waiting(server)) == (0, 5)
     old = await earlier_node(mesh)
     got = []
@@ -301,22 +320,47 @@ async def test_sender_takes_its_messages_back_for_an_earlier_version_that_appear
     numbers = [each.value if kind == "group" else each.payload[0] for each in got]
     # Work for a lost agent waits for the takeover, and later work does not.
     assert (sorted(numbers) if kind == "capability" else numbers) == list(range(8))
-    journal_ids = {journal_id for journal_id, _, _ in node_of(old.network).durable.inbox.table.last_numbers}
-    assert journal_ids == {node_of(web.network).durable.outbox.table.journal.journal_id}
+    assert sending_journals(old) == {journal_of(web)}
     assert web.statistics.durable_outbox_bytes == server.statistics.durable_outbox_bytes == 0
 
 
-@pytest.mark.parametrize("has_restarted", [False, True])
+@pytest.mark.slow
 @directed
-async def test_server_delivers_to_an_earlier_version_what_its_sender_cannot_take_back(mesh, has_restarted):
-    await mesh.node("server")
+async def test_sender_takes_back_more_than_it_keeps_in_memory(mesh):
+    server = await mesh.node("server")
+    web = await ephemeral(mesh)
+    sender = await web.agent()
+    await earlier_node(mesh, "unrelated")
+    await (await mesh.node("worker")).agent(7)
+    await asyncio.sleep(1)
+    mesh.power_off("worker")
+    await asyncio.sleep(10)
+    for number in range(40):
+        await web.call(sender.send, 7, bytes([number]) * 1024 * 1024, durable=True)
+    assert (waiting(web), waiting(server)) == (0, 40)
+    old = await earlier_node(mesh)
+    await old.agent(7, handler=(got := []).append)
+    await mesh.until(lambda: len(got) == 40, 60)
+    assert [each.payload[0] for each in got] == list(range(40))
+    assert sending_journals(old) == {journal_of(web)}
+
+
+@pytest.mark.parametrize("fault", ["the sender is down", "the copy is forged"])
+@directed
+async def test_server_delivers_to_an_earlier_version_what_its_sender_cannot_take_back(mesh, fault):
+    server = await mesh.node("server")
     web = await ephemeral(mesh)
     await web.call((await web.agent()).send, 7, b"page", durable=True)
     mesh.power_off("web")
-    if has_restarted:
+    if fault == "the copy is forged":
+        (stored,) = node_of(server.network).durable.outbox.all_stored()
+        stored.message_type += 1
+        web.restarts_ephemeral = True
         await web.start()
-    await (await earlier_node(mesh)).agent(7, handler=(got := []).append)
-    await mesh.until(lambda: got, 10)
+    old = await earlier_node(mesh)
+    await old.agent(7, handler=(got := []).append)
+    await mesh.until(lambda: got, 20)
+    assert sending_journals(old) == {journal_of(server)}
 
 
 def test_version_mark_does_not_change_what_the_author_of_a_group_signs():

@@ -10,32 +10,37 @@ from itertools import count, islice, takewhile
 from typing import Final
 from zlib import crc32
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
-from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.records import NodeRecord
 from zmesh.errors import JournalError, NetworkError, PeerLost
-from zmesh.messaging.durable.forwarding.proofs import signed_headers
+from zmesh.messaging.durable.batches import stored_span
+from zmesh.messaging.durable.forwarding.proofs import check_origin, headers_for_handler, signed_headers, ticket_of
+from zmesh.messaging.durable.forwarding.wire import (
+    ANSWER_S,
+    COPIES,
+    WINDOW_BYTES,
+    add_span,
+    cost_of,
+    transmit,
+    with_payloads,
+)
 from zmesh.messaging.durable.locator import HELD, AgentLocator, GroupQueue, decode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.outbox.submission import SubmittedSpan
 from zmesh.messaging.durable.receipts import DECLINED, KEPT, RETURNED, STORED, SpanProgress
-from zmesh.messaging.durable.spans import RETRY_S, read_payloads, sent_span
+from zmesh.messaging.durable.spans import RETRY_S, sent_span
 from zmesh.messaging.durable.tables import StoredSpan
-from zmesh.messaging.durable.work_queue import CHECK_S, MOVED_AT_ONCE
+from zmesh.messaging.durable.work_queue import CHECK_S
 from zmesh.messaging.links.receipts import Receipt
-from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.durable import BATCH_BYTES, RECORD_BYTES
+from zmesh.messaging.outbox import Outbox
+from zmesh.messaging.protocol.durable import BATCH_BYTES
 from zmesh.messaging.protocol.frames import (
     MAX_DURABLE_BATCH,
     MAX_TARGET_CHARS,
     SEALED,
-    DurableBatchOptions,
     DurableOutcome,
-    DurableSpan,
     ForwardedBatch,
-    Kind,
-    encode_durable,
 )
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
@@ -43,10 +48,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import BroadcastSigning
 
-ANSWER_S: Final = 10.0  # A server that confirms nothing for this long is given up, although it is not presumed dead.
 AVOID_S: Final = 30.0  # A server that has declined or not answered is not used for this long.
-SPAN_COST_BYTES: Final = 1024  # about the size of a proof, and of a span's objects
-WINDOW_BYTES: Final = 32 * 1024 * 1024  # the most that is kept in memory of what the server has stored
 
 
 class ForwardedSpan(Struct, eq=False):
@@ -56,7 +58,7 @@ class ForwardedSpan(Struct, eq=False):
     futures: list[asyncio.Future[Receipt]] = []
     progress: SpanProgress | None = None  # It is set until the senders have their receipts.
     is_in_journal: bool = False
-    is_unreported: bool = False  # Its server has restarted, and reports no progress. It is kept only for a recall.
+    is_unreported: bool = False  # Its server reports no progress, because a process has restarted.
     ticket: str = ""  # the name of the server's copy; "" if there is none
 
     @property
@@ -65,7 +67,7 @@ class ForwardedSpan(Struct, eq=False):
 
     @property
     def cost_bytes(self) -> int:
-        return self.stored.payload_bytes + RECORD_BYTES * len(self.stored.senders) + SPAN_COST_BYTES
+        return cost_of(self.stored)
 
 
 class Forwarder:
@@ -76,7 +78,8 @@ class Forwarder:
 
     Later messages must not overtake those that a lost server has. So the undelivered ones stay in memory, and take the
     new path again, ahead of the later ones. When that server returns, its copies are *recalled*.
-    The present server's are recalled too if a node of an earlier version appears that could get them.
+    The present server's are recalled too if a node of an earlier version appears that could get them. It first
+    sends copies of those that are not in memory, because they are too many, or an earlier process has sent them.
     """
 
     def __init__(
@@ -112,7 +115,9 @@ class Forwarder:
         self._answer_by = 0.0
         # For each former server, the tickets of its copies. A confirmed copy has the key ``_identity``.
         self._recalls: dict[str, dict[tuple[str, int], str]] = {}
-        self._asked_back: dict[str, ForwardedSpan] = {}  # by ticket, until the present server answers their recall
+        self._asked_back: dict[str, list[ForwardedSpan]] = {}  # by ticket, until the present server answers the recall
+        # For each receiver, this has a span that is no longer in memory. It is None until the server has sent copies.
+        self._evicted: dict[object, StoredSpan] | None = None
         self._is_leaving = False
         self._wakeup = asyncio.Event()
         self._is_idle = asyncio.Event()
@@ -240,18 +245,42 @@ class Forwarder:
             return
         self._may_have_new_receivers = False
         await self._wait_for_answers()
+        if self._evicted is None or not all(map(self._can_forward, self._evicted.values())):
+            await self._fetch_copies(self._link)
         # Spans with the same receivers get the same decision.
         samples = {_receivers(each.stored): each for each in self._undelivered.values()}
         wanted = {receivers for receivers, each in samples.items() if self._stays_here(each)}
         spans = [each for each in self._undelivered.values() if _receivers(each.stored) in wanted]
-        self._asked_back = {each.ticket: each for each in spans}
-        self._renew_deadline()
-        await self._send_recall(self._link, list(self._asked_back))
-        await self._wait_for_answers()
+        tickets: dict[str, list[ForwardedSpan]] = {}
+        for each in spans:
+            tickets.setdefault(each.ticket, []).append(each)  # A copy may be only a part of its original.
+        await self._ask(self._link, tickets)
         # Until now they have counted as undelivered, so that a server that fails meanwhile loses none.
         for each in reversed(spans):
             if not each.ticket:
                 self._queue_again(each)
+        self._evict()
+
+    async def _ask(self, link: Outbox, tickets: dict[str, list[ForwardedSpan]]) -> None:
+        self._asked_back = tickets
+        self._renew_deadline()
+        await self._send_recall(link, list(tickets))
+        await self._wait_for_answers()
+
+    async def _fetch_copies(self, link: Outbox) -> None:
+        """Put the server's spans that are not in memory ahead of the undelivered ones."""
+        known = {each.ticket for each in self._undelivered.values()} | {*self._recalls.get(self._server, {}).values()}
+        copies: list[ForwardedSpan] = []
+        await self._ask(link, {f"{COPIES}{self._new_ticket()}": copies})
+        copies = [each for each in copies if each.ticket not in known]
+        for each in copies:
+            self._outbox.number(each.stored)
+            self._undelivered_bytes += each.cost_bytes
+        self._undelivered = {each.key: each for each in copies} | self._undelivered
+        self._evicted = {}
+
+    def _new_ticket(self) -> str:
+        return f"{self._outbox.producer_id:x}:{next(self._tickets):x}"
 
     def _queue_again(self, each: ForwardedSpan) -> None:
         """Put a span that was sent at the head of the queue, where its payloads count against the limit."""
@@ -284,6 +313,7 @@ class Forwarder:
             self._server = best.node_id
             self._link = self._link_to(best.node_id)
             self._times_forgotten = self._link.times_forgotten
+            self._may_have_new_receivers = True
 
     def _can_serve(self, record: NodeRecord) -> bool:
         is_usable = self._locator.is_up(record.node_id) and record.node_id not in self._avoided
@@ -309,7 +339,8 @@ class Forwarder:
         recalls = self._recalls.setdefault(self._server, {})
         held = [each for each in self._undelivered.values() if each.ticket and each.ticket not in self._asked_back]
         recalls |= {_identity(each.stored): each.ticket for each in held if not each.is_unreported}
-        uncertain = *self._unconfirmed.values(), *self._asked_back.values()
+        asked = (each for each in self._undelivered.values() if each.ticket in self._asked_back)
+        uncertain = *self._unconfirmed.values(), *asked
         recalls |= {(each.ticket, 0): each.ticket for each in uncertain}
         staying = {each for each in held if each.is_unreported}  # They may have been delivered long ago.
         for each in reversed((*self._undelivered.values(), *self._unconfirmed.values())):
@@ -319,6 +350,7 @@ class Forwarder:
         self._undelivered_bytes = sum(each.cost_bytes for each in staying)
         self._unconfirmed = {}
         self._asked_back = {}
+        self._evicted = None
         self._link = None
         self._has_mesh_changed = True
 
@@ -329,11 +361,8 @@ class Forwarder:
             # A running node distributes its held events itself, and those copies are then forwarded.
             return (self._is_leaving or stored.to_agent != HELD) and self._can_forward(stored)
 
-        async with self._outbox.assigner.removing(is_wanted) as rows:
-            for start in range(0, len(rows), MOVED_AT_ONCE):
-                some = rows[start : start + MOVED_AT_ONCE]
-                payloads = await read_payloads(self._outbox.table, [each.row for each in some])
-                spans = (each.part(each.first, each.last, payloads[each.row]) for each in some if each.row in payloads)
+        async with self._outbox.assigner.holding(is_wanted, deletes=True) as rows:
+            async for spans in with_payloads(self._outbox.table, rows):
                 queue = deque(ForwardedSpan(stored, is_in_journal=True) for stored in spans)
                 while queue:
                     await self._send(queue)
@@ -365,30 +394,18 @@ class Forwarder:
                 self._keep(each)
                 continue
             room -= each.cost_bytes
-            each.ticket = f"{batch.producer_id:x}:{next(self._tickets):x}"
+            each.ticket = self._new_ticket()
             self._unconfirmed[each.key] = each
-            work = stored.target, stored.earlier_attempts, stored.is_poison_candidate, self._runtime.node_id
-            batch.options.append(DurableBatchOptions(len(batch.spans), batch.producer_id, 0, *work, stored.encoding))
             headers = signed_headers(stored, each.ticket, certificate, self._signer)
-            batch.spans.append(_on_wire(stored, self._runtime.wall_ms(), headers))
+            add_span(batch, stored, self._runtime.node_id, headers, self._runtime.wall_ms())
         if batch.spans and self._link is not None:
-            await self._transmit(self._link, batch)
-
-    async def _transmit(self, link: Outbox, batch: ForwardedBatch) -> None:
-        route = Route(link, Kind.DURABLE_BATCH, 0, 0, 0, 0, 0)
-        payload = encode_durable(batch)
-        with suppress(TimeoutError):  # The server's answer is then overdue.
-            async with asyncio.timeout(self._runtime.with_min_wait(ANSWER_S)):
-                if len(payload) > INLINE_BYTES:
-                    await link.send_large(route, payload)
-                else:
-                    await link.wait_for_room(len(payload))
-                    link.append(route, payload)
-                link.flush_soonest()
+            await transmit(self._runtime, self._link, batch)
 
     async def _send_recall(self, link: Outbox, tickets: list[str]) -> None:
         for start in range(0, len(tickets), MAX_DURABLE_BATCH):
-            await self._transmit(link, self._outbox.forwarded_batch(tickets[start : start + MAX_DURABLE_BATCH]))
+            await transmit(
+                self._runtime, link, self._outbox.forwarded_batch(tickets[start : start + MAX_DURABLE_BATCH])
+            )
 
     async def _store_here(self) -> None:
         """Store the first spans in this node's outbox, all or none. Raises ``JournalError``."""
@@ -428,12 +445,35 @@ class Forwarder:
     def _keep(self, each: ForwardedSpan) -> None:
         self._undelivered[each.key] = each
         self._undelivered_bytes += each.cost_bytes
+        self._evict()
+
+    def _evict(self) -> None:
         while self._undelivered_bytes > WINDOW_BYTES:
-            self._forget(next(iter(self._undelivered)))
+            each = next(iter(self._undelivered.values()))
+            if self._evicted is not None:
+                self._evicted[each.stored.target or each.stored.to_agent] = structs.replace(each.stored, payloads=None)
+            self._forget(each.key)
+
+    def receive_copies(self, node_id: str, batch: ForwardedBatch) -> None:
+        """Process a part of the answer to ``_fetch_copies``. The last part has no spans."""
+        request = "".join(batch.recalled or ())
+        if node_id != self._server or request not in self._asked_back:
+            return
+        for span, options in zip(batch.spans, batch.options, strict=True):
+            stored = stored_span(batch, span, options, node_id, self._runtime.wall_ms(), is_own=False)
+            # Without this check, the server could make this node send anything.
+            if stored.origin == self._runtime.node_id and check_origin(stored, self._signer, is_from_server=True):
+                own = structs.replace(stored, origin="", trace=headers_for_handler(stored))
+                self._asked_back[request].append(ForwardedSpan(own, is_unreported=True, ticket=ticket_of(stored)))
+        self._renew_deadline()
+        if not batch.spans:
+            del self._asked_back[request]
+            self._wakeup.set()
 
     def _recall_answered(self, report: DurableOutcome) -> None:
-        if (each := self._asked_back.pop(report.error, None)) is not None and report.outcome == RETURNED:
-            each.ticket = ""
+        for each in self._asked_back.pop(report.error, ()):
+            if report.outcome == RETURNED:
+                each.ticket = ""
         self._renew_deadline()
         self._wakeup.set()
 
@@ -469,10 +509,3 @@ def _confirm(each: ForwardedSpan) -> None:
         each.progress.give_receipts(each.futures)
     each.progress = None
     each.futures = []
-
-
-def _on_wire(stored: StoredSpan, wall_ms: int, headers: dict[str, str]) -> DurableSpan:
-    ttl_ms = max(1, stored.expires_ms - wall_ms) if stored.expires_ms else 0
-    place = stored.to_agent, stored.priority, stored.first, 0, stored.senders
-    message = stored.message_type, stored.timestamp_ms, ttl_ms, stored.message_id, stored.payloads or []
-    return DurableSpan(*place, *message, stored.group, trace=headers)

@@ -3,22 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from msgspec import DecodeError
+from msgspec import DecodeError, structs
 
-from zmesh.errors import JournalError
+from zmesh.errors import JournalError, PeerLost
 from zmesh.messaging.durable.batches import size_of, stored_span
-from zmesh.messaging.durable.forwarding.forwarder import SPAN_COST_BYTES, WINDOW_BYTES
 from zmesh.messaging.durable.forwarding.proofs import check_origin, ticket_of
+from zmesh.messaging.durable.forwarding.wire import (
+    COPIES,
+    SPAN_COST_BYTES,
+    WINDOW_BYTES,
+    add_span,
+    cost_of,
+    transmit,
+    with_payloads,
+)
 from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receipts import DECLINED, KEPT, RETURNED, STORED, SpanProgress
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
-from zmesh.messaging.protocol.durable import ReceivedSpan, SequenceKey
+from zmesh.messaging.protocol.durable import BATCH_BYTES, ReceivedSpan, SequenceKey
 from zmesh.messaging.protocol.frames import (
     DurableBatchAck,
     DurableOutcome,
@@ -61,10 +70,41 @@ class ForwardingServer:
             answer = encode_durable(DurableBatchAck(batch.journal_id, handled=reports))
             link.append(Route(link, Kind.DURABLE_ACK, 0, 0, 0, 0, 0), answer)
             link.flush_soonest()
-        if batch.recalled and outbox is not None:
+        if batch.recalled and batch.recalled[0].startswith(COPIES):
+            with suppress(JournalError, PeerLost):  # The sender then gives this server up.
+                if outbox is not None:
+                    await self._send_copies(link, batch, outbox)
+                await transmit(self._runtime, link, structs.replace(batch, options=[], spans=[]))
+        elif batch.recalled and outbox is not None:
             removed = await _recall(outbox, node_id, set(batch.recalled))
             reports = [DurableOutcome(0, 0, 1, RETURNED if each in removed else KEPT, each) for each in batch.recalled]
             outbox.acks.send(node_id, DurableBatchAck(batch.journal_id, handled=reports))
+
+    async def _send_copies(self, link: Outbox, request: ForwardedBatch, outbox: DurableOutbox) -> None:
+        """Send a node its waiting spans, so that it can recall those that it no longer knows."""
+        node_id = link.origin.node_id
+
+        def is_wanted(span: StoredSpan) -> bool:
+            return span.origin == node_id and span.to_agent != HELD and bool(ticket_of(span))
+
+        async def send(spans: deque[StoredSpan]) -> None:
+            batch = structs.replace(request, options=[], spans=[])
+            room = BATCH_BYTES
+            while spans and (cost_of(spans[0]) <= room or not batch.spans):
+                room -= cost_of(spans[0])
+                add_span(batch, spans[0], node_id, spans.popleft().trace, self._runtime.wall_ms())
+            if not await transmit(self._runtime, link, batch):
+                raise PeerLost(f"node {node_id} does not read the copies of its durable messages")
+
+        # Holding the rows delays all assignments, and most nodes that ask have just started.
+        has_backlog = any(node_id in backlog.origins for backlog in outbox.backlogs.all.values())
+        if has_backlog or any(map(is_wanted, outbox.all_stored())):
+            async with outbox.assigner.holding(is_wanted, deletes=False) as rows:
+                async for spans in with_payloads(outbox.table, rows):
+                    queue = deque(spans)
+                    while queue:
+                        outbox.postpone_earlier_versions()
+                        await send(queue)
 
     def _is_acceptable(self, span: StoredSpan) -> bool:
         """The receiver applies the policy. This check only keeps out nodes that may send nothing at all."""
@@ -102,7 +142,12 @@ class ForwardingServer:
 
 async def _recall(outbox: DurableOutbox, node_id: str, tickets: set[str]) -> set[str]:
     """Delete a sender's spans with these tickets, unless they are being delivered. Returns the deleted tickets."""
+
+    def is_wanted(span: StoredSpan) -> bool:
+        return span.origin == node_id and ticket_of(span) in tickets
+
     with suppress(JournalError):
-        async with outbox.assigner.removing(lambda span: span.origin == node_id and ticket_of(span) in tickets) as rows:
+        async with outbox.assigner.holding(is_wanted, deletes=True) as rows:
+            outbox.postpone_earlier_versions()
             return set(map(ticket_of, rows))
     return tickets  # Some may be deleted, and a duplicate is better than a loss.

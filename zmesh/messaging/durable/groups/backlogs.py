@@ -49,6 +49,7 @@ class QueueBacklog:
         self.payload_bytes = 0
         self.last = 0  # the number of the newest message
         self.oldest: list[StoredSpan] = []  # up to ``MAX_NAMED`` rows, and at least one
+        self.origins: set[str] = set()  # the other nodes whose events it has had
         self.heirs: list[QueueHeir] = []
         self.ending: GroupState | None = None
         self.cursors: dict[str, BacklogCursor] = {}  # by the heir's pattern
@@ -104,6 +105,8 @@ class QueueBacklogs:
         self._work.reserve(stored.to_agent, len(stored.senders))
         backlog.payload_bytes += size
         backlog.last = stored.last
+        if stored.origin:
+            backlog.origins.add(stored.origin)
         backlog.has_own_ids = backlog.has_own_ids and stored.message_id.endswith(f":{stored.first:x}")
         if len(backlog.oldest) < MAX_NAMED:
             backlog.oldest.append(stored)

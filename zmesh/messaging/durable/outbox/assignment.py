@@ -203,8 +203,13 @@ class Assigner:
     # -- messages that another node delivers (``forwarding/``) ---------------------------------------------------------
 
     @asynccontextmanager
-    async def removing(self, is_wanted: Callable[[StoredSpan], bool]) -> AsyncIterator[list[StoredSpan]]:
-        """Yield the wanted rows that no present agent is getting, oldest first. Delete them unless the block raises."""
+    async def holding(
+        self, is_wanted: Callable[[StoredSpan], bool], *, deletes: bool
+    ) -> AsyncIterator[list[StoredSpan]]:
+        """Yield the wanted rows, oldest first, and assign nothing meanwhile.
+
+        With ``deletes``, this leaves out those that a present agent is getting. If the block raises, all rows stay.
+        """
         async with self._removal:
             try:
                 await read_payloads(self._table, [])  # After this barrier, every message with a number is committed.
@@ -212,7 +217,7 @@ class Assigner:
                 spans = [
                     span
                     for span, stored in self._spans.stored.items()
-                    if self._gets_nothing(span.to_agent) and is_wanted(stored)
+                    if (not deletes or self._gets_nothing(span.to_agent)) and is_wanted(stored)
                 ]
                 waiting = [
                     (backlog, row)
@@ -221,9 +226,10 @@ class Assigner:
                     if is_wanted(row)
                 ]
                 yield [*filter(None, map(self._spans.stored.get, spans)), *(row for _, row in waiting)]
-                for span in spans:
-                    self._work.remove(span)
-                await self.backlogs.delete(waiting)
+                if deletes:
+                    for span in spans:
+                        self._work.remove(span)
+                    await self.backlogs.delete(waiting)
             finally:
                 self._runtime.loop.call_soon(self.assign_soon)
 

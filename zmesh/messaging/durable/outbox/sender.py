@@ -85,10 +85,10 @@ class DurableOutbox:
         self._locator = locator
         self._limit_bytes = limit_bytes
         self._journal_id = journal.journal_id
-        self._producer_id = new_producer_id()
+        self.producer_id = new_producer_id()
         self.table = OutboxTable(journal, runtime.wall_ms())
         self._spans = OutboxSpans(runtime.loop, self.table)
-        self._shipper = Shipper(runtime, self._spans, locator, self._producer_id, link_to, loopback)
+        self._shipper = Shipper(runtime, self._spans, locator, self.producer_id, link_to, loopback)
         self.machine = self._shipper.machine
         self._backlog = self._shipper.backlog
         self._receipts = self.receipts = self._shipper.receipts
@@ -96,7 +96,7 @@ class DurableOutbox:
         # On an ephemeral machine, this is offered each new span, and returns whether it will store the span elsewhere.
         self.divert: Callable[[SubmittedSpan], bool] | None = None
         self._work = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
-        self._renumberer = Renumberer(runtime, self._spans, self._shipper, self._producer_id)
+        self._renumberer = Renumberer(runtime, self._spans, self._shipper, self.producer_id)
         self._submitted: list[SubmittedSpan] = []  # the spans that were submitted in this tick
         self._open: dict[OutboxKey, SubmittedSpan] = {}  # each sequence's last span in ``_submitted``
         self._extendable: dict[int, SubmittedSpan] = {}  # by agent: the span that ``append`` may extend
@@ -330,14 +330,14 @@ class DurableOutbox:
         stored.last = stored.first + len(payloads) - 1
         self.table.last_numbers[sequence] = stored.last
         stored.payload_bytes = sum(map(len, payloads))
-        stored.producer_id = self._producer_id
+        stored.producer_id = self.producer_id
         stored.oldest = self._shipper.oldest(*sequence) or stored.first
         if stored.target:
             stored.node = self._locator.home_of(stored.to_agent) or ""
         if self._locator.lacks_producer_ids(stored.to_agent):
             source = self._journal_id[:6].hex()  # Earlier versions look up a message by this prefix.
         else:
-            source = f"{self._producer_id:012x}"
+            source = f"{self.producer_id:012x}"
         prefix = f"{source}:{stored.to_agent:x}:{stored.priority}:"
         stored.message_id = stored.message_id or f"{prefix}{stored.first:x}"
         return prefix
@@ -421,8 +421,12 @@ class DurableOutbox:
     def count_bytes(self, change: int) -> None:
         self._spans.held_bytes += change
 
+    def postpone_earlier_versions(self) -> None:
+        """Keep withholding messages from nodes of earlier versions, because a sender is still taking them back."""
+        self._shipper.recalled_at = self._runtime.clock()
+
     def forwarded_batch(self, recalled: list[str]) -> ForwardedBatch:
-        return ForwardedBatch(self._journal_id, [], self._producer_id, [], [], False, recalled)
+        return ForwardedBatch(self._journal_id, [], self.producer_id, [], [], False, recalled)
 
     # -- events --------------------------------------------------------------------------------------------------------
 
@@ -450,7 +454,7 @@ class DurableOutbox:
         """Process the answers and questions of a receiving node. Raises ``ProtocolViolation``."""
         self._receive_positions(node_id, ack)
         # Only messages of this process have receipts. Others under the same numbers are from before a rollback.
-        for span, outcome, error in _joined(ack.handled, (self._producer_id, UNKNOWN)):
+        for span, outcome, error in _joined(ack.handled, (self.producer_id, UNKNOWN)):
             self._receipts.ended(span, outcome, error)
         self._work.receive_progress(node_id, ack)
         for released in ack.released:

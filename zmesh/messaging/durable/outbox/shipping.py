@@ -96,7 +96,8 @@ class Shipper:
         # Maps the (agent, priority, last number) of each damaged span to the number before that span.
         self._damaged: dict[tuple[int, int, int], int] = {}
         self._has_others_work = False
-        self.withheld: set[str] = set()  # These nodes get no batch until ``RECALL_S`` has passed.
+        self.withheld: set[str] = set()  # These nodes get no batch until ``RECALL_S`` has passed without a recall.
+        self.recalled_at = 0.0
         self._waited_for: set[tuple[str, int]] = set()  # the senders and receivers for which a node was withheld
         self._prune_at = SPARE  # Idle agents are pruned when the state machine knows more agents than this.
 
@@ -259,7 +260,10 @@ class Shipper:
         return node_id in self.withheld
 
     async def _resume_later(self, node_id: str) -> None:
-        await asyncio.sleep(self._runtime.with_min_wait(RECALL_S))
+        recalled_at = None
+        while recalled_at != self.recalled_at:
+            recalled_at = self.recalled_at
+            await asyncio.sleep(self._runtime.with_min_wait(RECALL_S))
         self.withheld.remove(node_id)
         self._link_lost(node_id, self._queues.get(node_id) or DurableBatchQueue())
 
