@@ -100,7 +100,7 @@ class Causal(Eventual):
         written = self._versioned.put(
             shard, state.state_id, state, ttl_s=ttl_s, seen=seen, causes=causes, archive=archive
         )
-        await self._add_when_stored(use, shard, _writes_of([written], shard), timeout_s)
+        self._add_seen({use.number: _writes_of([written], shard)})
         return written
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
@@ -110,16 +110,15 @@ class Causal(Eventual):
             self._add_seen(_decode_archive(archive))
         for causes in self._versioned.causes_of(shard, key):
             self._add_seen(decode_causes(causes))
-        siblings = self._versioned.siblings(shard, key)
-        writes = _writes_of(siblings, shard) if siblings else _writes_in(shard, key)
-        await self._add_when_stored(use, shard, writes, timeout_s)
+        if siblings := self._versioned.siblings(shard, key):
+            self._add_seen({use.number: _writes_of(siblings, shard)})
         return found
 
     async def delete(self, key: str, timeout_s: float) -> None:
         use, shard = await self._caught_up(key, timeout_s)
         shard.delete(key)
         self._store.wrote(use, key)
-        await self._add_when_stored(use, shard, {shard.replica_id: shard.last_counter}, timeout_s)
+        self._add_seen({use.number: {shard.replica_id: shard.last_counter}})
 
     async def access(self, act: Act, key: str, operation: Callable[[], Awaitable[Any]]) -> Any:
         """Order a read or write of a CRDT after the causal history, and then add what it has seen to that history."""
@@ -127,7 +126,14 @@ class Causal(Eventual):
         use, _ = await self._caught_up(key, TIMEOUT_S)
         result = await operation()
         shard = self._store.shard(use)
-        await self._add_when_stored(use, shard, _writes_in(shard, key), TIMEOUT_S)
+        writes = _writes_in(shard, key)
+        # Peers would wait forever for a write that a crash has undone. If the disk fails, the level stays writable.
+        is_stored = writes.get(shard.replica_id, 0) <= shard.committed_context.last_of(shard.replica_id)
+        if not is_stored and self._store.committer.disk_error is None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(TIMEOUT_S):
+                    await self._store.committer.wait_until_committed()
+        self._add_seen({use.number: writes})
         return result
 
     def _need(self, key: str) -> Need:
@@ -137,18 +143,6 @@ class Causal(Eventual):
     def _add_seen(self, vectors: Vectors) -> None:
         if unseen := self._past.add(vectors):
             self._announce(unseen)
-
-    async def _add_when_stored(self, use: ShardUse, shard: Shard, writes: dict[str, int], timeout_s: float) -> None:
-        """Wait for the commit of this node's own writes first. If a crash undid them, peers would wait forever.
-
-        A disk that fails does not fail the operation, because the level must stay writable.
-        """
-        is_stored = writes.get(shard.replica_id, 0) <= shard.committed_context.last_of(shard.replica_id)
-        if not is_stored and self._store.committer.disk_error is None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout_s):
-                    await self._store.committer.wait_until_committed()
-        self._add_seen({use.number: writes})
 
     async def _caught_up(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
         use, shard = await self._copy(key, timeout_s)

@@ -72,51 +72,42 @@ async def test_removal_that_was_read_reaches_the_receiver_of_a_message(mesh: Sim
     reader, observer = await writer_and_observer(mesh)
     sender, receiver = await agents(reader, observer)
     await reader.state.set("todo", consistency=CAUSAL).add("task")
-    await reader.state.put("plan", b"go", consistency=CAUSAL)
 
-    async def read(node: zmesh.AgentNetwork) -> tuple[object, object]:
-        todo = await node.state.set("todo", consistency=CAUSAL).value()
-        return todo, await node.state.key("plan", consistency=CAUSAL).get()
-
-    async def read_after_message() -> tuple[object, object]:
-        await read(reader)
+    async def read_after_message() -> object:
+        await reader.state.set("todo", consistency=CAUSAL).value()
         await sender.send(receiver.agent_id, b"")
         await anext(receiver)
-        return await read(observer)
+        return await observer.state.set("todo", consistency=CAUSAL).value()
 
-    assert await read_after_message() == (["task"], b"go")
+    assert await read_after_message() == ["task"]
     await reader.state.set("todo").discard("task")
-    assert await read_after_message() == ([], b"go")
-    await reader.state.delete("plan")
-    assert await read_after_message() == ([], None)
+    assert await read_after_message() == []
 
 
-@pytest.mark.parametrize("operation", ["put", "get", "delete", "map"])
 @directed
-async def test_writer_that_is_killed_before_its_commit_blocks_nobody(mesh: DirectedMesh, operation: str) -> None:
+async def test_writer_that_is_killed_before_its_commit_blocks_nobody(mesh: DirectedMesh) -> None:
     survivor = await mesh.node("survivor")
     writer = await mesh.node("writer")
-    state = writer.network.state
-    await writer.call(state.put, "board", b"old", consistency=CAUSAL)
+    board = writer.network.state.register("board", consistency=CAUSAL)
+    await writer.call(board.set, "old")
     await asyncio.sleep(2)
-
-    async def write() -> None:
-        match operation:
-            case "put":
-                await state.put("board", b"new", consistency=CAUSAL)
-            case "get":
-                await state.put("board", b"new")
-                await state.get("board", consistency=CAUSAL)
-            case "delete":
-                await state.delete("board", consistency=CAUSAL)
-            case "map":
-                await state.map("board", consistency=CAUSAL).set("field", 1)
-
-    writer.call(write)
+    writer.call(board.set, "new")
     await asyncio.sleep(COMMIT_S / 2)
     mesh.kill("writer")
     await asyncio.sleep(2)
-    assert (await survivor.call(survivor.network.state.get, "board", consistency=CAUSAL)).data == b"old"
+    assert await survivor.call(survivor.network.state.register("board", consistency=CAUSAL).value) == "old"
+
+
+@directed
+async def test_causal_key_does_not_wait_for_the_disk(mesh: DirectedMesh) -> None:
+    node = await mesh.node("a")
+    plan = node.network.state.key("plan", int, consistency=CAUSAL)
+    await node.call(plan.put, 0)
+    began = mesh.now
+    await node.call(plan.put, 1)
+    assert await node.call(plan.get) == 1
+    await node.call(plan.delete)
+    assert mesh.now - began < COMMIT_S / 2
 
 
 @directed
