@@ -191,6 +191,8 @@ class ConflatingPublisher:
         # This caches the buffers of the subscriptions that match each group.
         self._matching: dict[str, list[list[ConflationBuffer]]] = {}
         self._due: dict[ConflationBuffer, None] = {}
+        # For each peer that was given up, but may be running, this has its incarnation and its unsent messages.
+        self.abandoned: dict[str, tuple[int, list[tuple[ConflationBuffer, LatestMessage]]]] = {}
         self._is_leaving = False
         unicast.register(RoundRequest, self._receive_request)
         links.on_renewed.append(self._allow_all)
@@ -224,6 +226,20 @@ class ConflatingPublisher:
                     self._lose(buffer, message, cause, detail)
         self._index.discard(group_of(topic) or "", (node_id, topic))
         self._matching.clear()
+
+    def abandon(self, node_id: str, incarnation: int) -> None:
+        """Set aside the unsent messages of an absent peer. They are no loss if its process has ended."""
+        buffers = (buffer for topic in self.topics_of(node_id) for buffer in self.buffers[node_id, topic])
+        unsent = [(buffer, one) for buffer in buffers for one in buffer.waiting.by_subject.values()]
+        if unsent:
+            self.abandoned[node_id] = incarnation, unsent
+
+    def peer_returned(self, node_id: str, incarnation: int) -> None:
+        """Record the abandoned messages as lost, if the peer is the same process as before."""
+        before, unsent = self.abandoned.pop(node_id, (0, []))
+        for buffer, message in unsent if before == incarnation else ():
+            if not message.is_retained:
+                self._lose(buffer, message, LossCause.PEER_LOST, f"node {node_id} was unreachable for too long")
 
     def topics_of(self, node_id: str) -> list[bytes]:
         return [topic for its_node, topic in self.buffers if its_node == node_id]

@@ -475,6 +475,7 @@ class Groups:
             self.publisher.forget_incarnation(node_id)
         self._away.pop(node_id, None)
         if is_new or is_back:
+            self.publisher.conflating_publisher.peer_returned(node_id, incarnation)
             self._announcement.add_peer(self._runtime.clock(), record)
         self.publisher.invitations.update_peer(record, is_new=is_new or is_back)
 
@@ -517,6 +518,8 @@ class Groups:
 
     def forget_peer(self, node_id: str, *, may_return: bool = True) -> None:
         """Forget a peer that has been away for long. ``may_return`` is false if its process is known to have ended."""
+        if may_return and (peer := self._peers.get(node_id)) is not None:
+            self.publisher.conflating_publisher.abandon(node_id, peer[0].incarnation)
         self.unicast.forget_peer(node_id)
         self._away.pop(node_id, None)
         self.trees.forget_member(node_id)

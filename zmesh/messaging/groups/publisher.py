@@ -331,6 +331,7 @@ class Publisher:
     def disconnect(self, node_id: str) -> None:
         """Close a subscriber's connection. A subscriber that is still running will reconnect and subscribe again."""
         self._granted.pop(node_id, None)
+        self.conflating_publisher.abandoned.pop(node_id, None)
         self._publish_socket.cut(node_id)
 
     def _may_subscribe(self, node_id: str, group: str | None) -> bool:

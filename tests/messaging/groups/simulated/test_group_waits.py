@@ -15,7 +15,7 @@ from tests.messaging.groups.real.test_last_values import publish, publishers_ign
 from tests.messaging.groups.real.test_subscriptions import groups_at
 from tests.messaging.groups.real.test_wildcards import groups_of, member
 from tests.messaging.groups.real.test_wildcards import publish as publish_names
-from tests.support.directed import DirectedMesh, directed
+from tests.support.directed import DirectedMesh, directed, knows
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.processes import number_payload
 from tests.support.real_meshes import PATIENCE_S, Ear, agents, link_of, near_size, until
@@ -63,6 +63,25 @@ async def test_a_killed_subscriber_is_no_lost_message(mesh: DirectedMesh, way: s
     await asyncio.sleep(45.0)
     assert [loss for loss in a.network.losses() if loss.cause != "superseded"] == []
     assert not a.incidents("lagging_subscriber")
+
+
+@pytest.mark.parametrize(("has_restarted", "lost"), [(False, 1), (True, 0)])
+@directed
+async def test_newest_message_counts_as_lost_when_its_subscriber_returns_without_it(
+    mesh: DirectedMesh, has_restarted: bool, lost: int
+) -> None:
+    a, b = await mesh.node("a"), await mesh.node("b")
+    seven, nine = await a.agent(7), await b.agent(9, handler=lambda _: None)
+    await b.call(nine.join_group, "lab.door", newest=True)
+    with mesh.partition("b"):
+        for _ in range(3):
+            await a.call(seven.publish, "lab.door", b"")
+            await asyncio.sleep(0.1)
+        await asyncio.sleep(40.0)
+        if has_restarted:
+            await b.start()
+    await mesh.until(lambda: knows(a, b), 10.0)
+    assert a.statistics.lost_peer_lost == lost
 
 
 @simulated
