@@ -7,6 +7,7 @@ import inspect
 import logging
 import sys
 import typing
+from collections import deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
@@ -78,6 +79,7 @@ class SubscriberServer:
         self._middleware = MiddlewareChain.of(middleware)
         self._node = node
         self._handover = handover
+        self._gaps: deque[int] = deque()  # For each gap, this is how many messages had arrived before it.
         self._has_gap = False
 
     async def start(self, concurrency: int | None, agent_id: int | None, health: HealthCheck | None) -> Agent:
@@ -122,11 +124,14 @@ class SubscriberServer:
 
     def _report_gap(self, missed: MissedMessages) -> None:
         if missed.group is not None:
-            self._has_gap = True
+            self._gaps.append(self._mailbox.delivered)
             why = f", {FORBIDDEN_GAP}" if missed.was_forbidden else ""
             logger.warning("the subscriber %s has missed %d events of %r%s", self.name, missed.count, missed.group, why)
 
     async def _handle(self, message: ReceivedMessage) -> None:
+        while self._gaps and self._gaps[0] <= self._mailbox.position:
+            self._gaps.popleft()
+            self._has_gap = True
         handover = self._handover
         topic = message.group
         if topic is None or (handover is not None and handover.repeats and handover.is_repeat(message)):

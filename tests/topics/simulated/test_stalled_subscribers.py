@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import pairwise
 
 import pytest
 
@@ -12,6 +13,32 @@ from tests.support.meshes import simulated
 
 def stuck(network):
     return [problem.reason for problem in network.problems() if problem.kind == "handlers_stuck"]
+
+
+@simulated
+async def test_decorated_subscriber_has_after_gap_on_the_event_after_the_gap(mesh):
+    a, b = await mesh.pair(window_bytes=64 * 1024)
+    resumed = asyncio.Event()
+    events = []
+
+    @zmesh.subscriber("data")
+    async def collect(event: zmesh.Event[tuple[int, bytes]]) -> None:
+        await resumed.wait()
+        await asyncio.sleep(0.01)
+        events.append((event.value[0], event.after_gap))
+
+    await b.serve(collect)
+    topic = a.topic("data", tuple[int, bytes])
+    for number in range(200):
+        await topic.publish((number, bytes(10_000)))
+    resumed.set()
+    for number in range(200, 220):
+        await asyncio.sleep(0.2)
+        await topic.publish((number, b""))
+    await asyncio.sleep(5)
+    numbers = [number for number, _ in events]
+    after_gaps = [number for before, number in pairwise(numbers) if number != before + 1]
+    assert [number for number, after_gap in events if after_gap] == after_gaps != []
 
 
 async def member(network, seconds=0.0):

@@ -44,6 +44,7 @@ class Batch(msgspec.Struct, eq=False, gc=False):
     lost: str | None = None  # set if the requester is gone: the reason that it gets if it comes back
     agent_id: int = 0  # in whose backlog it waits
     is_job_work: bool = False  # a job is waiting for these requests
+    position: int = 0  # how many messages the mailbox had received before it
 
     def cancel(self, numbers: dict[int, None]) -> int:
         """Mark the requests of this batch that are among ``numbers`` as cancelled. Returns how many of them wait."""

@@ -184,6 +184,11 @@ class Mailbox:
     def _load(self) -> int:
         return self._suspended + self.backlog.load if self._batches.length else self._suspended
 
+    @property
+    def position(self) -> int:
+        """How many messages had arrived before the batch whose handlers are being called."""
+        return self.delivered if self._starting_batch is None else self._starting_batch.position
+
     def is_starting(self, origin: Origin, number: int) -> bool:
         """Whether a message is in the batch whose handlers are being called."""
         current = self._starting_batch
@@ -201,6 +206,7 @@ class Mailbox:
                 return 0
         if not self._timers.woken & TimerGroup.MESSAGES:
             self._timers.wake(TimerGroup.MESSAGES)
+        batch.position = self.delivered
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
         if self._handler is None or self._batches.length > 0 or self._is_saturated:
