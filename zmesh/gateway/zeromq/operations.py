@@ -71,6 +71,7 @@ WRITES: Final = frozenset(
 )
 # An acknowledgement also runs after its connection has closed, but must not wait behind a write that waits for it.
 SURVIVE_CLOSE: Final = WRITES | {ACK}
+MAX_ACK_IDS: Final = 10_000  # This limits how long one acknowledgement blocks the event loop.
 LAST_WRITES_S: Final = 5.0  # An agent outlasts its connection by at most this time, to send its last messages.
 
 
@@ -109,6 +110,7 @@ class _Broadcast(_FromAgent):
     ttl_ms: int = 0
     message_id: str | None = None
     timestamp: int | None = None
+    reply: bool = True
 
 
 class _Send(_Broadcast, kw_only=True):
@@ -135,8 +137,9 @@ class _Publish(_WithValue):
 
 
 class _Ack(_WithValue):
-    id: int
+    id: int | Annotated[list[int], msgspec.Meta(max_length=MAX_ACK_IDS)]
     error: Annotated[str, msgspec.Meta(max_length=4096)] | None = None
+    reply: bool = True
 
 
 class _Key(_Arguments):
@@ -206,8 +209,8 @@ class MajordomoOperations:
         self._buffers: list[EventBuffer] = []
         self._numbers = message_numbers()
 
-    async def perform(self, request: MajordomoRequest, send_part: SendPart) -> bytes:
-        """Return the body of the final reply. Raises ``NetworkError``."""
+    async def perform(self, request: MajordomoRequest, send_part: SendPart) -> bytes | None:
+        """Return the body of the final reply, or None if the client wants none. Raises ``NetworkError``."""
         self._caller.check_valid()
         name = request.service.decode(errors="replace")
         if name.startswith("mmi."):
@@ -229,8 +232,9 @@ class MajordomoOperations:
             known = ", ".join([*sorted(map(bytes.decode, SUBSCRIPTIONS)), *_SERVICES])
             raise UnknownFunction(f"there is no service {name!r}: use {known}")
         kind, perform = _SERVICES[name]
-        result = await perform(self, decode_map(request.arguments, kind, name), encoding)
-        return write(result, encoding is Encoding.JSON)
+        given: object = decode_map(request.arguments, kind, name)
+        result = await perform(self, given, encoding)
+        return write(result, encoding is Encoding.JSON) if getattr(given, "reply", True) else None
 
     def _own_agent(self, given: int | str | None) -> Agent | None:
         """The registered agent with this id, or by default the connection's first one. Raises ``UnknownAgent``."""
@@ -368,8 +372,13 @@ class MajordomoOperations:
             self._subscriptions[request].confirm()
 
     async def _ack(self, given: _Ack, encoding: Encoding) -> bool:
+        numbers = [given.id] if isinstance(given.id, int) else given.id
+        were_open = [self._end_message(number, given, encoding) for number in numbers]
+        return all(were_open)
+
+    def _end_message(self, number: int, given: _Ack, encoding: Encoding) -> bool:
         for buffer in self._buffers:
-            entry = buffer.entries.get(given.id)
+            entry = buffer.entries.get(number)
             if entry is not None and entry.is_read:
                 answer = self._answer_to(entry.message, given, encoding)
                 buffer.end(entry, answer, None if given.error is None else ClientError(given.error))

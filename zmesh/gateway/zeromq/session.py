@@ -154,7 +154,8 @@ class MajordomoSession:
                     result = await self._operations.perform(request, send_part)
                 else:
                     return
-                await self._send(request, messages.FINAL, result)
+                if result is not None:
+                    await self._send(request, messages.FINAL, result)
             return
         except NetworkError as error:
             body = error_body(error)
