@@ -338,6 +338,7 @@ async def listen(
 ) -> Reports:
     """Print messages until interrupted, or until ``count`` have arrived. Retained messages come first, if requested."""
     from zmesh.frontend.topics import join_topic, observing  # It imports the node.
+    from zmesh.topics.backend import SubscribeOptions
 
     group = [pattern, *group] if pattern and pattern not in group else group
     _show_hints(context, group)
@@ -346,7 +347,9 @@ async def listen(
         if newest or lossless:
             agent.on_missed(lambda missed: context.show(missed_report(missed)))
             for name in group:
-                await join_topic(context.network, agent, name, last=last or 0, last_values=last_values, newest=newest)
+                await join_topic(
+                    context.network, agent, SubscribeOptions(name, None, newest, last_values, last=last or 0)
+                )
         else:
             has_id = agent_id is not None
             items = await stack.enter_async_context(

@@ -1,4 +1,4 @@
-"""Listing, observing and subscribing to topics, for the frontends and for ``zmesh topics`` and ``zmesh listen``."""
+"""Topics for the frontends and the commands: listing and observing them, and the way to ``zmesh.topics.local``."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ import contextlib
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 import msgspec
 from msgspec import Struct
 
-from zmesh import Agent, AgentMessage, AgentNetwork, LossCause, MissedMessages, NetworkError, Overflow
+from zmesh import Agent, AgentMessage, AgentNetwork, LossCause, MissedMessages, NetworkError, Overflow, Receipt
+from zmesh.base.model import Encoding, MessagePriority
 from zmesh.base.wildcards import WildcardIndex, is_pattern, overlaps
+from zmesh.errors import JournalError, UsageError
 from zmesh.frontend.authorization import WATCH, ClientRights
 from zmesh.frontend.durable_groups import DurableGroupSummary, list_durable_groups
 from zmesh.frontend.events import BufferedMessage, EventBuffer
@@ -21,6 +23,8 @@ from zmesh.messaging.protocol.frames import ReportedPublisher
 from zmesh.messaging.validation import checked_last
 from zmesh.node.network import node_of
 from zmesh.security import Unreached
+from zmesh.topics import local
+from zmesh.topics.backend import PackedEvent, PublishBatch, SubscribeOptions, publish_options
 
 logger = logging.getLogger("zmesh.gateway")
 
@@ -151,31 +155,53 @@ def _agent_name(network: AgentNetwork, agent_id: int) -> str:
     return next(filter(None, names), f"agent {agent_id}")
 
 
+class PublishFields(Protocol):
+    """The options of ``Topic.publish`` that a client can set, which have the same names in all frontends."""
+
+    key: str
+    retain: bool
+    ttl_s: float | None
+    durable: bool
+
+
 async def prepare_publish(rights: ClientRights, topic: str) -> None:
     """Check the right to publish, and give the workers of a starting node time to subscribe. Raises ``Refused``."""
     rights.check(PUBLISH, topic)
     await node_of(rights.network).initial_sync.wait_for_subscribers()
 
 
-async def join_topic(
+async def publish_payload(
     network: AgentNetwork,
     agent: Agent,
     topic: str,
-    *,
-    last: int = 0,
-    last_values: bool = False,
-    queue: str | None = None,
-    newest: bool = False,
-) -> None:
-    """Like ``Agent.join_group``, but ``last_values`` includes the stored values of typed topics."""
-    async with contextlib.AsyncExitStack() as stack:
-        if last_values and queue is None:
-            following = node_of(network).retained.following(agent.agent_id, [topic], is_newest=newest)
-            await stack.enter_async_context(following)
-        elif last:
-            # After an earlier join with ``last_values``, the requested messages would be dropped as repetitions.
-            node_of(network).retained.unfollow(agent.agent_id, topic)
-        await agent.join_group(topic, last=last, last_values=last_values, queue=queue, newest=newest)
+    payload: bytes,
+    encoding: Encoding,
+    given: PublishFields,
+    priority: MessagePriority = MessagePriority.NORMAL,
+) -> Receipt:
+    """Publish as ``Topic.publish`` does, from a client's agent. Raises ``NetworkError``."""
+    options = publish_options(retain=given.retain, ttl_s=given.ttl_s, durable=given.durable)
+    if given.retain and not payload:  # The store would take it for a cleared value.
+        raise UsageError("an empty payload cannot be retained: publish a value, or clear the retained one")
+    batch = PublishBatch(topic, [PackedEvent(payload, given.key)], options)
+    return await local.publish(node_of(network), agent, batch, encoding, priority)
+
+
+async def clear_retained(network: AgentNetwork, agent: Agent, topic: str, key: str) -> None:
+    """Like ``Topic.clear_retained``. It needs the right to publish, so call ``prepare_publish`` first."""
+    await local.clear_retained(node_of(network), agent, topic, key)
+
+
+def subscriber_id(network: AgentNetwork, options: SubscribeOptions) -> int | None:
+    """The id for the agent of a durable subscription, or None for others. Raises ``JournalError`` or ``UsageError``."""
+    if options.durable and network.config.client:
+        raise JournalError("a durable subscription needs a node that stores data: start zmesh-node on this machine")
+    return local.queue_member_id(node_of(network), options.checked()) if options.durable else None
+
+
+async def join_topic(network: AgentNetwork, agent: Agent, options: SubscribeOptions) -> None:
+    """Subscribe a client's agent. A durable subscription needs an agent of its own, with a ``subscriber_id``."""
+    await (local.join if options.durable else local.add_topic)(node_of(network), agent, options)
 
 
 class ClientFeed:
@@ -195,14 +221,21 @@ class ClientFeed:
         self._has_confirmed = False
 
     @contextlib.asynccontextmanager
-    async def agent(
-        self, handler: Callable[[AgentMessage], Any], metadata: dict[str, str], concurrency: int | None = None
-    ) -> AsyncIterator[Agent]:
-        """Register the subscription's agent. ``handler`` must pass its messages to ``buffer``."""
-        agent = await self._rights.network.register_agent(handler=handler, metadata=metadata, concurrency=concurrency)
+    async def subscribed(
+        self,
+        options: SubscribeOptions,
+        handler: Callable[[AgentMessage], Any],
+        metadata: dict[str, str],
+        concurrency: int | None = None,
+    ) -> AsyncIterator[None]:
+        """Register the subscription's agent, and subscribe it. ``handler`` must pass its messages to ``buffer``."""
+        network = self._rights.network
+        agent_id = subscriber_id(network, options)
+        agent = await network.register_agent(agent_id, handler=handler, metadata=metadata, concurrency=concurrency)
         try:
             agent.on_missed(lambda missed: self.buffer.miss(missed.count))
-            yield agent
+            await join_topic(network, agent, options)
+            yield
         finally:
             self.buffer.close()
             with contextlib.suppress(NetworkError):  # The network may have been left.

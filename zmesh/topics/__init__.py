@@ -9,7 +9,7 @@ Clients import the first four modules, which therefore import neither asyncio no
 - ``backend``: what those classes need from a node, in terms of bytes.
 - ``class_names``: keeps an event's class if the subscriber's type is wider than the publisher's.
 - ``decorator``: ``@zmesh.subscriber``. ``zmesh.functions.subscribers`` serves the decorated functions.
-- ``local``: the backend on a node, which also serves the node's clients.
+- ``local``: the backend on a node, which also serves the node's clients, its gateway and its commands.
 - ``reader``: reads the batches of a subscription in asyncio, with a timeout.
 - ``retained``: the newest value of each topic and key, in the weak store.
 - ``handover``: moves a decorated function's subscription to the next worker process.

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Final, Protocol
+from typing import Final, Protocol, Self
 
 from msgspec import Struct
 
 from zmesh.base.wildcards import mqtt_hint
 from zmesh.errors import UsageError
-from zmesh.messaging.validation import EventId, checked_group, checked_queue
+from zmesh.messaging.validation import EventId, check_seconds, checked_group, checked_queue
 
 FORBIDDEN_GAP: Final = "because the mesh policy did not allow this node to subscribe at the time"
+# A longer ttl is shortened to a century, so that the store's times cannot overflow.
+MAX_TTL_S: Final = 100 * 365 * 86_400
 # The topic, the payload, its encoding, the key, whether it was retained, and the id if the event is durable.
 EncodedEvent = tuple[str, bytes, int, str, bool, str]
 
@@ -34,6 +36,23 @@ RETAIN: Final = PublishOptions(retain=True)
 CLEAR: Final = PublishOptions(clear=True)
 
 
+def publish_options(
+    *, retain: bool, ttl_s: float | None, durable: bool, sealed: bool = False, classes: str = ""
+) -> PublishOptions:
+    """Check the options of a publication. Raises ``UsageError``."""
+    if not (classes or durable or sealed or ttl_s is not None):
+        return RETAIN if retain else PLAIN
+    if retain and (durable or sealed):
+        raise UsageError("retain=True cannot be combined with durable=True or sealed=True")
+    if ttl_s is not None:
+        check_seconds(ttl_s=ttl_s)
+        if not retain:
+            raise UsageError("ttl_s limits how long a value is retained, so it has no effect without retain=True")
+        ttl_s = float(min(ttl_s, MAX_TTL_S))
+    # A header is not encrypted, so it would reveal the class of a sealed event.
+    return PublishOptions(bool(retain), bool(durable), bool(sealed), ttl_s, classes="" if sealed else classes)
+
+
 class PackedEvent(Struct, array_like=True, eq=False, gc=False):
     """A serialized value and its key. Two events with the same value are different events."""
 
@@ -52,7 +71,7 @@ class PublishBatch(Struct, omit_defaults=True):
 
 
 class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
-    """A topic or pattern, and the options of ``Topic.subscribe``. Raises ``UsageError`` if they are invalid."""
+    """A topic or pattern, and the options of ``Topic.subscribe``."""
 
     topic: str
     queue: str | None = None
@@ -63,8 +82,11 @@ class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
     """The name under which ``zmesh topics`` shows a client's subscription."""
     command: str = ""
     """For a durable loop, a hash of its script's path and arguments. Only that command's next version replaces it."""
+    last: int = 0
+    """How many retained messages to receive first. Only frontends offer this, so it is never sent over a socket."""
 
-    def __post_init__(self) -> None:
+    def checked(self) -> Self:
+        """Raise ``UsageError`` if the options are invalid for a typed or a durable subscription."""
         hint = mqtt_hint(checked_group(self.topic))
         if hint:
             raise UsageError(hint)
@@ -73,10 +95,11 @@ class SubscribeOptions(Struct, frozen=True, omit_defaults=True):
                 raise UsageError(f"{name}={getattr(self, name)!r:.60} must be True or False")
         if self.queue is not None:
             checked_queue(self.queue)
-            if self.newest or self.last_values:
+            if self.newest or self.last_values or self.last:
                 raise UsageError("queue= cannot be combined with newest or last_values: a queue gets each new event")
         elif self.durable:
             raise UsageError("durable=True needs a name under which the events are kept: add queue='NAME'")
+        return self
 
     @property
     def is_on_demand(self) -> bool:

@@ -58,7 +58,7 @@ def subscriber(
     """
     if callable(topic):
         raise UsageError('@zmesh.subscriber needs the name of a topic, as in @zmesh.subscriber("sensors.*")')
-    options = SubscriberOptions(SubscribeOptions(topic, queue, newest, last_values, durable), concurrency)
+    options = SubscriberOptions(SubscribeOptions(topic, queue, newest, last_values, durable).checked(), concurrency)
     check_served_concurrency(concurrency)
 
     def mark(target: Any) -> Any:

@@ -1,22 +1,24 @@
-"""``LocalTopics``: the backend of topics on a node, for its own program and for its clients."""
+"""``LocalTopics``: the backend of topics on a node, for its own program, its clients and its frontends."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable
+from contextlib import AsyncExitStack
 from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import astuple
 
-from zmesh.base.model import Encoding, MissedMessages
+from zmesh.base.model import Encoding, MessagePriority, MissedMessages
 from zmesh.errors import NO_JOURNAL, JournalError, NotJoined
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.durable.groups.table import LOOP_PREFIX
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
+from zmesh.messaging.validation import checked_group_name, checked_key
 from zmesh.node_interface import NodeParts, NodeReference
 from zmesh.security.policy.rules import Act
 from zmesh.topics.backend import (
@@ -33,6 +35,7 @@ from zmesh.topics.backend import (
 from zmesh.topics.reader import AsyncBatchStream
 
 if TYPE_CHECKING:
+    from zmesh.messaging.links.receipts import Receipt
     from zmesh.topics.retained.service import RetainedValues
 
 # A batch for a subscriber ends with the frame that reaches this size.
@@ -67,32 +70,14 @@ class LocalTopics:
 
     async def publish_batch(self, batch: PublishBatch) -> None:
         agent = self._reference.caller()
-        topic = batch.topic
-        options = batch.options
-        durable = options.durable
-        sealed = options.sealed
-        if options.clear:
-            node = self._reference.node()
-            node.plane.runtime.access.check(Act.PUBLISH, topic, agent.agent_id)
+        node = self._reference.node()
+        if batch.options.clear:
             for event in batch.events:
-                await _retained_of(node).writer.clear(topic, event.key, agent.agent_id)
-            return
-        if options.retain and not _retained_of(self._reference.node()).writer.is_retaining(topic):
-            await _retained_of(self._reference.node()).writer.retain(topic)
-        if durable:
-            node = self._reference.node()
-            if node.config.client:
-                raise _no_journal()
-            await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
-        event_id = batch.event_id if len(batch.events) == 1 else None
-        for payload, key in map(astuple, batch.events):
-            if durable or (options.classes and not sealed):
-                classes = "" if sealed else options.classes
-                receipt = await agent.publish_event(topic, payload, key, classes, durable, sealed, event_id)
-            else:
-                receipt = await agent.publish(topic, payload, key=key, sealed=sealed, encoding=_PACKED)
-            if options.ttl_s:
-                _retained_of(self._reference.node()).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
+                await clear_retained(node, agent, batch.topic, event.key)
+        elif batch.options.durable and node.config.client:
+            raise _no_journal()
+        elif batch.events:
+            await publish(node, agent, batch)
 
     async def reject(self, rejection: EventRejection) -> None:
         mailbox = self._reference.node().plane.mailboxes.get(rejection.agent_id)
@@ -139,6 +124,42 @@ class LocalTopics:
                 await agent.close()
 
 
+async def publish(
+    node: NodeParts,
+    agent: Agent,
+    batch: PublishBatch,
+    encoding: Encoding = _PACKED,
+    priority: MessagePriority = MessagePriority.NORMAL,
+) -> Receipt:
+    """Publish one or more events from an agent. Returns the receipt of the last one."""
+    topic = batch.topic
+    options = batch.options
+    durable = options.durable
+    sealed = options.sealed
+    classes = "" if sealed else options.classes
+    if options.retain and not _retained_of(node).writer.is_retaining(topic):
+        await _retained_of(node).writer.retain(checked_group_name(topic))
+    if durable:
+        await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
+    event_id = batch.event_id if len(batch.events) == 1 else None
+    for payload, key in map(astuple, batch.events):
+        if classes or (durable and event_id is not None):
+            receipt = await agent.publish_event(topic, payload, key, classes, durable, sealed, event_id)
+        else:
+            receipt = await agent.publish(
+                topic, payload, key=key, priority=priority, sealed=sealed, durable=durable, encoding=encoding
+            )
+        if options.ttl_s:
+            _retained_of(node).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
+    return receipt
+
+
+async def clear_retained(node: NodeParts, agent: Agent, topic: str, key: str) -> None:
+    """Remove the retained value of a key. Raises ``Refused`` or ``UsageError``."""
+    node.plane.runtime.access.check(Act.PUBLISH, checked_group_name(topic), agent.agent_id)
+    await _retained_of(node).writer.clear(topic, key and checked_key(key), agent.agent_id)
+
+
 def queue_member_id(node: NodeParts, options: SubscribeOptions) -> int | None:
     """An agent id that the next subscriber with this queue gets again, so that absent members do not accumulate."""
     if options.queue is None:
@@ -159,7 +180,10 @@ def report_stalls(node: NodeParts, mailbox: Mailbox, subscriber: str) -> None:
 async def join(
     node: NodeParts, agent: Agent, options: SubscribeOptions, function: str = "", former_pattern: str | None = None
 ) -> None:
-    """Subscribe an agent. ``function`` is the qualified name of a decorated subscriber, which a deploy may update."""
+    """Subscribe an agent that has no other topic. With ``durable``, this records the queue group in the mesh.
+
+    ``function`` is the qualified name of a decorated subscriber, which a deploy may update.
+    """
     agent.is_lasting = options.durable
     # A client before 0.8 tells only the name of its script. Each pattern of a loop counts as a function of its own.
     if command := options.command or options.program.partition("[")[0]:
@@ -167,11 +191,25 @@ async def join(
     await node.agent_manager.recipients.prepare_subscription(
         agent, options.topic, options.queue, function, former_pattern
     )
-    if options.last_values:
-        async with _retained_of(node).following(agent.agent_id, [options.topic], is_newest=options.newest):
-            await agent.join_group(options.topic, newest=options.newest, last_values=True)
-    else:
-        await agent.join_group(options.topic, queue=options.queue, newest=options.newest)
+    await add_topic(node, agent, options)
+
+
+async def add_topic(node: NodeParts, agent: Agent, options: SubscribeOptions) -> None:
+    """Subscribe an agent, which keeps its other topics. ``last_values`` includes the values in the store."""
+    async with AsyncExitStack() as stack:
+        if options.last_values and options.queue is None:
+            following = _retained_of(node).following(agent.agent_id, [options.topic], is_newest=options.newest)
+            await stack.enter_async_context(following)
+        elif options.last:
+            # After an earlier join with ``last_values``, the requested messages would be dropped as repetitions.
+            _retained_of(node).unfollow(agent.agent_id, options.topic)
+        await agent.join_group(
+            options.topic,
+            last=options.last,
+            last_values=options.last_values,
+            queue=options.queue,
+            newest=options.newest,
+        )
 
 
 async def join_when_allowed(

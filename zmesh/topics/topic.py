@@ -34,14 +34,13 @@ from zmesh.topics.backend import (
     PublishOptions,
     SubscribeOptions,
     TopicBackend,
+    publish_options,
 )
 from zmesh.topics.class_names import OWN_CLASS, decode_event, header_of
 
 T = TypeVar("T")
 # How long the end of a ``with`` block waits for the node. Without an acknowledgement, the event is delivered again.
 ACKNOWLEDGE_TIMEOUT_S: Final = 5.0
-# A longer ttl is shortened to a century, so that the store's times cannot overflow.
-MAX_TTL_S: Final = 100 * 365 * 86_400
 
 
 @exported_from("zmesh")
@@ -168,17 +167,7 @@ class Topic(Generic[T]):
             header = header_of(self._reader.type, 0, cls) or header
             if sealed and OWN_CLASS in header:
                 warn_once(f"a subscriber may take a sealed `{cls.__name__}` for another class: tag the classes")
-        if not (header or durable or sealed or ttl_s is not None):
-            return RETAIN if retain else PLAIN
-        if retain and (durable or sealed):
-            raise UsageError("retain=True cannot be combined with durable=True or sealed=True")
-        if ttl_s is not None:
-            check_seconds(ttl_s=ttl_s)
-            if not retain:
-                raise UsageError("ttl_s limits how long a value is retained, so it has no effect without retain=True")
-            ttl_s = float(min(ttl_s, MAX_TTL_S))
-        # A header is not encrypted, so it would reveal the class of a sealed event.
-        return PublishOptions(bool(retain), bool(durable), bool(sealed), ttl_s, classes="" if sealed else header)
+        return publish_options(retain=retain, ttl_s=ttl_s, durable=durable, sealed=sealed, classes=header)
 
     def _pack(self, value: T) -> bytes:
         """Serializing checks no types, so the payload is also decoded, as a subscriber would decode it."""
@@ -227,7 +216,7 @@ class Topic(Generic[T]):
         """
         script = getattr(sys.modules.get("__main__"), "__file__", None) or os.getpid()
         command = f"{crc32(ascii((script, sys.argv[1:])).encode()):08x}" if durable else ""
-        options = SubscribeOptions(self.name, queue, newest, last_values, durable, command=command)
+        options = SubscribeOptions(self.name, queue, newest, last_values, durable, command=command).checked()
         return Subscription(self._backend, options, self._reader)
 
     def __repr__(self) -> str:

@@ -292,6 +292,7 @@ async def test_a_key_has_only_the_rights_of_its_token(front):
     for service, arguments in {
         "count": {"to": 1},
         "zmesh.publish": {"topic": "news", "value": 1},
+        "zmesh.clear_retained": {"topic": "news"},
         "zmesh.spawn": {"function": "count"},
         "zmesh.put": {"key": "k", "value": 1},
         **{f"zmesh.{name}": {"key": "k"} for name in ("get", "add", "delete")},
@@ -304,7 +305,7 @@ async def test_a_key_has_only_the_rights_of_its_token(front):
     for service in "zmesh.functions", "zmesh.agents":
         assert "count" not in str(await guest.ask(service))
         assert "count" in str(await front.program().ask(service))
-    assert front.network.refusals_by_door() == {("zeromq", "limits"): 9}
+    assert front.network.refusals_by_door() == {("zeromq", "limits"): 10}
     assert not any(front.tokens.find(key.decode(), now_ms()) for key in keys.values())
 
 
@@ -393,6 +394,7 @@ async def test_a_malformed_or_oversized_request_gets_an_error_and_keeps_its_conn
         ([b"MDPC01", b"zmesh.nothing"], "there is no service"),
         ([b"MDPC01", b"zmesh.subscribe", {"topic": "a"}], "'MDPC02'"),
         ([b"MDPC01", b"zmesh.publish", b"news", b"7"], "in one frame"),
+        ([b"MDPC01", b"zmesh.request", {"sender": 7}], "value, data, from"),
         ([b"MDPC01", b"zmesh.publish", {"topic": "a"}], "give either 'value'"),
         ([b"MDPC01", b"zmesh.publish", b'{"value":' + b"[" * 100_000], "nested too deeply"),
         ([b"MDPC01", b"zmesh.publish", b"\x81\xa5top"], "truncated"),

@@ -15,6 +15,7 @@ from tests.support.real_meshes import node_of, until
 from zmesh.frontend.topics import join_topic, observing
 from zmesh.state.channel import Service
 from zmesh.testing import inspect_node
+from zmesh.topics.backend import SubscribeOptions
 from zmesh.topics.retained.messages import ReadValues, RetainedValue, ServerReply, WriteValues, shard_of_topic
 
 HUB = b'[hubs]\nnodes = ["a"]\nmay.do = "everything"\n'
@@ -443,7 +444,7 @@ async def test_gateway_and_commands_get_the_stored_values_once(mesh, is_observer
             async with observing(a, agent, ["doors.*"], last_values=True) as items:
                 async for item in items:
                     came.append(item.group)
-        await join_topic(a, agent, "doors.*", last_values=True)
+        await join_topic(a, agent, SubscribeOptions("doors.*", last_values=True))
         async for message in agent:
             came.append(message.group)
 

@@ -41,7 +41,7 @@ from zmesh.frontend.errors import KeyNotFound, Unauthenticated
 from zmesh.frontend.events import message_numbers
 from zmesh.frontend.json_input import for_json
 from zmesh.frontend.state import STRONG, ClientState
-from zmesh.frontend.topics import ClientFeed, join_topic, prepare_publish
+from zmesh.frontend.topics import ClientFeed, prepare_publish
 from zmesh.gateway.http.context import authenticate, caller_of, gateway_of
 from zmesh.gateway.http.openapi import add_functions
 from zmesh.gateway.http.operations import OPERATIONS, Payload, QueryParams, openapi_document, operation
@@ -62,6 +62,7 @@ from zmesh.gateway.services.values import MEDIA_TYPES, Format, encoding_of, json
 from zmesh.node.network import node_of
 from zmesh.security import Act
 from zmesh.serialization.encoding import Mismatch, is_json
+from zmesh.topics.backend import SubscribeOptions
 
 Seconds = Annotated[float, Meta(gt=0)]
 BODY_IDLE_TIMEOUT_S: Final = 30.0  # the longest pause between two parts of a payload
@@ -435,9 +436,8 @@ async def _group_events(request: Request, group: str, params: ListenParams) -> E
         # The handler of a conflating listener lasts until its message is sent, so that the next one is the latest.
         return feed.buffer.add(message, waits=params.newest and message.group is not None)
 
-    network = gateway_of(request).network
-    async with feed.agent(add, {"kind": "gateway"}) as agent:
-        await join_topic(network, agent, group, last=params.last, last_values=params.last_values, newest=params.newest)
+    options = SubscribeOptions(group, None, params.newest, params.last_values, last=params.last)
+    async with feed.subscribed(options, add, {"kind": "gateway"}):
         if hint := mqtt_hint(group):
             yield "", f" {hint}"
         while True:

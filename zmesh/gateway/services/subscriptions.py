@@ -207,6 +207,8 @@ class ClientSubscriptions:
 
     async def _join(self, group: str, last: int, *, last_values: bool, queue: str | None, newest: bool) -> None:
         from zmesh.frontend.topics import join_topic  # It imports the node, which ``--help`` does not need.
+        from zmesh.topics.backend import SubscribeOptions
 
-        network = self._rights.network
-        await join_topic(network, self._agent, group, last=last, last_values=last_values, queue=queue, newest=newest)
+        await join_topic(
+            self._rights.network, self._agent, SubscribeOptions(group, queue, newest, last_values, last=last)
+        )

@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING, Final, NoReturn
 
 from zmesh import AgentMessage, Encoding, Overflow
 from zmesh.errors import HandledElsewhere
-from zmesh.frontend.topics import ClientFeed, join_topic
+from zmesh.frontend.topics import ClientFeed
 from zmesh.gateway.zeromq.messages import SendPart, SubscribeArguments, content_fields
 from zmesh.serialization.encoding import write
+from zmesh.topics.backend import SubscribeOptions
 
 if TYPE_CHECKING:
     from zmesh.frontend.authorization import Caller
@@ -78,8 +79,8 @@ class ZeromqSubscription:
         as_json = encoding is Encoding.JSON
         # With one event at a time, a busy member leaves the other events to the rest of its queue group.
         concurrency = 1 if given.ack and given.queue is not None else None
-        async with self._feed.agent(self._handle, {"token": self._caller.name}, concurrency) as agent:
-            await join_topic(self._caller.network, agent, given.topic, queue=given.queue, last_values=given.last_values)
+        options = SubscribeOptions(given.topic, given.queue, last_values=given.last_values, durable=given.durable)
+        async with self._feed.subscribed(options, self._handle, {"token": self._caller.name}, concurrency):
             await send_part(write({"subscribed": given.topic}, as_json))
             while True:
                 entry = await self.buffer.take()

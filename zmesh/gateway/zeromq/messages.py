@@ -38,6 +38,7 @@ class SubscribeArguments(msgspec.Struct, forbid_unknown_fields=True):
     queue: str | None = None
     last_values: bool = False
     ack: bool = False
+    durable: bool = False
 
 
 class MajordomoRequest(msgspec.Struct, frozen=True, gc=False):
@@ -99,7 +100,7 @@ def decode_map(frame: bytes, kind: type[T], what: str) -> T:
             return decode_json(lambda text: msgspec.json.decode(text, type=kind), frame or b"{}")
         return msgspec.msgpack.decode(frame, type=kind)
     except UNREADABLE as error:
-        fields = ", ".join(getattr(kind, "__struct_fields__", ())) or "none"
+        fields = ", ".join(getattr(kind, "__struct_encode_fields__", ())) or "none"
         raise InvalidArguments(f"{what}: {error!s:.300}; the fields are: {fields}") from None
 
 

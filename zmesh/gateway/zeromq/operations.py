@@ -36,7 +36,7 @@ from zmesh.frontend.authorization import act_to_join
 from zmesh.frontend.errors import ClientError, KeyNotFound
 from zmesh.frontend.events import EventBuffer, message_numbers
 from zmesh.frontend.state import ClientState, KeyState
-from zmesh.frontend.topics import prepare_publish
+from zmesh.frontend.topics import clear_retained, prepare_publish, publish_payload
 from zmesh.gateway.services import agents, functions
 from zmesh.gateway.services.jobs import ClientJobs
 from zmesh.gateway.services.payloads import expects_packed, for_message, for_request, pack_text
@@ -68,6 +68,7 @@ SUBSCRIPTIONS: Final = frozenset({SUBSCRIBE, REGISTER, WATCH})  # These requests
 # These requests of a connection run in order, and still run after it has closed.
 WRITES: Final = frozenset(
     {b"zmesh.publish", b"zmesh.send", b"zmesh.broadcast", b"zmesh.put", b"zmesh.add", b"zmesh.delete", b"zmesh.spawn"}
+    | {b"zmesh.clear_retained"}
 )
 # An acknowledgement also runs after its connection has closed, but must not wait behind a write that waits for it.
 SURVIVE_CLOSE: Final = WRITES | {ACK}
@@ -134,6 +135,13 @@ class _Publish(_WithValue):
     topic: str
     key: str = ""
     durable: bool = False
+    retain: bool = False
+    ttl_s: float | None = None
+
+
+class _ClearRetained(_Arguments):
+    topic: str
+    key: str = ""
 
 
 class _Ack(_WithValue):
@@ -348,10 +356,12 @@ class MajordomoOperations:
         await prepare_publish(self._caller, given.topic)
         payload, encoding = given.message_payload(encoding)
         sender = await self._sender()
-        receipt = await sender.publish(
-            given.topic, for_message(payload), key=given.key, durable=given.durable, encoding=encoding
-        )
+        receipt = await publish_payload(self._network, sender, given.topic, for_message(payload), encoding, given)
         return {"message_id": receipt.message_id}
+
+    async def _clear_retained(self, given: _ClearRetained, _: Encoding) -> None:
+        await prepare_publish(self._caller, given.topic)
+        await clear_retained(self._network, await self._sender(), given.topic, given.key)
 
     async def _subscribe(self, request: MajordomoRequest, encoding: Encoding, send_part: SendPart) -> NoReturn:
         given = decode_map(request.arguments, SubscribeArguments, SUBSCRIBE.decode())
@@ -456,6 +466,7 @@ _SERVICES: Final[dict[str, tuple[type, Callable[[MajordomoOperations, Any, Encod
     "zmesh.functions": (_Arguments, MajordomoOperations._functions),
     "zmesh.agents": (_Arguments, MajordomoOperations._agents),
     "zmesh.publish": (_Publish, MajordomoOperations._publish),
+    "zmesh.clear_retained": (_ClearRetained, MajordomoOperations._clear_retained),
     "zmesh.send": (_Send, MajordomoOperations._send),
     "zmesh.broadcast": (_Broadcast, MajordomoOperations._send),
     "zmesh.request": (_Request, MajordomoOperations._request),

@@ -25,6 +25,6 @@ class TopicOperations:
         return b""
 
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
-        async with aclosing(self._topics.batches(decode(request.payload, type=SubscribeOptions))) as batches:
+        async with aclosing(self._topics.batches(decode(request.payload, type=SubscribeOptions).checked())) as batches:
             async for batch in batches:
                 yield encode(batch)
