@@ -51,6 +51,26 @@ def components_of(root: object) -> Iterator[object]:
                     yield each
 
 
+def bytes_of(root: object) -> Counter[str]:
+    """The memory of the components of ``root`` by class, with the containers, strings and numbers that they hold."""
+    components = list(components_of(root))
+    seen = set(map(id, components))
+    sizes = Counter[str]()
+    for component in components:
+        waiting = [component]
+        while waiting:
+            each = waiting.pop()
+            sizes[type(component).__name__] += sys.getsizeof(each)
+            # The garbage collector skips the keys of a dict if all are strings, and the fields of some structs.
+            parts = [*gc.get_referents(each), *(each if isinstance(each, dict) else ())]
+            parts += [getattr(each, name) for name in getattr(each, "__struct_fields__", ())]
+            for part in parts:
+                if id(part) not in seen and isinstance(part, (*CONTAINERS, tuple, str, bytes, bytearray, int, float)):
+                    seen.add(id(part))
+                    waiting.append(part)
+    return sizes
+
+
 def tables_with(names: set[str], root: object) -> set[str]:
     """The dicts and sets in the components of ``root`` that contain all these names, as ``Class.attribute``."""
     return {

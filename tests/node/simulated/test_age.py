@@ -4,12 +4,14 @@ import asyncio
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
+from statistics import median
 
 import pytest
 
 import zmesh
-from tests.support.census import census_of
+from tests.support.census import bytes_of, census_of
 from tests.support.directed import directed, ephemeral
+from tests.support.former_writers import KEY, add_former_writers
 from tests.support.real_meshes import node_of
 from zmesh.node.control.thread import clear_caches
 from zmesh.testing.storage import SimulatedJournal, SimulatedShardsDisk
@@ -20,27 +22,28 @@ SETTINGS = {
     "timings": zmesh.Timings(forget_after_s=10.0, resume_window_s=5.0),
 }
 SETTLE_S = 35.0  # until a departed node is forgotten, and its session in the Raft store has expired
+BRIEF_S = 5.0  # until replicas have compared their copies
 IDLE_S = 10.0
+WRITERS = 40  # that one operation adds
 DAY_S = 86_400
 aging = partial(directed, longest_s=1000)
 
-# These classes have limits, in size or in time, that so few operations do not reach.
-RECENT_WRITES = " Log EventHistory FrameHistory"
-RECENT_NAMES = (
-    " Groups Publisher PublishedTopic TopicPublisher TopicMeter LocalMembers ConflatingPublisher ObserverFeeds"
-    " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
-)
-RECENT_NODES = (
-    " LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory NodeRecord"
-    " IncompleteShards PlacementCandidate AvailableNode _SpareNodes"
-)
-SMALL_PARTS = " LoopThread Origin AckWaiters TicketQueue PriorityQueue"  # of the objects above
-# These residues stay.
-WRITERS = " CausalContext BucketHashes KeyItems CrdtItem Dot"
-DURABLE_PAIRS = (
-    " DurableReceiver InboundSequence SequenceKey ReceivingAgent ProducerTable ProducerHistory SequenceNumbers"
-    " OutboxTable"
-)
+# What holds each residue. The first three have limits that so few operations do not reach.
+RESIDUES = {
+    "recent writes": "Log EventHistory FrameHistory _Segment HeldFrame",
+    "recent names": (
+        "Groups Publisher PublishedTopic TopicPublisher TopicMeter LocalMembers ConflatingPublisher ObserverFeeds"
+        " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
+        " LoopThread Origin AckWaiters TicketQueue"
+    ),
+    "recent nodes": (
+        "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"
+        " NodeRecord IncompleteShards PlacementCandidate AvailableNode _SpareNodes"
+        " Link.controls TopicControl LoopThread Origin AckWaiters TicketQueue PriorityQueue"
+    ),
+    "former writers": "CausalContext BucketHashes KeyItems CrdtItem Dot",
+    "durable pairs": "SequenceNumbers",
+}
 
 
 @zmesh.function(durable=True)
@@ -50,6 +53,11 @@ async def invoice(context: zmesh.Context, number: int) -> int:
 
 @zmesh.subscriber("orders.>", queue="billing", durable=True)
 async def bill(number: int) -> None:
+    pass
+
+
+@zmesh.subscriber("news")
+async def read(text: bytes) -> None:
     pass
 
 
@@ -112,56 +120,128 @@ def stored_bytes(server):
     )
 
 
-async def age(mesh, operation, per_operation):
-    """Returns what gains this many entries per operation on three servers, and the bytes that each stores for one."""
+async def three_servers(mesh):
     servers = [await mesh.node(name, voter=True, **SETTINGS) for name in "abc"]
     for served in invoice, bill, Visit:
         await servers[1].call(servers[1].network.serve, served)
-    objects, stored, idle = [], [], []
+    return servers
+
+
+async def traffic_during(servers, work):
+    def sent():
+        statistics = [server.statistics for server in servers]
+        return sum((Counter(bytes=each.bytes_sent, messages=each.messages_sent) for each in statistics), Counter())
+
+    before = sent()
+    await work
+    return sent() - before
+
+
+@dataclass
+class Growth:
+    """What one operation adds, on average between N and 4 N operations."""
+
+    entries: dict[str, float]  # on all three servers, by class or container
+    memory_bytes: dict[str, float]  # on all three servers, by class
+    stored_bytes: dict[str, float]  # on one server, by file
+    idle_messages: int  # in ``IDLE_S`` at the end
+
+    def check(self, *, entries, stored_bytes, memory_bytes):
+        """Only the residues in ``memory_bytes`` gain ``entries`` or more, and each stays below its size."""
+        owners = {owner for residue in memory_bytes for owner in RESIDUES[residue].split()}
+        growing = {name for name, count in self.entries.items() if count >= entries}
+        assert {name for name in growing if name.partition(".")[0] not in owners} - owners == set()
+        for residue, limit in memory_bytes.items():
+            assert sum(self.memory_bytes.get(owner, 0) for owner in RESIDUES[residue].split()) < limit, residue
+        assert max(self.stored_bytes.values()) < stored_bytes
+
+
+def per_operation(counts, servers=1):
+    return {name: (counts[1][name] - counts[0][name]) / (3 * N * servers) for name in counts[1]}
+
+
+async def age(servers, operation, settle_s=SETTLE_S):
+    nodes = [node_of(server.network) for server in servers]
+    entries, memory, stored, idle = [], [], [], []
     for numbers in range(N), range(N, 4 * N):
         for number in numbers:
-            await operation(servers, number)
-        await asyncio.sleep(SETTLE_S)
-        before = sum(server.statistics.bytes_sent for server in servers)
-        await asyncio.sleep(IDLE_S)
-        idle.append(sum(server.statistics.bytes_sent for server in servers) - before)
+            await operation(number)
+        await asyncio.sleep(settle_s)
+        idle.append(await traffic_during(servers, asyncio.sleep(IDLE_S)))
         clear_caches(3)  # A real node does this every minute.
-        objects.append(sum((census_of(node_of(server.network)) for server in servers), Counter()))
+        entries.append(sum(map(census_of, nodes), Counter()))
+        memory.append(sum(map(bytes_of, nodes), Counter()))
         stored.append(sum(map(stored_bytes, servers), Counter()))
-    assert idle[1] < 1.2 * idle[0]
-    growing = {name for name, count in (objects[1] - objects[0]).items() if count >= per_operation * 3 * N}
-    return growing, {name: (stored[1][name] - stored[0][name]) / (3 * N * len(servers)) for name in stored[1]}
-
-
-def without(names, owners):
-    return {name for name in names if name.partition(".")[0] not in owners.split()}
+    assert idle[1]["bytes"] < 1.2 * idle[0]["bytes"]
+    return Growth(
+        per_operation(entries), per_operation(memory), per_operation(stored, len(servers)), idle[1]["messages"]
+    )
 
 
 @pytest.mark.slow
 @aging
 async def test_overwritten_values_leave_nothing(mesh):
-    growing, stored = await age(mesh, lambda servers, n: servers[0].call(overwrite, servers[0].network, n), 5)
-    assert without(growing, RECENT_WRITES) == set()
-    assert max(stored.values()) < 10
+    servers = await three_servers(mesh)
+    growth = await age(servers, partial(servers[0].call, overwrite, servers[0].network), BRIEF_S)
+    growth.check(entries=5, stored_bytes=10, memory_bytes={"recent writes": 5000})
 
 
 @pytest.mark.slow
 @aging
 async def test_new_names_leave_only_the_stated_residues(mesh):
-    growing, stored = await age(mesh, lambda servers, n: servers[0].call(use_new_names, servers[0].network, n), 1)
-    assert without(growing, RECENT_WRITES + RECENT_NAMES + WRITERS + DURABLE_PAIRS + SMALL_PARTS) == set()
-    assert max(stored.values()) < 300
+    servers = await three_servers(mesh)
+    await asyncio.sleep(BRIEF_S)
+    unused = await traffic_during(servers, asyncio.sleep(IDLE_S))
+    growth = await age(servers, partial(servers[0].call, use_new_names, servers[0].network))
+    limits = {"recent writes": 25_000, "recent names": 25_000, "former writers": 8000, "durable pairs": 600}
+    growth.check(entries=1, stored_bytes=300, memory_bytes=limits)
+    assert growth.idle_messages < 1.2 * unused["messages"]
 
 
 @pytest.mark.slow
 @aging
 async def test_killed_containers_leave_only_the_stated_residues(mesh):
-    async def run_container(_servers, number):
+    servers = await three_servers(mesh)
+    news = servers[0].network.topic("news", bytes)
+
+    async def run_container(number):
         node = await ephemeral(mesh, f"container{number}", **SETTINGS)
+        await node.call(node.network.serve, read)
         await node.call(work_in_a_container, node.network, number)
+        await servers[0].call(news.publish, b"")
         mesh.nodes.remove(node)
         mesh.kill(node.name)
+        await servers[0].call(news.publish, b"")
 
-    growing, stored = await age(mesh, run_container, 2)
-    assert without(growing, RECENT_NODES + WRITERS + DURABLE_PAIRS + SMALL_PARTS) == set()
-    assert max(stored.values()) < 300
+    growth = await age(servers, run_container)
+    limits = {"recent writes": 1000, "recent nodes": 25_000, "former writers": 6000, "durable pairs": 600}
+    growth.check(entries=2, stored_bytes=300, memory_bytes=limits)
+    assert [loss for server in servers for loss in server.network.losses()] == []
+
+
+@pytest.mark.slow
+@aging
+async def test_former_writers_add_nothing_to_puts_or_idle_traffic(mesh):
+    servers = await three_servers(mesh)
+    state = servers[0].network.state
+    puts = []
+
+    async def add_writers(network, number):
+        store = node_of(network).state_host.weak
+        add_former_writers(await store.readable(store.use_of(KEY)), WRITERS, first=number * WRITERS)
+        store.wrote(store.use_of(KEY), KEY)
+
+    async def put():
+        await servers[0].call(state.put, KEY, b"")
+        await asyncio.sleep(0.1)
+
+    async def operation(number):
+        await servers[0].call(add_writers, servers[0].network, number)
+        await put()
+        if number + 1 in (N, 4 * N):
+            await asyncio.sleep(BRIEF_S)
+            puts.append(median([(await traffic_during(servers, put()))["bytes"] for _ in range(9)]))
+
+    growth = await age(servers, operation, BRIEF_S)
+    growth.check(entries=WRITERS, stored_bytes=300 * WRITERS, memory_bytes={"former writers": 4000 * WRITERS})
+    assert puts[1] < 1.5 * puts[0]
