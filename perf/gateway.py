@@ -10,6 +10,10 @@ do not use TLS. ``--clients`` changes the number 1000 in the names of the cases.
 - ``idle/1000``: the CPU time of a node without a gateway, with a gateway, and with idle clients.
 - ``calls/1``, ``calls/64``: one connection calls a function with that many calls in flight, over ZeroMQ (encrypted) and
   over a WebSocket.
+- ``forward/c``, ``send/c``, ``request/c``: a C program sends messages of 64 B over CURVE to a second C agent that
+  acknowledges them, or to a Python agent on the node, or makes one request at a time of that agent. These cases need
+  ``cc`` and libzmq's headers, and run only if ``--case`` selects them. ``--before DIRECTORY`` also runs the node from
+  another checkout.
 - ``.../functions``: the CPU time of the node's event loop per HTTP request, with 0, 100 and 1,000 extra durable
   functions in the mesh. These cases run only if ``--case`` selects them. Only ``find/chosen/functions`` should get
   slower: a user-defined id does not identify the job's function, so the lookup must try every function.
@@ -25,6 +29,7 @@ import json
 import select
 import socket
 import struct
+import subprocess
 import tempfile
 import time
 import urllib.request
@@ -39,7 +44,7 @@ import msgspec
 import uvicorn
 import zmq
 from harness import runner
-from harness.launcher import RUN_S, STALL_S, Channel, Group, Job
+from harness.launcher import RUN_S, STALL_S, Channel, Group, Job, SideFailed
 from harness.mesh import side_with
 from harness.runner import OURS, Contender, Goal, Measured, Results, loop_names, paired, run_script
 from harness.usage import cpu_s, memory_kib
@@ -61,10 +66,17 @@ GROUP: Final = "group"
 PING: Final = 0x89
 ZEROMQ: Final = "zeromq"
 NO_GATEWAY: Final = "no gateway"
+C_SOURCE: Final = Path(__file__).parent / "harness" / "zeromq_client.c"
+C_BATCH: Final = 50  # One reply or acknowledgement covers this many messages.
+# This maps each workload of the C client to its messages in flight, and to its count if each message has a reply.
+C_WORKLOADS: Final = {"forward": (200, 10_000), "send": (200, 20_000), "request": (1, 5000)}
 
 GOALS: Final = (
     Goal("calls/64", "requests_per_second", "websocket", at_least=1.0),
     Goal("requests/1000", "requests_per_second", "bare", at_least=0.6),
+    Goal("forward/c", "messages_per_second", "", at_least=20_000, ours="batched"),
+    Goal("send/c", "messages_per_second", "", at_least=50_000, ours="batched"),
+    Goal("request/c", "mean_us", "before", at_most=0.7),
     Goal("group/1000", "lost", "", at_most=0),
     Goal("group/1000", "megabytes_grown", "", at_most=64),
 )
@@ -91,7 +103,7 @@ async def serve_zmesh(network: zmesh.AgentNetwork, channel: Channel, job: Job) -
             token = f"{tokens.server_keys()[0].decode()} {record.digest.decode()} {secret}"
         else:
             token, _ = tokens.make(None, now_ms(), valid_s=3600)
-        channel.tell(address=url.removeprefix("http://"), server_key=token)
+        channel.tell(address=url.removeprefix("http://"), server_key=token, package=zmesh.__file__)
         await channel.wait_async()
         if job.pattern == GROUP:
             agent, payload = await network.register_agent(), b"x" * job.size
@@ -392,6 +404,52 @@ def measure_sockets(results: Results, clients: int, scale: float, loop: str) -> 
     results.measure(f"idle/{clients}", idling)
 
 
+# -- a client in C -----------------------------------------------------------------------------------------------------
+
+
+def measure_c_client(program: Path, checkout: Path, workload: str, batch: int, job: Job) -> Measured:
+    """Run the node from ``checkout``, and the C client against it."""
+    with Group(ends_by_kill=True) as group:
+        pid = group.start(job, ["env", f"PYTHONPATH={checkout}", "PYTHONDONTWRITEBYTECODE=1"]).pid
+        if not Path(group.peer["package"]).is_relative_to(checkout):
+            raise SideFailed(f"{checkout} is not a checkout of zmesh")
+        keys = group.peer["server_key"].split()
+        command = [program, group.peer["address"], *keys, workload, str(job.in_flight), str(batch)]
+        with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
+
+            def time_messages(count: int) -> float:
+                assert client.stdin is not None
+                assert client.stdout is not None
+                print(count, file=client.stdin, flush=True)
+                if not (line := client.stdout.readline()):
+                    raise SideFailed(f"the C client ended early with exit code {client.wait()}")
+                return float(line)
+
+            time_messages(job.warmup)
+            before_s = cpu_s(pid)
+            each_s = time_messages(job.count) / job.count
+            cost = {"cpu_us_per_message": (cpu_s(pid) - before_s) / job.count * 1e6}
+    return ({"mean_us": each_s * 1e6} if workload == "request" else {"messages_per_second": 1 / each_s}) | cost
+
+
+def measure_c_clients(results: Results, directory: Path, loop: str, options: argparse.Namespace) -> None:
+    program = directory / "zeromq_client"
+    subprocess.run(["cc", "-O2", "-pthread", C_SOURCE, "-lzmq", "-o", program], check=True)
+    here = Path(zmesh.__file__).parents[1]
+    for workload, (in_flight, count) in C_WORKLOADS.items():
+        variants = [(OURS, "batched", here, C_BATCH)] if in_flight > 1 else []
+        variants.append((OURS, "one reply each", here, 1))
+        if options.before:
+            variants.append(("baseline", "before", options.before.resolve(), 1))
+        contenders = []
+        for system, variant, checkout, batch in variants:
+            scaled = max(500, int(count * options.scale * (1 if batch == 1 else 5)))
+            job = Job("serve_zmesh", scaled, warmup=500, in_flight=in_flight, pattern=ZEROMQ, loop=loop)
+            measure = partial(measure_c_client, program, checkout, workload, batch, job)
+            contenders.append(Contender(system, f"{variant},{loop}", measure, loop))
+        results.measure(f"{workload}/c", contenders)
+
+
 # -- the cost of a request in a mesh with many functions ---------------------------------------------------------------
 
 
@@ -463,10 +521,14 @@ def main(argv: list[str]) -> int:
     runner.add_number(parser, "--clients", 1000, "connections at a time", least=STALLED_CLIENTS + 1)
     runner.add_number(parser, "--functions", 1000, "most extra functions", least=10)
     runner.add_number(parser, "--requests", 50, "HTTP requests per run")
+    parser.add_argument("--before", type=Path, metavar="DIRECTORY", help="a checkout to compare the C cases with")
     options = parser.parse_args(argv)
     results = Results(GOALS, options)
     for loop in loop_names(options.loop):
         measure_sockets(results, options.clients, options.scale, loop)
+        if options.case and any(results.wants(f"{workload}/c") for workload in C_WORKLOADS):
+            with tempfile.TemporaryDirectory() as directory:
+                measure_c_clients(results, Path(directory), loop, options)
     if options.case and (wanted := [case for case in HTTP_CASES if results.wants(case)]):
         with tempfile.TemporaryDirectory() as home:
             asyncio.run(measure_functions(Path(home), wanted, results, options))
