@@ -8,6 +8,9 @@ Unlike times, the counts are the same in every run and on every machine, because
 - ``worker`` serves an agent, a subscriber, a function, an actor and jobs.
 - ``store`` runs the Raft replica.
 
+A ``zeromq send`` comes from a ZeroMQ client of ``caller``. A ``zeromq forward`` goes from that client to its own agent,
+which acknowledges it. Neither asks for a reply.
+
 Each operation is counted in a burst of 50, and at 20 per second, where every one wakes the timer checks anew. The
 calls of the same simulation without those operations are subtracted. A call is the start of a Python function, or the
 resumption of a coroutine or generator, in zmesh or in a library that zmesh has called.
@@ -24,10 +27,12 @@ A test fails if a total exceeds its budget in perf/cost_budgets.json by 5 %. ``-
 from __future__ import annotations
 
 import asyncio
+import base64
 import gc
 import json
 import socket
 import sys
+import tempfile
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -44,11 +49,18 @@ from harness.runner import at_least, run_script, script_parser
 
 import zmesh
 from zmesh.base.config import PLAIN_SETTINGS
+from zmesh.base.model import now_ms
 from zmesh.client.async_channels import AttachedChannel
 from zmesh.client.connection import Connection, TimeLimits
 from zmesh.client.topics.publishing import MAX_BATCH_BYTES, Burst, Bursts, ClientPublisher
+from zmesh.frontend.authorization import Caller, Frontend, TokenValidator
+from zmesh.frontend.token_expiry import ExpiryMonitor
+from zmesh.gateway.limits import Limits
+from zmesh.gateway.services.gateway import Gateway
+from zmesh.gateway.zeromq.session import MajordomoSession
 from zmesh.node.clients.messages import VERSION, ClientHello, Request, frame
 from zmesh.node.clients.server import ClientConnection, ClientServer
+from zmesh.security import Tokens
 from zmesh.testing import Conditions, Delay, Place, Simulation, direct
 from zmesh.topics.backend import PublishOptions
 from zmesh.topics.topic import Topic
@@ -116,6 +128,7 @@ def is_counted(filename: str) -> bool | None:
 # -- what the worker serves --------------------------------------------------------------------------------------------
 
 AGENT_ID = 7
+ZEROMQ_AGENT_ID = 8
 PAYLOAD = bytes(64)
 
 
@@ -204,9 +217,51 @@ class SimulatedClient(ClientPublisher):
         return burst.done.result()
 
 
+# -- a client of the ZeroMQ frontend -----------------------------------------------------------------------------------
+
+
+class SimulatedZeromqClient:
+    """Takes the place of a ``CurveConnection``. It registers an agent, and acknowledges each tick's messages."""
+
+    is_open = True
+    was_cut = False
+
+    def __init__(self, network: zmesh.AgentNetwork, directory: Path) -> None:
+        self.acknowledged = 0
+        self._ids: list[int] = []
+        gateway = Gateway(network, Limits())
+        tokens = Tokens(directory)
+        _, token = tokens.make_key("client", now_ms(), 365 * 86_400)
+        validator = TokenValidator(network, tokens, gateway.tasks, ExpiryMonitor(network, tokens))
+        caller = Caller(network, Frontend.ZEROMQ, validator, token)
+        self._session = MajordomoSession(gateway, caller, cast("Any", self), print)
+        self._post(b"zmesh.register", id=ZEROMQ_AGENT_ID, concurrency=COUNT)
+
+    def _post(self, service: bytes, **arguments: object) -> None:
+        self._session.receive([b"MDPC02", b"\x01", service, json.dumps(arguments).encode()])
+
+    async def send(self, to: int) -> None:
+        self._post(b"zmesh.send", to=to, data=base64.b64encode(PAYLOAD).decode(), reply=False)
+
+    def try_send(self, frames: list[bytes]) -> bool:
+        if frames[1] != b"\x02":
+            raise RuntimeError(f"the frontend has replied {frames}")
+        if "id" in (item := json.loads(frames[-1])):
+            if not self._ids:
+                asyncio.get_running_loop().call_soon(self._acknowledge)
+            self._ids.append(item["id"])
+        return True
+
+    def _acknowledge(self) -> None:
+        self._post(b"zmesh.ack", id=self._ids, reply=False)
+        self.acknowledged += len(self._ids)
+        self._ids = []
+
+
 # -- the operations ----------------------------------------------------------------------------------------------------
 
-OPERATIONS = ("send", "request", "event", "function call", "actor call", "strong write", "job", "step")
+OPERATIONS: tuple[str, ...] = ("send", "request", "event", "function call", "actor call", "strong write", "job", "step")
+OPERATIONS += ("zeromq send", "zeromq forward")
 
 
 class CountedMesh:
@@ -233,6 +288,8 @@ class CountedMesh:
         elif place.name == "caller" and self._operation == "event":
             connection = ClientConnection(ClientServer(network, is_ready=True))
             await SimulatedPipe(place, "client", own_socket).serve(connection)
+        elif place.name == "caller" and self._operation.startswith("zeromq"):
+            await self._run_zeromq_client(network)
         elif place.name == "caller":
             await self._run_caller(network)
         await asyncio.Event().wait()
@@ -262,6 +319,20 @@ class CountedMesh:
             await topic.flush()
 
         await asyncio.gather(pipe.serve(channel), self._count(publish))
+
+    async def _run_zeromq_client(self, network: zmesh.AgentNetwork) -> None:
+        await asyncio.sleep(START_S)
+        to = AGENT_ID if self._operation == "zeromq send" else ZEROMQ_AGENT_ID
+        with tempfile.TemporaryDirectory() as directory:
+            client = SimulatedZeromqClient(network, Path(directory))
+
+            async def send(count: int, pause_s: float) -> None:
+                expected = client.acknowledged + (count if to == ZEROMQ_AGENT_ID else 0)
+                await in_sequence(lambda: client.send(to), count, pause_s)
+                while client.acknowledged < expected:  # noqa: ASYNC110  # The time is simulated.
+                    await asyncio.sleep(0.01)
+
+            await self._count(send)
 
     async def _run_caller(self, network: zmesh.AgentNetwork) -> None:
         await asyncio.sleep(START_S)
@@ -302,7 +373,7 @@ class CountedMesh:
             self._received = 0
             calls[pace] = await self._counter.count(load_all(self._operations, pause_s), window_s)
             sent = self._operations * self._parallel
-            if self._operation in ("send", "event") and self._received != sent:
+            if self._operation in ("send", "event", "zeromq send") and self._received != sent:
                 raise RuntimeError(f"the worker received {self._received} of {sent} messages")
         self.calls = calls
 

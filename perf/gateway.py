@@ -56,7 +56,7 @@ import zmesh
 from zmesh.base.model import now_ms
 from zmesh.base.process.memory import rare_collections
 from zmesh.gateway.limits import Limits
-from zmesh.gateway.server import COLLECT_AFTER, ServerSettings, serving
+from zmesh.gateway.server import ServerSettings, serving
 from zmesh.gateway.zeromq.server import serving_zeromq
 from zmesh.security import Tokens
 
@@ -125,6 +125,9 @@ async def serve_bare(channel: Channel, job: Job) -> None:
                 await client.send_text(msgspec.json.encode(answer).decode())
         except WebSocketDisconnect:
             pass
+
+    # Import it here, because the checkout of ``--before`` may have it in another module.
+    from zmesh.gateway.limits import COLLECT_AFTER
 
     application = Starlette(routes=[WebSocketRoute("/v1/socket", answer_all)])
     with socket.create_server(("127.0.0.1", 0), backlog=1024) as listener, rare_collections(COLLECT_AFTER):

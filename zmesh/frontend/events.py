@@ -102,6 +102,11 @@ class EventBuffer:
         self._missed = 0
         return missed
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether ``take`` would return at once."""
+        return bool(self._ordinary or self._urgent or self._missed)
+
     async def take(self) -> BufferedMessage | int:
         """Wait for the next message, or the number of events that are missing here. Call ``end`` for each message."""
         while not (self._urgent or self._ordinary or self._missed):

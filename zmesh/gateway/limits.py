@@ -14,6 +14,8 @@ from zmesh.base.public import exported_from
 from zmesh.frontend.errors import Overloaded
 
 MIB: Final = 1024 * 1024
+# New objects before a garbage collection. With Python's 700, collections take a quarter of the time of a busy gateway.
+COLLECT_AFTER: Final = 20_000
 
 
 @exported_from("zmesh.gateway")

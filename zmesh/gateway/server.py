@@ -35,7 +35,7 @@ from zmesh.base.process.portability import limit_unacknowledged
 from zmesh.base.process.tasks import Tasks, cancel_and_wait
 from zmesh.frontend.errors import BUSY_S
 from zmesh.gateway.application import app
-from zmesh.gateway.limits import Limits
+from zmesh.gateway.limits import COLLECT_AFTER, Limits
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.security import Keystore
@@ -44,8 +44,6 @@ from zmesh.transport.acceptor import Acceptor
 logger = logging.getLogger("zmesh.gateway")
 
 BACKLOG: Final = 1024
-# New objects before a garbage collection. With Python's 700, collections take a quarter of the time of a busy gateway.
-COLLECT_AFTER: Final = 20_000
 SHUTDOWN_GRACE_S: Final = 3  # for unfinished requests when the node stops
 HEADER_TIMEOUT_S: Final = 10.0  # between the start of a connection and the end of a request's header
 # Between two requests. A proxy must close first, or it sends requests into connections that are closing. nginx and

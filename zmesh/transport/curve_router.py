@@ -31,6 +31,7 @@ MAX_FRAME_BYTES: Final = 128 * 1024 * 1024
 # queued at a time.
 MAX_UNSENT_MESSAGES: Final = 256
 MESSAGES_PER_TICK: Final = 512  # After reading this many messages, let the event loop run other callbacks.
+SMALL_BURST: Final = 4
 STALL_TIMEOUT_MS: Final = 120_000  # A connection is closed if its client accepts no data for this long.
 # When the socket closes, it keeps sending queued messages for up to this long.
 LINGER_MS: Final = 200
@@ -173,7 +174,7 @@ class CurveRouter:
         self._readers = {
             self._zap: self._authenticate,
             self._monitor.reader: self._track,
-            self._socket: self._read_soon,
+            self._socket: self._read_now,
         }
         for socket, read in self._readers.items():
             self._loop.add_reader(socket.fileno(), read)
@@ -217,8 +218,9 @@ class CurveRouter:
         """Send a message to a client. Returns a tracker if the last frame is large. Raises ``zmq.ZMQError``."""
         # Schedule a read, because a send can consume the edge-triggered event that signals incoming messages.
         self._read_soon()
+        send = self._send
         for frame in (routing_id, *frames[:-1]):
-            self._send(frame, SNDMORE_NOBLOCK)
+            send(frame, SNDMORE_NOBLOCK)
         is_large = len(frames[-1]) > zeromq.COPIED_BYTES
         tracker: zmq.MessageTracker | None = self._send(frames[-1], NOBLOCK, not is_large, is_large)
         return tracker
@@ -300,33 +302,43 @@ class CurveRouter:
         if self._next_read is None:
             self._next_read = self._loop.call_soon(self._read)
 
+    def _read_now(self) -> None:
+        if self._next_read is None:
+            self._read()
+
     def _read(self) -> None:
         self._next_read = None
         is_drained = False
         try:
             for count in range(MESSAGES_PER_TICK):
-                is_drained = not has_input(self._socket)
+                # ``has_input`` costs a system call. A failed ``recv`` costs more, but only once for a whole burst.
+                is_drained = (count < SMALL_BURST and not has_input(self._socket)) or not self._read_message()
                 if is_drained:
                     self._release_ended()
                     return
-                self._read_message()
                 if count >= zeromq.FRAMES_PER_TICK and zeromq.is_reading_overdue(count):
                     return
         finally:
             if not is_drained:
                 self._read_soon()
 
-    def _read_message(self) -> None:
-        routing_id = self._recv(NOBLOCK)
-        frame = self._recv(NOBLOCK, False)
+    def _read_message(self) -> bool:
+        """Pass one message to the listener. Returns False if there is none."""
+        recv = self._recv
+        try:
+            routing_id = recv(NOBLOCK)
+        except zmq.Again:
+            return False
+        frame = recv(NOBLOCK, False)
         frames = [frame.bytes]
         while frame.more:
-            frame = self._recv(NOBLOCK, False)
+            frame = recv(NOBLOCK, False)
             frames.append(frame.bytes)
         connection = self._connections.get(frame.get(zeromq.USER_ID)) or self._add_connection(routing_id, frame)
         self._message_starts.pop(connection.descriptor, None)
         if not connection.was_cut:
             self._listener.receive(connection, frames)
+        return True
 
     def _add_connection(self, routing_id: bytes, frame: zmq.Frame) -> CurveConnection:
         """Create and register a ``CurveConnection`` when a client's first message is read.

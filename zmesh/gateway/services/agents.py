@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from zmesh.base.model import (
     AgentMessage,
@@ -102,14 +102,24 @@ async def send_message(
 ) -> Receipt:
     """Send to a result of ``checked_destination``, or broadcast if ``to`` is None. Raises ``NetworkError``."""
     payload = for_message(payload)
-    common: dict[str, Any] = {"message_type": given.message_type, "priority": given.priority, "encoding": encoding}
+    kind = given.message_type
     if to is None:
         rights.check(SEND, EVERYONE)
     elif given.message_id is None and given.timestamp is None:
-        return await sender.send(to, payload, ttl_ms=given.ttl_ms, durable=durable, **common)
+        return await sender.send(
+            to,
+            payload,
+            message_type=kind,
+            priority=given.priority,
+            ttl_ms=given.ttl_ms,
+            durable=durable,
+            encoding=encoding,
+        )
     if durable or isinstance(to, Capability):
         raise UsageError("a message that is durable or goes to a capability cannot set 'message_id' or 'timestamp'")
-    message = AgentMessage(sender.agent_id, to, payload, ttl=given.ttl_ms, **common)
+    message = AgentMessage(
+        sender.agent_id, to, payload, kind, ttl=given.ttl_ms, priority=given.priority, encoding=encoding
+    )
     if given.message_id is not None:
         message.message_id = given.message_id
     if given.timestamp is not None:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from zmesh.frontend.authorization import Caller
 
 HEARTBEAT_S: Final = 1.0  # ZeroMQ hides a lost connection, so a client can detect it only by the silence.
+BATCH_BYTES: Final = 16 * 1024  # Messages are passed to ZeroMQ together, so that they share its system calls.
 
 
 class RegisterArguments(Struct, forbid_unknown_fields=True):
@@ -56,19 +57,28 @@ class ZeromqAgent:
 
     async def deliver(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
         """Send the agent's messages to the client, until the request is cancelled."""
-        item: dict[str, object] = {"registered": str(self.agent.agent_id)}
+        as_json = encoding is Encoding.JSON
+        await send_part(write({"registered": str(self.agent.agent_id)}, as_json))
         while True:
-            await send_part(write(item, encoding is Encoding.JSON))
             try:
                 async with asyncio.timeout(HEARTBEAT_S):
                     entry = await self.buffer.take()
             except TimeoutError:
                 paused = list(self._offers.paused.values())
-                item = {"heartbeat": True, "paused": paused} if paused else {"heartbeat": True}
-            else:
-                item = {"missed": entry} if isinstance(entry, int) else self._item_of(entry, encoding)
+                await send_part(
+                    write({"heartbeat": True, "paused": paused} if paused else {"heartbeat": True}, as_json)
+                )
+                continue
+            bodies = [write(self._item_of(entry, encoding), as_json)]
+            size_bytes = len(bodies[0])
+            while size_bytes < BATCH_BYTES and self.buffer.is_ready:
+                bodies.append(write(self._item_of(await self.buffer.take(), encoding), as_json))
+                size_bytes += len(bodies[-1])
+            await send_part(*bodies)
 
-    def _item_of(self, entry: BufferedMessage, encoding: Encoding) -> dict[str, object]:
+    def _item_of(self, entry: BufferedMessage | int, encoding: Encoding) -> dict[str, object]:
+        if isinstance(entry, int):
+            return {"missed": entry}
         message = entry.message
         fields = message_fields(message, encoding, is_raw=self._is_raw) | message_details(message)
         if message.to_agent is None:

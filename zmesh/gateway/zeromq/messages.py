@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 import msgspec
 from msgspec import Raw
@@ -27,10 +26,15 @@ FINAL: Final = b"\x03"
 ERROR: Final = b"\xffzmesh-error\xff"  # The socket patterns mark errors in the same way.
 MAX_ENVELOPE_FRAMES: Final = 8
 MAX_NAME_BYTES: Final = 255  # This limits a service name, and each frame of an envelope.
+FORMATS: Final = {encoding: encoding.name.lower() for encoding in Encoding}
 USAGE: Final = "send the frames 'MDPC01' (6 bytes), the service name, the arguments, and optionally the options"
 
 T = TypeVar("T")
-SendPart = Callable[[bytes], Awaitable[None]]
+
+
+class SendPart(Protocol):
+    async def __call__(self, *bodies: bytes) -> None:
+        """Send a partial reply for each body."""
 
 
 class SubscribeArguments(msgspec.Struct, forbid_unknown_fields=True):
@@ -65,6 +69,8 @@ class MajordomoRequest(msgspec.Struct, frozen=True, gc=False):
 
 def split_head(frames: list[bytes]) -> tuple[tuple[bytes, ...], list[bytes]]:
     """Split a message after its protocol header. Without one, it counts as an empty request of version 1."""
+    if frames[0] == CLIENT_2:
+        return (CLIENT_2,), frames[1:]
     envelope = 0
     for count, frame in enumerate(frames[: MAX_ENVELOPE_FRAMES + 1], 1):
         if frame in (CLIENT_1, CLIENT_2, WORKER_1, WORKER_2):
@@ -97,7 +103,14 @@ def decode_map(frame: bytes, kind: type[T], what: str) -> T:
     """Decode a JSON object or a MessagePack map, which differ in their first byte. Raises ``InvalidArguments``."""
     try:
         if is_json(frame):
-            return decode_json(lambda text: msgspec.json.decode(text, type=kind), frame or b"{}")
+            try:
+                return msgspec.json.decode(frame, type=kind)
+            except (
+                msgspec.DecodeError,
+                UnicodeError,
+                RecursionError,
+            ):  # The slower decoder repairs the JSON, or explains the error.
+                return decode_json(lambda text: msgspec.json.decode(text, type=kind), frame or b"{}")
         return msgspec.msgpack.decode(frame, type=kind)
     except UNREADABLE as error:
         fields = ", ".join(getattr(kind, "__struct_encode_fields__", ())) or "none"
@@ -106,12 +119,9 @@ def decode_map(frame: bytes, kind: type[T], what: str) -> T:
 
 def message_fields(message: AgentMessage, target: Encoding, *, is_raw: bool) -> dict[str, object]:
     """The sender and the content of a message or a reply. With ``is_raw``, the content is always ``data``."""
-    content = content_fields(message.payload, Encoding.BYTES if is_raw else message.encoding, target)
-    return {
-        "from": str(message.from_agent),
-        "node": message.sender_node,
-        "format": message.encoding.name.lower(),
-    } | content
+    source = message.encoding
+    content = {"data": message.payload} if is_raw or not source else content_fields(message.payload, source, target)
+    return {"from": str(message.from_agent), "node": message.sender_node, "format": FORMATS[source], **content}
 
 
 def content_fields(payload: bytes, source: Encoding, target: Encoding) -> dict[str, object]:

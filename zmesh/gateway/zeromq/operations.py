@@ -217,10 +217,17 @@ class MajordomoOperations:
         self._buffers: list[EventBuffer] = []
         self._numbers = message_numbers()
 
-    async def perform(self, request: MajordomoRequest, send_part: SendPart) -> bytes | None:
+    async def perform(self, request: MajordomoRequest, send_parts: Callable[..., Awaitable[None]]) -> bytes | None:
         """Return the body of the final reply, or None if the client wants none. Raises ``NetworkError``."""
         self._caller.check_valid()
         name = request.service.decode(errors="replace")
+        if name in _SERVICES and not request.options:
+            as_json = is_json(request.arguments)
+            kind, perform = _SERVICES[name]
+            given: object = decode_map(request.arguments, kind, name)
+            result = await perform(self, given, Encoding.JSON if as_json else Encoding.PACKED)
+            return write(result, as_json) if getattr(given, "reply", True) else None
+        send_part = partial(send_parts, request)
         if name.startswith("mmi."):
             return self._manage(name, request.arguments.decode(errors="replace"))
         if not name.startswith("zmesh."):
@@ -236,13 +243,8 @@ class MajordomoOperations:
             if request.service == WATCH:
                 await self._watch(decode_map(request.arguments, _Watch, name), encoding, send_part)
             await self._subscribe(request, encoding, send_part)
-        if name not in _SERVICES:
-            known = ", ".join([*sorted(map(bytes.decode, SUBSCRIPTIONS)), *_SERVICES])
-            raise UnknownFunction(f"there is no service {name!r}: use {known}")
-        kind, perform = _SERVICES[name]
-        given: object = decode_map(request.arguments, kind, name)
-        result = await perform(self, given, encoding)
-        return write(result, encoding is Encoding.JSON) if getattr(given, "reply", True) else None
+        known = ", ".join([*sorted(map(bytes.decode, SUBSCRIPTIONS)), *_SERVICES])
+        raise UnknownFunction(f"there is no service {name!r}: use {known}")
 
     def _own_agent(self, given: int | str | None) -> Agent | None:
         """The registered agent with this id, or by default the connection's first one. Raises ``UnknownAgent``."""
@@ -322,16 +324,19 @@ class MajordomoOperations:
             to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
             durable = given.durable
         payload, encoding = given.message_payload(encoding)
-        sender = await self._sender(given.from_agent)
-        with functions.suggesting_names(self._caller, to or 0):
+        sender = self._own_agent(given.from_agent) or self._agent or await self._sender()
+        try:
             receipt = await agents.send_message(self._caller, sender, to, payload, encoding, given, durable=durable)
-        return {"message_id": receipt.message_id}
+        except NetworkError:
+            with functions.suggesting_names(self._caller, to or 0):
+                raise
+        return {"message_id": receipt.message_id} if given.reply else None
 
     async def _request(self, given: _Request, encoding: Encoding) -> object:
         to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
         payload, payload_encoding = given.message_payload(encoding)
         sender = await self._sender(given.from_agent)
-        with functions.suggesting_names(self._caller, to, given.timeout_s):
+        try:
             answer = await sender.request(
                 to,
                 for_request(self._network, to, payload),
@@ -340,6 +345,9 @@ class MajordomoOperations:
                 idempotent=given.idempotent,
                 encoding=payload_encoding,
             )
+        except NetworkError:
+            with functions.suggesting_names(self._caller, to, given.timeout_s):
+                raise
         return message_fields(answer, encoding, is_raw=given.raw)
 
     def _answer_to(self, request: AgentMessage, given: _Ack, encoding: Encoding) -> AgentMessage | None:

@@ -12,8 +12,9 @@ from typing import Final
 
 from zmesh import AgentNetwork, ConfigurationError, NetworkError
 from zmesh.base.process.hidden_conflicts import ROUTING_ID_ADVICE
+from zmesh.base.process.memory import rare_collections
 from zmesh.frontend.errors import Overloaded
-from zmesh.gateway.limits import Limits
+from zmesh.gateway.limits import COLLECT_AFTER, Limits
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.zeromq.session import MajordomoSession
 from zmesh.security import Tokens
@@ -40,7 +41,8 @@ async def serving_zeromq(
     frontend = ZeromqFrontend(network, limits or Limits())
     router = CurveRouter(address, port, secret_key, frontend)
     try:
-        yield router.endpoint
+        with rare_collections(COLLECT_AFTER):
+            yield router.endpoint
     finally:
         frontend.fail_requests()
         router.close()

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Collection
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
 from zmesh.errors import MessageTooLarge, NetworkError, NotJoined, PeerLost
@@ -17,6 +17,7 @@ from zmesh.gateway.zeromq import messages
 from zmesh.gateway.zeromq.messages import MajordomoRequest, error_body
 from zmesh.gateway.zeromq.operations import ACK, SUBSCRIPTIONS, SURVIVE_CLOSE, WRITES, MajordomoOperations
 from zmesh.gateway.zeromq.workers import WorkerEndpoint
+from zmesh.transport.curve_router import SEND_RETRIES
 
 if TYPE_CHECKING:
     from zmesh.gateway.services.gateway import Gateway
@@ -33,12 +34,19 @@ MAX_QUEUED: Final = 50_000  # A connection with more unanswered requests is clos
 MAX_HELD_BYTES: Final = 64 * MIB  # One connection must not use up ``Limits.body_bytes``, which all of them share.
 REVOCATION_GRACE_S: Final = 0.5  # The errors of a revoked key's requests are sent before its connection is closed.
 
+# A request that was rejected on arrival waits with its error, and without its body.
+Requests = deque[tuple[MajordomoRequest, NetworkError | None]]
+
 
 class MajordomoSession:
     """One connection, which can make requests and be a worker.
 
     The socket must always be drained, so it cannot slow down a client. Instead, requests wait in a bounded queue, and
-    each runs as a task that lasts until its reply is sent. A client that does not read stalls only itself.
+    count as running until their reply is sent. A client that does not read stalls only itself.
+
+    Requests start in the order of their arrival. Each task performs one *batch*: a single request, or consecutive
+    writes, or consecutive acknowledgements. So a burst of sends reaches the node in one tick of the event loop, and
+    the node and ZeroMQ can batch it too.
     """
 
     def __init__(
@@ -50,9 +58,16 @@ class MajordomoSession:
         self._connection = connection
         self._operations = MajordomoOperations(gateway, caller, self._last_writes)
         self._worker = WorkerEndpoint(caller, connection, gateway.tasks, warn)
-        # A request that was rejected on arrival waits with its error, and without its body.
-        self._queue: deque[tuple[MajordomoRequest, NetworkError | None]] = deque()
-        self._running: dict[asyncio.Task[None], MajordomoRequest] = {}
+        self._loop = asyncio.get_running_loop()
+        self._queue: Requests = deque()
+        self._running = 0
+        self._batches: dict[asyncio.Task[None], tuple[bytes, Requests]] = {}  # with the service of the first request
+        # A request joins the latest batch if that is unfinished, and the request is for one of these services.
+        self._latest: Requests = deque()
+        self._joinable: Collection[bytes] = ()
+        # Each finished request waits here with its final reply, if it has one, and with the bytes that it holds.
+        self._replies: deque[tuple[list[bytes] | None, int]] = deque()
+        self._next_flush: asyncio.Handle | None = None
         self._subscriptions: set[MajordomoRequest] = set()
         self._held_bytes = 0
         self._writing = asyncio.Lock()
@@ -60,7 +75,7 @@ class MajordomoSession:
 
     def _check_key(self) -> None:
         if not self._caller.is_valid():
-            asyncio.get_running_loop().call_later(REVOCATION_GRACE_S, self._connection.cut)
+            self._loop.call_later(REVOCATION_GRACE_S, self._connection.cut)
 
     def receive(self, frames: list[bytes]) -> None:
         """Handle a message of the client."""
@@ -73,18 +88,21 @@ class MajordomoSession:
             logger.warning(text, self._caller.name, MAX_QUEUED)
             self._connection.cut()
             return
-        request = MajordomoRequest(head)
+        request = None
         try:
             request = messages.parse_request(head, rest)
             self._enqueue(request)
         except NetworkError as error:
-            self._queue.append((MajordomoRequest(head, request.service), error.with_traceback(None)))
-        self._start_queued()
+            self._queue.append(
+                (MajordomoRequest(head, request.service if request else b""), error.with_traceback(None))
+            )
+            self._start_queued()
 
     def _enqueue(self, request: MajordomoRequest) -> None:
-        if request.size_bytes > MAX_REQUEST_BYTES:
+        size_bytes = request.size_bytes
+        if size_bytes > MAX_REQUEST_BYTES:
             raise MessageTooLarge(
-                f"the request has {request.size_bytes} bytes, but the limit is {MAX_REQUEST_BYTES}: send it in parts"
+                f"the request has {size_bytes} bytes, but the limit is {MAX_REQUEST_BYTES}: send it in parts"
             )
         is_subscription = request.service in SUBSCRIPTIONS
         if is_subscription and request in self._subscriptions:
@@ -95,13 +113,13 @@ class MajordomoSession:
             raise Overloaded(
                 f"a connection can have {MAX_SUBSCRIPTIONS} subscriptions, agents and watches: use wildcards", 429
             )
-        self._hold(request.size_bytes)
-        if request.service == ACK and len(self._running) < MAX_RUNNING + MAX_EXTRA_ACKS:
+        self._hold(size_bytes)
+        if is_subscription:
+            self._subscriptions.add(request)
+        if self._running < MAX_RUNNING + (MAX_EXTRA_ACKS if request.service == ACK else 0):
             self._start(request, None)
         else:
             self._queue.append((request, None))
-        if is_subscription:
-            self._subscriptions.add(request)
 
     def _hold(self, size_bytes: int) -> None:
         if self._held_bytes >= MAX_HELD_BYTES:
@@ -114,7 +132,7 @@ class MajordomoSession:
         self._held_bytes -= size_bytes
 
     def _start_queued(self) -> None:
-        while self._queue and len(self._running) < MAX_RUNNING:
+        while self._queue and self._running < MAX_RUNNING:
             request, error = self._queue.popleft()
             if self._connection.was_cut or self._gateway.closing.done():
                 self._release(request.size_bytes)
@@ -122,60 +140,112 @@ class MajordomoSession:
             self._start(request, error)
 
     def _start(self, request: MajordomoRequest, rejection: NetworkError | None) -> None:
-        task = self._gateway.tasks.spawn(self._answer(request, rejection), "a ZeroMQ request")
-        self._running[task] = request
-        task.add_done_callback(self._finish)
+        self._running += 1
+        service = request.service
+        if not (self._latest and service in self._joinable):
+            self._latest = deque()
+            self._joinable = WRITES if service in WRITES else (ACK,) if service == ACK else ()
+            task = self._gateway.tasks.spawn(self._answer(service, self._latest), "a ZeroMQ request")
+            self._batches[task] = service, self._latest
+            task.add_done_callback(self._finish)
+        self._latest.append((request, rejection))
 
     async def _last_writes(self) -> None:
         """If the connection has closed, wait for the requests that survive it."""
         while not self._connection.is_open:
-            tasks = [task for task, request in self._running.items() if request.service not in SUBSCRIPTIONS]
+            self._flush()
+            tasks = [task for task, (service, _) in self._batches.items() if service not in SUBSCRIPTIONS]
             if not tasks:
                 return
             await asyncio.wait(tasks)
 
     def _finish(self, task: asyncio.Task[None]) -> None:
-        request = self._running.pop(task)
-        self._release(request.size_bytes)
+        _, cancelled = self._batches.pop(task)
+        while cancelled:
+            self._reply(cancelled, None)
+
+    async def _answer(self, service: bytes, batch: Requests) -> None:
+        async with self._writing if service in WRITES else nullcontext():
+            while batch:
+                try:
+                    await self._answer_until_error(batch)
+                except NetworkError as error:
+                    self._reply(batch, batch[0][0].reply(*error_body(error)))
+                except Exception as error:  # noqa: BLE001  # It is reported as a bug, and the client must not wait.
+                    self._gateway.tasks.failed("a ZeroMQ request", error)
+                    body = messages.ERROR, b"InternalError", b"see the log of the gateway's node"
+                    self._reply(batch, batch[0][0].reply(*body))
+
+    async def _answer_until_error(self, batch: Requests) -> None:
+        """Perform the requests of a batch in order. One that raises an error stays first in the batch."""
+        with AuthorizedRequest(self._caller) as authorized:
+            while batch:
+                request, rejection = batch[0]
+                if rejection is not None:
+                    raise rejection
+                body = None
+                if self._connection.is_open or request.service in SURVIVE_CLOSE:
+                    authorized.checks.clear()
+                    body = await self._operations.perform(request, self._send_parts)
+                if body is not None:
+                    self._caller.check_valid()
+                if authorized.refusal is not None:
+                    raise authorized.refusal
+                if body is None:
+                    self._reply(batch, None)
+                else:
+                    self._reply(batch, request.reply(body), len(body) - request.size_bytes)
+
+    def _reply(self, batch: Requests, frames: list[bytes] | None, extra_bytes: int = 0) -> None:
+        """Finish the first request of a batch. A reply that is larger than its request can raise ``Overloaded``."""
+        request = batch[0][0]
+        size_bytes = request.size_bytes
+        if frames and extra_bytes > 0:
+            self._flush()
+            if not self._replies and self._connection.try_send(frames):
+                frames = None
+            else:
+                self._hold(extra_bytes)
+                size_bytes += extra_bytes
+        batch.popleft()
         if request.service in SUBSCRIPTIONS:
             self._subscriptions.discard(request)
+        self._replies.append((frames, size_bytes))
+        if not batch:
+            self._flush()
+        elif self._next_flush is None:  # The next request may have to wait, and must not delay this reply.
+            self._next_flush = self._loop.call_soon(self._flush)
+
+    def _flush(self, pause_s: float = 0.0) -> None:
+        """Send the waiting replies together, which wakes ZeroMQ's I/O thread less often, and start further requests."""
+        if self._next_flush is not None:
+            self._next_flush.cancel()
+            self._next_flush = None
+        released_bytes = 0
+        while self._replies:
+            frames, size_bytes = self._replies[0]
+            if frames and not self._connection.try_send(frames):
+                pause_s = SEND_RETRIES.longer(pause_s)
+                self._next_flush = self._loop.call_later(pause_s, self._flush, pause_s)
+                break
+            self._replies.popleft()
+            released_bytes += size_bytes
+            self._running -= 1
+            pause_s = 0.0
+        self._release(released_bytes)
         self._start_queued()
 
-    async def _answer(self, request: MajordomoRequest, rejection: NetworkError | None) -> None:
-        try:
-            if rejection is not None:
-                raise rejection
-            send_part = partial(self._send_part, request)
-            with AuthorizedRequest(self._caller):
-                if request.service in WRITES:
-                    async with self._writing:
-                        result = await self._operations.perform(request, send_part)
-                elif self._connection.is_open or request.service in SURVIVE_CLOSE:
-                    result = await self._operations.perform(request, send_part)
-                else:
-                    return
-                if result is not None:
-                    await self._send(request, messages.FINAL, result)
-            return
-        except NetworkError as error:
-            body = error_body(error)
-        except Exception as error:  # noqa: BLE001  # It is reported as a bug, and the client must not wait in vain.
-            self._gateway.tasks.failed("a ZeroMQ request", error)
-            body = messages.ERROR, b"InternalError", b"see the log of the gateway's node"
-        await self._connection.send(request.reply(*body))
-
-    async def _send_part(self, request: MajordomoRequest, body: bytes) -> None:
-        await self._send(request, messages.PARTIAL, body)
+    async def _send_parts(self, request: MajordomoRequest, *bodies: bytes) -> None:
+        self._caller.check_valid()
+        for body in bodies:
+            frames = request.reply(body, command=messages.PARTIAL)
+            if not self._connection.try_send(frames):
+                await self._wait_and_send(frames, len(body) - request.size_bytes)
         if not self._connection.is_open:  # The part was dropped, so its event must not count as sent.
             raise PeerLost(GONE)
 
-    async def _send(self, request: MajordomoRequest, command: bytes, body: bytes) -> None:
-        self._caller.check_valid()
-        frames = request.reply(body, command=command)
-        if self._connection.try_send(frames):
-            return
+    async def _wait_and_send(self, frames: list[bytes], extra_bytes: int) -> None:
         # A reply that fits into its request's reservation is never replaced by an error.
-        extra_bytes = len(body) - request.size_bytes
         if extra_bytes <= 0:
             await self._connection.send(frames)
             return
@@ -188,14 +258,17 @@ class MajordomoSession:
     def fail_requests(self) -> None:
         """Answer all requests with an error, because the node shuts down."""
         body = error_body(NotJoined("the gateway's node is shutting down: repeat the request when it has restarted"))
-        cancelled = [request for task, request in self._running.items() if task.cancel()]
-        for request in cancelled + [request for request, _ in self._queue]:
+        cancelled = [batch for task, (_, batch) in self._batches.items() if task.cancel()]
+        failed = [request for batch in (*cancelled, self._queue) for request, _ in batch]
+        self._flush()
+        for request in failed:
             self._connection.try_send(request.reply(*body))
 
     def close(self) -> None:
         """Handle the end of the connection. Writes still finish, so that a program can publish and exit."""
         self._stop_listening()
         self._worker.close()
-        for task, request in self._running.items():
-            if request.service not in SURVIVE_CLOSE:
+        for task, (service, _) in self._batches.items():
+            if service not in SURVIVE_CLOSE:
                 task.cancel()
+        self._flush()
