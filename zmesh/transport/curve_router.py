@@ -33,6 +33,10 @@ MAX_UNSENT_MESSAGES: Final = 256
 MESSAGES_PER_TICK: Final = 512  # After reading this many messages, let the event loop run other callbacks.
 SMALL_BURST: Final = 4
 STALL_TIMEOUT_MS: Final = 120_000  # A connection is closed if its client accepts no data for this long.
+# Within this time, a client whose system answers nothing is reported as unreachable. The connection stays open.
+UNREACHABLE_S: Final = 14.0
+# An idle connection is probed often enough to notice that. The probes together last as long as ``STALL_TIMEOUT_MS``.
+KEEPALIVE: Final = {zmq.TCP_KEEPALIVE_IDLE: 4, zmq.TCP_KEEPALIVE_INTVL: 2, zmq.TCP_KEEPALIVE_CNT: 58}
 # When the socket closes, it keeps sending queued messages for up to this long.
 LINGER_MS: Final = 200
 # A send is retried with this backoff while the client's queue is full. A ROUTER cannot signal when that queue has room.
@@ -66,6 +70,9 @@ class ConnectionListener(Protocol):
 
     def receive(self, connection: CurveConnection, frames: list[bytes]) -> None:
         """Handle a message from a client. The connection may already be closed."""
+
+    def probed(self, connection: CurveConnection, *, is_reachable: bool) -> None:
+        """Report periodically whether the client's system acknowledges packets, as it does even for a busy program."""
 
     def disconnected(self, connection: CurveConnection) -> None:
         """Release the resources of a closed connection. This is called only if the client has sent a message."""
@@ -160,6 +167,8 @@ class CurveRouter:
         self._socket.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES)
         self._socket.setsockopt(zmq.SNDHWM, MAX_UNSENT_MESSAGES)
         self._socket.setsockopt(zmq.TCP_MAXRT, STALL_TIMEOUT_MS)
+        for option, value in KEEPALIVE.items():
+            self._socket.setsockopt(option, value)
         # Cache the bound methods, because attribute lookup on a pyzmq socket is slow. ``super`` bypasses pyzmq's Python
         # wrapper of ``send``, which would double the cost of the call.
         self._recv: Callable[..., Any] = self._socket.recv
@@ -260,19 +269,21 @@ class CurveRouter:
                 self._descriptors[event.value] = None
                 self._ignored.accepted(event.value)
         if self._descriptors and self._size_check is None:
-            interval_s = SIZE_CHECK_S + SIZE_CHECK_S_PER_CONNECTION * len(self._descriptors)
-            self._size_check = self._loop.call_later(interval_s, self._read_and_check_sizes)
+            self._size_check = self._loop.call_later(self._check_interval_s(), self._read_and_check)
 
-    def _read_and_check_sizes(self) -> None:
-        """Read the complete messages, and then run ``_check_sizes``.
+    def _check_interval_s(self) -> float:
+        return SIZE_CHECK_S + SIZE_CHECK_S_PER_CONNECTION * len(self._descriptors)
+
+    def _read_and_check(self) -> None:
+        """Read the complete messages, and then run ``_check_connections``.
 
         The check counts all unread bytes as one message, so a backlog of small messages could look oversized.
         """
         self._read_soon()
-        self._size_check = self._loop.call_soon(self._check_sizes)
+        self._size_check = self._loop.call_soon(self._check_connections)
 
-    def _check_sizes(self) -> None:
-        """Disconnect each client whose partly received message exceeds ``MAX_FRAME_BYTES``.
+    def _check_connections(self) -> None:
+        """Report who is reachable, and disconnect each client whose unfinished message exceeds ``MAX_FRAME_BYTES``.
 
         ZeroMQ buffers a multipart message until the last frame arrives, and does not limit or report the total size. So
         this method gets the size from the kernel's TCP byte counters.
@@ -280,8 +291,11 @@ class CurveRouter:
         self._size_check = None
         self._track()
         self._check_ignored()
-        for descriptor in self._descriptors:
+        limit_s = UNREACHABLE_S - self._check_interval_s()
+        for descriptor, connection in self._descriptors.items():
             counters = _counters_of(descriptor)
+            if connection is not None and counters is not None:
+                self._listener.probed(connection, is_reachable=counters.unanswered_s <= max(limit_s, 0.0))
             received = 0 if counters is None else counters.received_bytes
             start = self._message_starts.get(descriptor, received)
             self._message_starts[descriptor] = min(received, start + HEARTBEAT_BYTES)

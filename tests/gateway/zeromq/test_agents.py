@@ -12,6 +12,7 @@ from tests.support.real_meshes import Mesh, until
 from zmesh import AgentMessage, Capability, Encoding, MessagePriority, MessageType
 from zmesh.frontend.state import KeyState
 from zmesh.gateway.zeromq import agents, operations, session
+from zmesh.security import Act
 
 HEARTBEAT = {"heartbeat": True}
 POLICY = """
@@ -263,6 +264,25 @@ async def test_each_operation_needs_its_permission(front, by_policy):
             agent.crash()
             await until(lambda: not (registry.agent(3) or registry.agents("translate")), "the agent is gone")
     assert front.network.refusals_by_door() == {("zeromq", "policy" if by_policy else "limits"): len(rows)}
+
+
+@with_frontend
+async def test_a_call_that_the_node_may_not_make_is_refused_unless_the_node_serves_it(front):
+    async def salaries() -> str:
+        return "confidential"
+
+    async with Mesh(front.network.config.home) as mesh:
+        rack = await mesh.node("rack", by=front.network)
+        await rack.serve(salaries)
+        await front.network.registry.wait_for_capability("salaries")
+        await rack.apply_policy(
+            f'{POLICY.replace("desk", "rack")}[edge]\nnodes = ["desk"]\nmay.offer = ["count"]'.encode()
+        )
+        await until(lambda: not front.network.allows_roles(None, Act.ASK, "salaries"), "the policy has arrived")
+        program = front.program()
+        assert [await program.ask("mmi.service", name) for name in (b"salaries", b"count")] == [404, 200]
+        await program.send(b"MDPC02", b"\x01", b"salaries", {})
+        assert (await program.receive())[3:5] == [ERROR, b"Refused"]
 
 
 @with_frontend

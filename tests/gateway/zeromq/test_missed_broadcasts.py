@@ -20,8 +20,8 @@ async def test_agent_is_told_of_the_broadcasts_that_it_has_missed_while_it_was_b
     program = await ZeromqAgent.register(rights, RegisterArguments(id=3), itertools.count(1), tasks)
     items = []
 
-    async def send_part(part):
-        items.append(json.loads(part))
+    async def send_part(*parts):
+        items.extend(map(json.loads, parts))
 
     def count(kind):
         return sum(item.get("kind") == kind for item in items)

@@ -195,10 +195,15 @@ class TcpCounters(NamedTuple):
     received_bytes: int
     sent_bytes: int  # acknowledged by the peer; on macOS, transmitted for the first time
     has_send_queue: bool  # whether more than one segment is unsent or unacknowledged
+    # For how long the peer's system has answered nothing, despite retransmissions or probes. Only Linux reports this.
+    unanswered_s: float = 0.0
 
 
-# ``struct tcp_info`` in linux/tcp.h: unacked, bytes_acked, bytes_received and notsent_bytes (Linux 4.6).
-_TCP_INFO: Final = struct.Struct("=24xI92xQQ8xI")
+# ``struct tcp_info`` in linux/tcp.h: retransmits, probes, unacked, last_data_recv, last_ack_recv, bytes_acked,
+# bytes_received and notsent_bytes (Linux 4.6).
+_TCP_INFO: Final = struct.Struct("=2xBB20xI24xII60xQQ8xI")
+# A peer with a full window is probed rarely, so its last answer can be old. One probe may be lost, and one on its way.
+_UNANSWERED_ATTEMPTS: Final = 3
 # ``struct tcp_connection_info`` in netinet/tcp.h: maxseg, snd_sbbytes, txbytes, txretransmitbytes and rxbytes.
 _MACOS_TCP_INFO: Final = struct.Struct("=16xI12xI28xQQ8xQ")
 
@@ -212,8 +217,9 @@ def tcp_counters(connection: Any) -> TcpCounters | None:
             return TcpCounters(received, transmitted - retransmitted, queued > segment)
         if hasattr(socket, "TCP_INFO") and sys.platform == "linux":  # other systems have another structure
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            unacknowledged_segments, acknowledged, received, unsent = _TCP_INFO.unpack(info)
-            return TcpCounters(received, acknowledged, unsent > 0 or unacknowledged_segments > 1)
+            retransmits, probes, segments, *silent_ms, acknowledged, received, unsent = _TCP_INFO.unpack(info)
+            unanswered_s = min(silent_ms) / 1000 if retransmits + probes >= _UNANSWERED_ATTEMPTS else 0.0
+            return TcpCounters(received, acknowledged, unsent > 0 or segments > 1, unanswered_s)
     return None
 
 

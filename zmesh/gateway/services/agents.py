@@ -38,11 +38,13 @@ async def register_agent(
     metadata: Mapping[str, str],
     *,
     concurrency: int | None = None,
+    former_id: int | None = None,
 ) -> Agent:
     """Create a client's own agent. Raises ``Refused``, ``AgentExists`` or ``UsageError``.
 
     Whoever has an id gets its messages, including the durable ones that wait for it. So choosing an id needs the
-    permission to offer it, and the id must be free in the whole mesh, and not only on this node.
+    permission to offer it, and the id must be free in the whole mesh, and not only on this node. A client that
+    returns gets its ``former_id`` again, if that is still free.
     """
     claimed = [metadata[KEYED]] if KEYED in metadata else []
     for capability in (*capabilities, *claimed):
@@ -50,6 +52,8 @@ async def register_agent(
     if agent_id is not None:
         agent_id = parse_agent_id(agent_id)
         rights.check(OFFER, str(agent_id))
+    agent_id = former_id if agent_id is None else agent_id
+    if agent_id is not None:
         holder = rights.network.registry.agent(agent_id)
         if holder is not None and holder.status is not NodeStatus.DISCONNECTED:
             raise AgentExists(

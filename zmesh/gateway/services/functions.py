@@ -137,11 +137,17 @@ async def function_named(rights: ClientRights, name: str) -> FunctionInfo:
     for info in filter(_is_well_formed, await rights.network.functions(name)):
         return info
     if function_at(rights.network, Capability(name)) is not None and not denial_of(rights.network, name):
-        raise UnknownFunction(
-            f"cannot get the schema of {name!r}: no worker is responding, or {rights.network.node_id} is not allowed "
-            "to call it"
-        )
+        if not may_node_ask(rights.network, name):
+            rights.network.check_roles(None, zmesh.security.Act.ASK, name)
+        raise UnknownFunction(f"cannot get the schema of {name!r}: no worker is responding")
     raise unknown_function(rights, name)
+
+
+def may_node_ask(network: AgentNetwork, name: str) -> bool:
+    """Whether the policy lets the gateway's node call a function. It may always call those that it serves itself."""
+    acts = zmesh.security.Act
+    is_allowed = network.allows_roles(None, acts.ASK, name) or network.allows_roles(None, acts.SEND, "everyone")
+    return is_allowed or any(agent.node_id == network.node_id for agent in network.registry.agents(name))
 
 
 def unknown_function(rights: ClientRights, name: str) -> UnknownFunction:

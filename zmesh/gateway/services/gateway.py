@@ -7,6 +7,7 @@ import contextlib
 from collections import Counter
 from collections.abc import Callable
 from functools import cached_property  # noqa: TID251  # a forked child uses no gateway
+from time import monotonic
 from typing import Final
 
 from zmesh import Agent, AgentMessage, AgentNetwork, NetworkError, UsageError
@@ -37,6 +38,7 @@ class Gateway:
 
     def __init__(self, network: AgentNetwork, limits: Limits) -> None:
         self.network = network
+        self.started_at = monotonic()
         self.tasks = Tasks(
             IncidentLog(lambda incident: network.report_incident(incident.kind, incident.reason, incident.source))
         )

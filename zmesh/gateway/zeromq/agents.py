@@ -46,11 +46,24 @@ class ZeromqAgent:
         self._is_raw = is_raw
 
     @classmethod
-    async def register(cls, caller: Caller, given: RegisterArguments, numbers: Iterator[int], tasks: Tasks) -> Self:
+    async def register(
+        cls,
+        caller: Caller,
+        given: RegisterArguments,
+        numbers: Iterator[int],
+        tasks: Tasks,
+        former_id: int | None = None,
+    ) -> Self:
         """Create the agent. Raises ``NetworkError``."""
         buffer = EventBuffer(Overflow.DROP_NEWEST, numbers)
         agent = await register_agent(
-            caller, buffer.add, given.id, given.capabilities, given.metadata, concurrency=given.concurrency
+            caller,
+            buffer.add,
+            given.id,
+            given.capabilities,
+            given.metadata,
+            concurrency=given.concurrency,
+            former_id=former_id,
         )
         agent.on_missed(lambda missed: buffer.miss(missed.count))
         return cls(agent, buffer, ClientSubscriptions(caller, agent, tasks, lambda _: None), is_raw=given.raw)

@@ -72,7 +72,7 @@ class ZeromqSubscription:
         self._given = given
         self._feed = ClientFeed(caller, Overflow.DROP_NEWEST, numbers)
         self.buffer = self._feed.buffer
-        self._window = ConfirmationWindow(self._has_other_members)
+        self._window = ConfirmationWindow(self.has_other_members)
 
     async def run(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
         given = self._given
@@ -118,6 +118,6 @@ class ZeromqSubscription:
         if (outcome := self.buffer.add(message)) is not None:
             await outcome
 
-    def _has_other_members(self) -> bool:
+    def has_other_members(self) -> bool:
         queue = self._given.topic, self._given.queue or ""
         return not self.buffer.is_closed and len(self._caller.network.registry.members(queue)) > 1

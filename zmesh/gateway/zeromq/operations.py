@@ -7,9 +7,11 @@ same encoding. ``_SERVICES`` has the services, each with the class of its argume
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from contextlib import aclosing, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager, suppress
 from functools import partial
+from math import inf
+from time import monotonic
 from typing import TYPE_CHECKING, Annotated, Any, Final, NoReturn
 
 import msgspec
@@ -32,6 +34,7 @@ from zmesh import (
     UsageError,
 )
 from zmesh.base.model import AgentMessage, encoded_answer
+from zmesh.base.process.tasks import TIMER_RESOLUTION_S
 from zmesh.frontend.authorization import act_to_join
 from zmesh.frontend.errors import ClientError, KeyNotFound
 from zmesh.frontend.events import EventBuffer, message_numbers
@@ -73,6 +76,7 @@ WRITES: Final = frozenset(
 # An acknowledgement also runs after its connection has closed, but must not wait behind a write that waits for it.
 SURVIVE_CLOSE: Final = WRITES | {ACK}
 MAX_ACK_IDS: Final = 10_000  # This limits how long one acknowledgement blocks the event loop.
+RECONNECT_S: Final = 10.0  # After the frontend's start, the workers and agents of its last run get this long to return.
 LAST_WRITES_S: Final = 5.0  # An agent outlasts its connection by at most this time, to send its last messages.
 
 
@@ -205,6 +209,7 @@ class MajordomoOperations:
     def __init__(self, gateway: Gateway, caller: Caller, last_writes: Callable[[], Awaitable[None]]) -> None:
         """``last_writes`` waits for the requests that still run after the connection has closed."""
         self._last_writes = last_writes
+        self._reconnects_until = gateway.started_at + RECONNECT_S
         self._gateway = gateway
         self._network = gateway.network
         self._caller = caller
@@ -216,6 +221,34 @@ class MajordomoOperations:
         # ``zmesh.ack`` finds a message in these buffers by its number.
         self._buffers: list[EventBuffer] = []
         self._numbers = message_numbers()
+        self._is_reachable = asyncio.Event()
+        # These cancel the blocks of ``_while_reachable``, each with its condition.
+        self._scopes: dict[asyncio.Timeout, Callable[[], bool]] = {}
+
+    def set_reachable(self, *, is_reachable: bool) -> None:
+        """Suspend or resume the client's agents, and its memberships in queue groups that have other members."""
+        if is_reachable:
+            self._is_reachable.set()
+            return
+        self._is_reachable.clear()
+        for scope, should_end in self._scopes.items():
+            if not scope.expired() and should_end():
+                scope.reschedule(0)
+
+    @asynccontextmanager
+    async def _while_reachable(self, should_end: Callable[[], bool] = lambda: True) -> AsyncIterator[None]:
+        """Cancel the block if the client is unreachable, and then wait for the client's return."""
+        scope = asyncio.timeout(None)
+        self._scopes[scope] = should_end
+        try:
+            async with scope:
+                yield
+        except TimeoutError:
+            if not scope.expired():
+                raise
+        finally:
+            del self._scopes[scope]
+        await self._is_reachable.wait()
 
     async def perform(self, request: MajordomoRequest, send_parts: Callable[..., Awaitable[None]]) -> bytes | None:
         """Return the body of the final reply, or None if the client wants none. Raises ``NetworkError``."""
@@ -266,14 +299,28 @@ class MajordomoOperations:
         """Answer with the status codes of rfc.zeromq.org/spec/8."""
         if service != "mmi.service":
             return b"501"
-        return b"200" if self._network.registry.is_offered(function) and self._caller.may(Act.ASK, function) else b"404"
+        is_offered = self._network.registry.is_offered(function) and self._caller.may(Act.ASK, function)
+        return b"200" if is_offered and functions.may_node_ask(self._network, function) else b"404"
+
+    async def _wait_for_reconnect(self, to: int | Capability, timeout_s: float | None) -> float | None:
+        """Let a call with a timeout wait for a program that has yet to notice a restart. Returns the time left."""
+        began = monotonic()
+        if timeout_s is None or not 0 < timeout_s < inf or began >= self._reconnects_until:
+            return timeout_s
+        registry = self._network.registry
+
+        def is_known() -> bool:
+            return registry.home_of(to) is not None if isinstance(to, int) else registry.is_offered(to.name)
+
+        await registry.table.wait_at_most(is_known, min(timeout_s, self._reconnects_until - began), "the call waited")
+        return max(timeout_s - (monotonic() - began), TIMER_RESOLUTION_S)
 
     async def _call(self, name: str, request: MajordomoRequest, send_part: SendPart) -> bytes:
         self._caller.check(Act.ASK, name)
         options = decode_map(request.options, _CallOptions, "the options") if request.options else _CallOptions()
-        timeout_s = options.timeout_s
-        sender = await self._sender()
         to = Capability(name, Choice.LEAST_OUTSTANDING)
+        timeout_s = await self._wait_for_reconnect(to, options.timeout_s)
+        sender = await self._sender()
         payload = for_request(self._network, to, request.arguments)
         try:
             if request.has_parts and (await functions.function_named(self._caller, name)).stream:
@@ -288,7 +335,7 @@ class MajordomoOperations:
             error.args = (f"{name} raised {error.error_type}: {error.error_text}".removesuffix(": "),)
             raise
         except NetworkError:
-            with functions.suggesting_names(self._caller, to, timeout_s):
+            with functions.suggesting_names(self._caller, to, options.timeout_s):
                 raise
 
     async def _functions(self, _: _Arguments, __: Encoding) -> object:
@@ -301,7 +348,14 @@ class MajordomoOperations:
     # -- agents --------------------------------------------------------------------------------------------------------
 
     async def _register(self, given: RegisterArguments, encoding: Encoding, send_part: SendPart) -> NoReturn:
-        own = await ZeromqAgent.register(self._caller, given, self._numbers, self._gateway.tasks)
+        agent_id = None
+        while True:
+            async with self._while_reachable():
+                own = await ZeromqAgent.register(self._caller, given, self._numbers, self._gateway.tasks, agent_id)
+                agent_id = own.agent.agent_id
+                await self._serve_agent(own, encoding, send_part)
+
+    async def _serve_agent(self, own: ZeromqAgent, encoding: Encoding, send_part: SendPart) -> NoReturn:
         self._registered[own.agent.agent_id] = own.agent
         self._buffers.append(own.buffer)
         try:
@@ -336,11 +390,12 @@ class MajordomoOperations:
         to = agents.checked_destination(self._caller, given.to, given.choice, given.key)
         payload, payload_encoding = given.message_payload(encoding)
         sender = await self._sender(given.from_agent)
+        timeout_s = given.timeout_s and await self._wait_for_reconnect(to, given.timeout_s)
         try:
             answer = await sender.request(
                 to,
                 for_request(self._network, to, payload),
-                timeout_s=given.timeout_s,
+                timeout_s=timeout_s,
                 priority=given.priority,
                 idempotent=given.idempotent,
                 encoding=payload_encoding,
@@ -376,13 +431,16 @@ class MajordomoOperations:
         if not given.topic:
             raise UsageError("a topic is not a prefix, as it is for a SUB socket: subscribe to '>' for all topics")
         self._caller.check(act_to_join(given.queue), given.topic)
-        subscription = self._subscriptions[request] = ZeromqSubscription(self._caller, given, self._numbers)
-        self._buffers.append(subscription.buffer)
-        try:
-            await subscription.run(encoding, send_part)
-        finally:
-            self._buffers.remove(subscription.buffer)
-            del self._subscriptions[request]
+        while True:
+            subscription = self._subscriptions[request] = ZeromqSubscription(self._caller, given, self._numbers)
+            self._buffers.append(subscription.buffer)
+            # The last member of a queue group stays, so that the events wait for its return.
+            async with self._while_reachable(subscription.has_other_members):
+                try:
+                    await subscription.run(encoding, send_part)
+                finally:
+                    self._buffers.remove(subscription.buffer)
+                    del self._subscriptions[request]
 
     def repeat(self, request: MajordomoRequest) -> None:
         """Handle a request that is identical to a running one."""

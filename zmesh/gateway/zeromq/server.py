@@ -103,6 +103,10 @@ class ZeromqFrontend:
             session = self._sessions[connection] = MajordomoSession(self.gateway, caller, connection, warn)
         session.receive(frames)
 
+    def probed(self, connection: CurveConnection, *, is_reachable: bool) -> None:
+        if connection in self._sessions:
+            self._sessions[connection].set_reachable(is_reachable=is_reachable)
+
     def disconnected(self, connection: CurveConnection) -> None:
         session = self._sessions.pop(connection, None)
         if session is not None:

@@ -70,6 +70,7 @@ class MajordomoSession:
         self._next_flush: asyncio.Handle | None = None
         self._subscriptions: set[MajordomoRequest] = set()
         self._held_bytes = 0
+        self._is_reachable = True
         self._writing = asyncio.Lock()
         self._stop_listening = caller.listen(self._check_key)
 
@@ -77,8 +78,17 @@ class MajordomoSession:
         if not self._caller.is_valid():
             self._loop.call_later(REVOCATION_GRACE_S, self._connection.cut)
 
+    def set_reachable(self, *, is_reachable: bool) -> None:
+        """Give the client no work while it is unreachable."""
+        if not (is_reachable and self._is_reachable):
+            self._is_reachable = is_reachable
+            self._worker.set_away(is_away=not is_reachable)
+            self._operations.set_reachable(is_reachable=is_reachable)
+
     def receive(self, frames: list[bytes]) -> None:
         """Handle a message of the client."""
+        if not self._is_reachable:  # Its agents must return first, because this may be a message from one of them.
+            self.set_reachable(is_reachable=True)
         head, rest = messages.split_head(frames)
         if head[-1] in (messages.WORKER_1, messages.WORKER_2):
             self._worker.receive(head, rest)

@@ -109,6 +109,10 @@ class WorkerEndpoint:
             self.close()
             self._disconnect(*error_body(error))
 
+    def set_away(self, *, is_away: bool) -> None:
+        if self._function is not None:
+            self._function.set_away(is_away=is_away)
+
     def close(self) -> None:
         """Stop serving the function, and fail its running calls."""
         if self._function is None:

@@ -1,0 +1,137 @@
+"""A ZeroMQ program whose device loses its link, or whose node restarts."""
+
+import asyncio
+import ctypes
+import os
+import socket
+import struct
+import sys
+
+import pytest
+import zmq
+
+from tests.gateway.zeromq.test_agents import ProgramAgent, registered
+from tests.gateway.zeromq.test_frontend import with_frontend
+from tests.support.real_meshes import until
+from zmesh import Capability
+from zmesh.base.process.portability import tcp_counters
+
+SO_ATTACH_FILTER = 26
+SO_DETACH_FILTER = 27
+RETURN = 0x06  # With the operand 0, this instruction of classic BPF drops a packet.
+
+
+class Link:
+    """The TCP connection of a program in this process. While it is cut, the program's system answers no packet."""
+
+    def __init__(self, descriptor):
+        self._descriptor = descriptor
+
+    @classmethod
+    async def of(cls, program):
+        await program.send(b"MDPC01", b"mmi.service")
+        while (frames := await program.socket.recv_multipart(copy=False))[0].bytes != b"MDPC01":
+            pass
+        return cls(frames[0].get(zmq.SRCFD))
+
+    def _set(self, option, value):
+        with socket.socket(fileno=os.dup(self._descriptor)) as connection:
+            connection.setsockopt(socket.SOL_SOCKET, option, value)
+
+    def cut(self):
+        code = ctypes.create_string_buffer(struct.pack("HBBI", RETURN, 0, 0, 0))
+        self._set(SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(code)))
+
+    def restore(self):
+        self._set(SO_DETACH_FILTER, 0)
+
+
+async def subscribed(front, topic, **options):
+    member = ProgramAgent(front)
+    await member.post("subscribe", topic=topic, **options)
+    assert await member.item() == {"subscribed": topic}
+    return member
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports unanswered packets")
+@with_frontend
+async def test_an_unreachable_program_gets_no_work_until_it_returns_and_a_busy_one_stays(front):
+    """The cases share one outage, because it takes 14 s."""
+    registry = front.network.registry
+    python = await front.network.register_agent(1)
+    busy = ProgramAgent(front, front.keys() | {zmq.RCVHWM: 1, zmq.RCVBUF: 4096})
+    await busy.register(id=2, concurrency=20)
+    for _ in range(20):
+        await python.send(2, bytes(10_000))
+    replaced = await registered(front, 3)
+    returning = ProgramAgent(front, front.keys(may=["offer clean", "send to everyone"]))
+    own_id = int((await returning.register(capabilities=["clean"]))["registered"])
+    holder = await subscribed(front, "orders", queue="packers", ack=True)
+    idle = await subscribed(front, "parts", queue="packers")
+    last = await subscribed(front, "bills", queue="clerks", ack=True)
+    listener = await subscribed(front, "news")
+    worker = await front.program().serve("weigh")
+    await registry.wait_for_capability("weigh")
+    calling = asyncio.ensure_future(python.request(Capability("weigh"), b"{}", timeout_s=3600))
+    await worker.receive()
+    await python.publish("orders", b"1", durable=True)
+    order = await holder.item()
+    others = [await subscribed(front, topic, queue="packers", ack=True) for topic in ("orders", "parts")]
+    lost = [replaced, returning, holder, idle, last, listener]
+    links = [await Link.of(program) for program in (worker, *(each.program for each in lost))]
+
+    for link in links:
+        link.cut()
+    await python.publish("news", b"2")
+    await python.publish("bills", b"3")
+    await until(lambda: not (registry.agent(3) or registry.agent(own_id)), "the agents are gone")
+    await until(lambda: not registry.agents("weigh"), "the worker gets no calls")
+    await until(lambda: len(registry.members(("parts", "packers"))) == 1, "the idle member has left")
+    assert (await others[0].item())["message_id"] == order["message_id"]
+    await registered(front, 3)
+    assert registry.agent(2) is not None
+
+    for link in links:
+        link.restore()
+    await returning.post("send", to=1, value=4, reply=False, **{"from": own_id})
+    assert (await anext(python)).from_agent == own_id
+    assert await returning.item() == {"registered": str(own_id)}
+    assert registry.agent(own_id).capabilities == ["clean"]
+    assert (await replaced.item()).startswith("AgentExists")
+    assert await idle.item() == {"subscribed": "parts"}
+    assert [(await each.item())["topic"] for each in (listener, last)] == ["news", "bills"]
+    await registry.wait_for_capability("weigh")
+    assert (await busy.item())["kind"] == "message"
+    calling.cancel()
+    await asyncio.wait([calling])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the structure is that of Linux")
+@pytest.mark.parametrize(
+    ("retransmits", "probes", "last_data_ms", "unanswered_s"),
+    [(0, 0, 90_000, 0), (0, 2, 90_000, 0), (0, 3, 90_000, 60), (2, 1, 90_000, 60), (7, 0, 500, 0.5)],
+)
+def test_silence_counts_only_while_packets_go_unanswered(retransmits, probes, last_data_ms, unanswered_s):
+    class Connection:
+        def getsockopt(self, level, option, size):
+            return struct.pack("=2xBB48xII", retransmits, probes, last_data_ms, 60_000).ljust(size, b"\0")
+
+    assert tcp_counters(Connection()).unanswered_s == unanswered_s
+
+
+@with_frontend
+async def test_a_call_with_a_timeout_waits_for_the_programs_that_return_after_a_restart(front):
+    client = front.program()
+    assert (await client.ask("add", {})).startswith("UnknownAgent")
+    assert (await client.ask("add", {}, {"timeout_s": 0.01})).startswith("UnknownAgent")
+    worker = front.program()
+    agent = ProgramAgent(front)
+    await client.send(b"MDPC01", b"add", {}, {"timeout_s": 60})
+    await client.send(b"MDPC01", b"zmesh.request", {"to": 3, "value": 0, "timeout_s": 60})
+    assert await client.ask("mmi.service", b"add") == 404
+    await worker.serve("add")
+    await worker.answer(b"7")
+    assert await client.receive() == [b"MDPC01", b"add", b"7"]
+    await agent.register(id=3)
+    await agent.post("ack", id=(await agent.item())["id"], value=8)
+    assert b'"value":8' in (await client.receive())[-1]
