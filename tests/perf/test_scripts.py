@@ -339,6 +339,13 @@ def test_gateway_is_compared_with_its_baseline(rows_of: Any, case: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not Path("/usr/include/zmq.h").exists(), reason="the C client needs libzmq's headers")
+def test_c_client_is_compared_with_another_checkout(rows_of):
+    options = "--case", "forward/c", "--scale", 0.01, "--loop", "asyncio"
+    assert ratios_in(rows_of("gateway.py", *options, "--before", Path(__file__).parents[2]), "messages_per_second")
+
+
+@pytest.mark.slow
 def test_gateway_delivers_a_topic_despite_stalled_clients(rows_of):
     rows = rows_of("gateway.py", "--clients", 40, "--case", "group/40", "--scale", 0.05, "--loop", "asyncio")
     assert min(row["value"] for row in rows if row["metric"] == "messages_per_second") > 0

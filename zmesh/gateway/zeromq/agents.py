@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final, NoReturn, Self
 
+import msgspec
 from msgspec import Meta, Struct
 
 from zmesh import Encoding, MessageType, NetworkError, Overflow
@@ -15,7 +16,6 @@ from zmesh.gateway.services.agents import message_details, register_agent
 from zmesh.gateway.services.external_functions import MAX_CONCURRENCY
 from zmesh.gateway.services.subscriptions import ClientSubscriptions
 from zmesh.gateway.zeromq.messages import SendPart, message_fields
-from zmesh.serialization.encoding import write
 
 if TYPE_CHECKING:
     from zmesh import Agent
@@ -70,22 +70,21 @@ class ZeromqAgent:
 
     async def deliver(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
         """Send the agent's messages to the client, until the request is cancelled."""
-        as_json = encoding is Encoding.JSON
-        await send_part(write({"registered": str(self.agent.agent_id)}, as_json))
+        # The items have only plain values, so they need none of the checks of zmesh's own encoder.
+        write = msgspec.json.encode if encoding is Encoding.JSON else msgspec.msgpack.encode
+        await send_part(write({"registered": str(self.agent.agent_id)}))
         while True:
             try:
                 async with asyncio.timeout(HEARTBEAT_S):
                     entry = await self.buffer.take()
             except TimeoutError:
                 paused = list(self._offers.paused.values())
-                await send_part(
-                    write({"heartbeat": True, "paused": paused} if paused else {"heartbeat": True}, as_json)
-                )
+                await send_part(write({"heartbeat": True, "paused": paused} if paused else {"heartbeat": True}))
                 continue
-            bodies = [write(self._item_of(entry, encoding), as_json)]
+            bodies = [write(self._item_of(entry, encoding))]
             size_bytes = len(bodies[0])
             while size_bytes < BATCH_BYTES and self.buffer.is_ready:
-                bodies.append(write(self._item_of(await self.buffer.take(), encoding), as_json))
+                bodies.append(write(self._item_of(await self.buffer.take(), encoding)))
                 size_bytes += len(bodies[-1])
             await send_part(*bodies)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
 from contextlib import suppress
 from typing import Final, Protocol, TypeVar
 
@@ -33,7 +34,7 @@ T = TypeVar("T")
 
 
 class SendPart(Protocol):
-    async def __call__(self, *bodies: bytes) -> None:
+    def __call__(self, *bodies: bytes) -> Awaitable[None]:
         """Send a partial reply for each body."""
 
 

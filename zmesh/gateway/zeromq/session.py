@@ -126,7 +126,8 @@ class MajordomoSession:
         self._hold(size_bytes)
         if is_subscription:
             self._subscriptions.add(request)
-        if self._running < MAX_RUNNING + (MAX_EXTRA_ACKS if request.service == ACK else 0):
+        bypasses_queue = request.service == ACK and self._running < MAX_RUNNING + MAX_EXTRA_ACKS
+        if bypasses_queue or (self._running < MAX_RUNNING and not self._queue):
             self._start(request, None)
         else:
             self._queue.append((request, None))
@@ -211,7 +212,7 @@ class MajordomoSession:
         request = batch[0][0]
         size_bytes = request.size_bytes
         if frames and extra_bytes > 0:
-            self._flush()
+            self._send_replies()  # Starting further requests could extend this batch, and block the event loop.
             if not self._replies and self._connection.try_send(frames):
                 frames = None
             else:
@@ -227,7 +228,11 @@ class MajordomoSession:
             self._next_flush = self._loop.call_soon(self._flush)
 
     def _flush(self, pause_s: float = 0.0) -> None:
-        """Send the waiting replies together, which wakes ZeroMQ's I/O thread less often, and start further requests."""
+        self._send_replies(pause_s)
+        self._start_queued()
+
+    def _send_replies(self, pause_s: float = 0.0) -> None:
+        """Send the waiting replies together, which wakes ZeroMQ's I/O thread less often."""
         if self._next_flush is not None:
             self._next_flush.cancel()
             self._next_flush = None
@@ -243,7 +248,6 @@ class MajordomoSession:
             self._running -= 1
             pause_s = 0.0
         self._release(released_bytes)
-        self._start_queued()
 
     async def _send_parts(self, request: MajordomoRequest, *bodies: bytes) -> None:
         self._caller.check_valid()
