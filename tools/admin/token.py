@@ -148,6 +148,8 @@ def _show(
         reports += warning_reports(
             ["a key contains one of $&<>(): a shell or Docker Compose needs it in single quotes"]
         )
+    if key_format == "env" and "#" in "".join(keys.values()):
+        reports += warning_reports(["'node --env-file' ends a key at its #: for Node.js, use --format shell"])
     return reports
 
 

@@ -49,6 +49,7 @@ from zmesh.tools.framework.output import (
     value_fields,
     warning_reports,
 )
+from zmesh.topics.backend import PublishOptions, SubscribeOptions, publish_options
 
 if TYPE_CHECKING:
     from zmesh import (
@@ -187,6 +188,13 @@ async def request(
 
 def _files_to_publish(arguments: Mapping[str, Any]) -> list[str]:
     """The recording to replay, if there is one. Raises ``UsageError`` for arguments that do not fit together."""
+    has_options = any(arguments.get(name) for name in ("retain", "ttl", "payload_format", "durable", "replay", "speed"))
+    if arguments.get("clear_retained"):
+        if has_options or "payload" in arguments or not arguments["group"] or arguments["priority"] != "normal":
+            raise UsageError("--clear-retained takes only GROUP and --key")
+        return []
+    if arguments.get("ttl") and not arguments["retain"]:
+        raise UsageError("--ttl only works with --retain")
     if arguments.get("replay") is None:
         if "payload" not in arguments:
             raise UsageError("the following arguments are required: GROUP and TEXT, or --replay FILE")
@@ -210,6 +218,9 @@ def _files_to_publish(arguments: Mapping[str, Any]) -> list[str]:
         options={"default": ""},
     ),
     DURABLE,
+    Argument("--retain", "keep the value in the mesh for later subscribers", options=SWITCH),
+    Argument("--ttl", "expire the retained value after this time", "SECONDS", seconds),
+    Argument("--clear-retained", "instead of TEXT: remove the retained value", options=SWITCH),
     Argument(
         "--priority",
         "low, normal, high or critical: messages with a higher priority are delivered first",
@@ -242,28 +253,39 @@ async def publish(
     payload_format: str | None = None,
     replay: str | None = None,
     speed: float | None = None,
+    retain: bool = False,
+    ttl: float | None = None,
+    clear_retained: bool = False,
 ) -> Reports:
+    from zmesh.frontend import topics  # It imports the node.
+
     _check_disk(context, durable)
+    options = publish_options(retain=retain, ttl_s=ttl, durable=durable)
     if replay is not None:
-        yield await _replay(context, files[replay], replay, speed or 1.0, durable)
+        yield await _replay(context, files[replay], replay, speed or 1.0, options)
+        return
+    if clear_retained:
+        await topics.clear_retained(context.rights, group, key)
+        yield Report("cleared_retained", [f"cleared the retained value of #{group}"], {"group": group, "key": key})
         return
     encoding = _encoding_of(payload, payload_format)
     rank = zmesh.MessagePriority[priority.upper()]
     async with context.agent() as agent:
         await context.wait_for_sync()
-        receipt = await agent.publish(group, payload, key=key, priority=rank, durable=durable, encoding=encoding)
+        receipt = await topics.publish_payload(context.network, agent, group, payload, encoding, key, options, rank)
         if not durable:
             await receipt.delivered(context.timeout_s)
     line = f"published {len(payload):,} bytes to #{group}, as message {receipt.message_id}"
     yield Report("published", [line], {"message_id": receipt.message_id, "group": group})
 
 
-async def _replay(context: CommandContext, data: bytes, name: str, speed: float, durable: bool) -> Report:
+async def _replay(context: CommandContext, data: bytes, name: str, speed: float, options: PublishOptions) -> Report:
     """Publish a recording at its original pace. Nothing is published unless the whole file is valid."""
+    from zmesh.frontend.topics import publish_payload
     from zmesh.tools.commands.recordings import read_recording  # It imports the messaging package.
 
     messages, warnings = await asyncio.to_thread(read_recording, data, name)
-    if durable and any(each.key for each in messages):
+    if options.durable and any(each.key for each in messages):
         raise UsageError("--durable cannot replay this recording, because durable messages have no keys")
     for report in warning_reports(warnings):
         context.show(report)
@@ -276,15 +298,12 @@ async def _replay(context: CommandContext, data: bytes, name: str, speed: float,
             if previous.time_ms is not None and each.time_ms is not None:
                 due += max(0, each.time_ms - previous.time_ms) / 1000 / speed
             await asyncio.sleep(due - clock())
-            receipts[each.group] = await agent.publish(
-                each.group,
-                each.payload_bytes(),
-                key=each.key,
-                priority=zmesh.MessagePriority[each.priority.upper()],
-                durable=durable,
-                encoding=Encoding[each.format.upper()],
+            encoding = Encoding[each.format.upper()]
+            rank = zmesh.MessagePriority[each.priority.upper()]
+            receipts[each.group] = await publish_payload(
+                context.network, agent, each.group, each.payload_bytes(), encoding, each.key, options, rank
             )
-        for receipt in () if durable else receipts.values():
+        for receipt in () if options.durable else receipts.values():
             await receipt.delivered(context.timeout_s)
     line = f"published {len(messages):,} messages to {zmesh.security.some_of([f'#{each}' for each in receipts])}"
     return Report("published_recording", [line], {"count": len(messages), "groups": list(receipts)})
@@ -292,7 +311,7 @@ async def _replay(context: CommandContext, data: bytes, name: str, speed: float,
 
 def _lossless_for_scripts(arguments: Mapping[str, Any], as_json: bool) -> dict[str, bool]:
     """Skipping suits a person who watches. A script that records or counts messages needs all of them."""
-    is_script = as_json or arguments["count"] is not None
+    is_script = as_json or arguments["count"] is not None or arguments["queue"] is not None
     return {"lossless": True} if is_script and not arguments["newest"] else {}
 
 
@@ -313,12 +332,14 @@ def _lossless_for_scripts(arguments: Mapping[str, Any], as_json: bool) -> dict[s
     Argument(
         "--id", "the agent id to listen as (default: a random one)", "AGENT", parse_agent_id, {"dest": "agent_id"}
     ),
+    Argument("--queue", "join this queue group, of which one member gets each message", "NAME"),
+    Argument("--durable", "with --queue: keep durable messages while the queue has no member", options=SWITCH),
     Argument("--count", "stop after N messages", "N", whole_number),
     (
         Argument("--newest", "skip published messages that have been superseded by newer ones", options=SWITCH),
         Argument(
             "--lossless",
-            "skip nothing: publishers wait if this command is slow (implied by --json and --count)",
+            "skip nothing: publishers wait if this command is slow (implied by --json, --count and --queue)",
             options=SWITCH,
         ),
     ),
@@ -335,21 +356,26 @@ async def listen(
     newest: bool = False,
     lossless: bool = False,
     pattern: str = "",
+    queue: str | None = None,
+    durable: bool = False,
 ) -> Reports:
     """Print messages until interrupted, or until ``count`` have arrived. Retained messages come first, if requested."""
-    from zmesh.frontend.topics import join_topic, observing  # It imports the node.
-    from zmesh.topics.backend import SubscribeOptions
+    from zmesh.frontend.topics import join_topic, observing, subscriber_id  # It imports the node.
 
     group = [pattern, *group] if pattern and pattern not in group else group
     _show_hints(context, group)
+    subscriptions = [SubscribeOptions(name, queue, newest, last_values, durable, last=last or 0) for name in group]
+    if durable or queue is not None:
+        if len(group) != 1 or agent_id is not None or queue is None:
+            raise UsageError("--queue needs one topic and no --id, and --durable needs --queue")
+        _check_disk(context, durable)
+        agent_id = subscriber_id(context.network, subscriptions[0])
     async with context.listener(agent_id, {"name": "zmesh listen"}) as agent, contextlib.AsyncExitStack() as stack:
         items: AsyncIterator[AgentMessage | MissedMessages] = agent
         if newest or lossless:
             agent.on_missed(lambda missed: context.show(missed_report(missed)))
-            for name in group:
-                await join_topic(
-                    context.network, agent, SubscribeOptions(name, None, newest, last_values, last=last or 0)
-                )
+            for options in subscriptions:
+                await join_topic(context.network, agent, options)
         else:
             has_id = agent_id is not None
             items = await stack.enter_async_context(
@@ -363,6 +389,8 @@ async def listen(
                 yield missed_report(item, is_observer=True)
                 continue
             yield message_report(item)
+            if queue is not None and item.is_durable:
+                await agent.reply(item)
             received += 1
             if received == count:
                 return

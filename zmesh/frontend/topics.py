@@ -7,7 +7,7 @@ import contextlib
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from typing import Any, Final, Protocol
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
@@ -15,7 +15,7 @@ from msgspec import Struct
 from zmesh import Agent, AgentMessage, AgentNetwork, LossCause, MissedMessages, NetworkError, Overflow, Receipt
 from zmesh.base.model import Encoding, MessagePriority
 from zmesh.base.wildcards import WildcardIndex, is_pattern, overlaps
-from zmesh.errors import JournalError, UsageError
+from zmesh.errors import HandledElsewhere, JournalError, UsageError
 from zmesh.frontend.authorization import WATCH, ClientRights
 from zmesh.frontend.durable_groups import DurableGroupSummary, list_durable_groups
 from zmesh.frontend.events import BufferedMessage, EventBuffer
@@ -24,7 +24,7 @@ from zmesh.messaging.validation import checked_last
 from zmesh.node.network import node_of
 from zmesh.security import Unreached
 from zmesh.topics import local
-from zmesh.topics.backend import PackedEvent, PublishBatch, SubscribeOptions, publish_options
+from zmesh.topics.backend import PLAIN, PackedEvent, PublishBatch, PublishOptions, SubscribeOptions
 
 logger = logging.getLogger("zmesh.gateway")
 
@@ -155,15 +155,6 @@ def _agent_name(network: AgentNetwork, agent_id: int) -> str:
     return next(filter(None, names), f"agent {agent_id}")
 
 
-class PublishFields(Protocol):
-    """The options of ``Topic.publish`` that a client can set, which have the same names in all frontends."""
-
-    key: str
-    retain: bool
-    ttl_s: float | None
-    durable: bool
-
-
 async def prepare_publish(rights: ClientRights, topic: str) -> None:
     """Check the right to publish, and give the workers of a starting node time to subscribe. Raises ``Refused``."""
     rights.check(PUBLISH, topic)
@@ -176,20 +167,21 @@ async def publish_payload(
     topic: str,
     payload: bytes,
     encoding: Encoding,
-    given: PublishFields,
+    key: str = "",
+    options: PublishOptions = PLAIN,
     priority: MessagePriority = MessagePriority.NORMAL,
 ) -> Receipt:
-    """Publish as ``Topic.publish`` does, from a client's agent. Raises ``NetworkError``."""
-    options = publish_options(retain=given.retain, ttl_s=given.ttl_s, durable=given.durable)
-    if given.retain and not payload:  # The store would take it for a cleared value.
+    """Publish as ``Topic.publish`` does, but from a client's agent. Raises ``NetworkError``."""
+    if options.retain and not payload:  # The store would take it for a cleared value.
         raise UsageError("an empty payload cannot be retained: publish a value, or clear the retained one")
-    batch = PublishBatch(topic, [PackedEvent(payload, given.key)], options)
+    batch = PublishBatch(topic, [PackedEvent(payload, key)], options)
     return await local.publish(node_of(network), agent, batch, encoding, priority)
 
 
-async def clear_retained(network: AgentNetwork, agent: Agent, topic: str, key: str) -> None:
-    """Like ``Topic.clear_retained``. It needs the right to publish, so call ``prepare_publish`` first."""
-    await local.clear_retained(node_of(network), agent, topic, key)
+async def clear_retained(rights: ClientRights, topic: str, key: str) -> None:
+    """Remove a retained value, if the client may publish to its topic. Raises ``Refused`` or ``UsageError``."""
+    await prepare_publish(rights, topic)
+    await rights.network.topic(topic).clear_retained(key=key)
 
 
 def subscriber_id(network: AgentNetwork, options: SubscribeOptions) -> int | None:
@@ -202,6 +194,13 @@ def subscriber_id(network: AgentNetwork, options: SubscribeOptions) -> int | Non
 async def join_topic(network: AgentNetwork, agent: Agent, options: SubscribeOptions) -> None:
     """Subscribe a client's agent. A durable subscription needs an agent of its own, with a ``subscriber_id``."""
     await (local.join if options.durable else local.add_topic)(node_of(network), agent, options)
+
+
+def is_event(message: AgentMessage, topic: str) -> bool:
+    """Whether a message for a subscription's agent was published. Refuses a direct one. Every agent gets broadcasts."""
+    if message.group is None and message.to_agent is not None:
+        raise HandledElsewhere(f"this agent only subscribes to {topic!r}: publish the message there")
+    return message.group is not None
 
 
 class ClientFeed:

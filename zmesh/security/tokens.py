@@ -48,8 +48,8 @@ LOCK_TIMEOUT_S: Final = 10.0
 # change by the time the writer returns.
 FRESH_S: Final = 0.002
 NAME_FORM: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
-# A key of this form needs no quotes in a shell, in Docker Compose or as the value of an option.
-PLAIN_KEY: Final = re.compile(rb"(?!-)[^$&<>()=]*")
+# A key of this form needs no quotes in a shell, in Docker Compose, in Node.js or as the value of an option.
+PLAIN_KEY: Final = re.compile(rb"(?!-)[^$&<>()=#]*")
 
 
 @exported_from("zmesh.security")
@@ -119,7 +119,7 @@ def _new_secret(*, is_key: bool) -> tuple[str, bytes]:
     if not is_key:
         text = PREFIX + secrets.token_urlsafe(SECRET_BYTES)
         return text, hashlib.sha256(text.encode()).digest()
-    # About one key pair in a thousand is plain, so this choice costs 10 of the key's 256 bits.
+    # About one key pair in 3,000 is plain, so this choice costs 12 of the key's 256 bits.
     while True:
         secret = z85_encode(secrets.token_bytes(KEY_BYTES))
         if PLAIN_KEY.fullmatch(secret) and PLAIN_KEY.fullmatch(public := curve_public_of(secret)):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable
-from contextlib import AsyncExitStack
 from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -18,7 +17,7 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.durable.groups.table import LOOP_PREFIX
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
-from zmesh.messaging.validation import checked_group_name, checked_key
+from zmesh.messaging.validation import checked_group_name
 from zmesh.node_interface import NodeParts, NodeReference
 from zmesh.security.policy.rules import Act
 from zmesh.topics.backend import (
@@ -72,12 +71,13 @@ class LocalTopics:
         agent = self._reference.caller()
         node = self._reference.node()
         if batch.options.clear:
+            node.plane.runtime.access.check(Act.PUBLISH, batch.topic, agent.agent_id)
             for event in batch.events:
-                await clear_retained(node, agent, batch.topic, event.key)
+                await _retained_of(node).writer.clear(batch.topic, event.key, agent.agent_id)
         elif batch.options.durable and node.config.client:
             raise _no_journal()
-        elif batch.events:
-            await publish(node, agent, batch)
+        else:
+            await publish(node, agent, batch, _PACKED, MessagePriority.NORMAL)
 
     async def reject(self, rejection: EventRejection) -> None:
         mailbox = self._reference.node().plane.mailboxes.get(rejection.agent_id)
@@ -125,11 +125,7 @@ class LocalTopics:
 
 
 async def publish(
-    node: NodeParts,
-    agent: Agent,
-    batch: PublishBatch,
-    encoding: Encoding = _PACKED,
-    priority: MessagePriority = MessagePriority.NORMAL,
+    node: NodeParts, agent: Agent, batch: PublishBatch, encoding: Encoding, priority: MessagePriority
 ) -> Receipt:
     """Publish one or more events from an agent. Returns the receipt of the last one."""
     topic = batch.topic
@@ -142,6 +138,7 @@ async def publish(
     if durable:
         await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
     event_id = batch.event_id if len(batch.events) == 1 else None
+    receipt = None
     for payload, key in map(astuple, batch.events):
         if classes or (durable and event_id is not None):
             receipt = await agent.publish_event(topic, payload, key, classes, durable, sealed, event_id)
@@ -151,13 +148,7 @@ async def publish(
             )
         if options.ttl_s:
             _retained_of(node).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
-    return receipt
-
-
-async def clear_retained(node: NodeParts, agent: Agent, topic: str, key: str) -> None:
-    """Remove the retained value of a key. Raises ``Refused`` or ``UsageError``."""
-    node.plane.runtime.access.check(Act.PUBLISH, checked_group_name(topic), agent.agent_id)
-    await _retained_of(node).writer.clear(topic, key and checked_key(key), agent.agent_id)
+    return cast("Receipt", receipt)
 
 
 def queue_member_id(node: NodeParts, options: SubscribeOptions) -> int | None:
@@ -196,20 +187,16 @@ async def join(
 
 async def add_topic(node: NodeParts, agent: Agent, options: SubscribeOptions) -> None:
     """Subscribe an agent, which keeps its other topics. ``last_values`` includes the values in the store."""
-    async with AsyncExitStack() as stack:
-        if options.last_values and options.queue is None:
-            following = _retained_of(node).following(agent.agent_id, [options.topic], is_newest=options.newest)
-            await stack.enter_async_context(following)
-        elif options.last:
-            # After an earlier join with ``last_values``, the requested messages would be dropped as repetitions.
-            _retained_of(node).unfollow(agent.agent_id, options.topic)
-        await agent.join_group(
-            options.topic,
-            last=options.last,
-            last_values=options.last_values,
-            queue=options.queue,
-            newest=options.newest,
-        )
+    topic = options.topic
+    join_group = partial(agent.join_group, topic, last=options.last, queue=options.queue, newest=options.newest)
+    if options.last_values and options.queue is None:
+        async with _retained_of(node).following(agent.agent_id, [topic], is_newest=options.newest):
+            await join_group(last_values=True)
+        return
+    if options.last:
+        # After an earlier join with ``last_values``, the requested messages would be dropped as repetitions.
+        _retained_of(node).unfollow(agent.agent_id, topic)
+    await join_group(last_values=options.last_values)
 
 
 async def join_when_allowed(

@@ -320,7 +320,7 @@ async def test_an_unknown_option_is_refused_with_those_that_the_manual_lists(tmp
         };
         for (const name of ["request", "send", "publish", "put"]) calls[name] = () => mesh[name]("7", "", wrong);
         for (const name of ["join", "watch", "serve"]) calls[name] = () => mesh[name]("k", () => {}, wrong);
-        for (const name of ["get", "delete", "keys"]) calls[name] = () => mesh[name]("k", wrong);
+        for (const name of ["get", "delete", "keys", "clearRetained"]) calls[name] = () => mesh[name]("k", wrong);
         const told = {};
         for (const [name, call] of Object.entries(calls)) {
             told[name] = await (async () => call())().then(() => "done", (error) => `${error.name}: ${error.message}`);
@@ -399,6 +399,35 @@ async def test_a_durable_event_is_handled_when_all_listeners_outside_a_queue_hav
         async with serving(network, ServerSettings()) as url:
             printed = await node(program.replace("WHERE", json.dumps({"url": url, "token": new_token(network)})))
     assert printed == ["first", "second"]
+
+
+@in_loop
+async def test_javascript_retains_values_and_gets_the_durable_events_of_its_absence(tmp_path: Path) -> None:
+    program = """
+        import { connect } from PATH;
+        const mesh = await connect(WHERE);
+        await mesh.topic("valve").publish(22, { retain: true, ttlMs: 3_600_000 });
+        await mesh.topic("valve").publish(18, { retain: true, key: "night" });
+        await mesh.topic("valve").clearRetained({ key: "night" });
+        const queues = { billing: "orders.*", archive: "orders.>" };
+        const join = (queue, listener) => mesh.topic(queues[queue]).subscribe(listener, { queue, durable: true });
+        for (const queue in queues) await (await join(queue, () => {}))();
+        await mesh.topic("orders.new").publish(1, { durable: true });
+        const next = (queue) => new Promise((resolve) => join(queue, (message) => resolve(message.value)));
+        const events = await Promise.all(Object.keys(queues).map(next));
+        const refused = await mesh.join("orders.*", () => {}).catch((error) => error.name);
+        console.log(JSON.stringify([...events, refused]));
+        mesh.close();
+    """.replace("PATH", json.dumps(str(LIBRARY)))
+    async with Mesh(tmp_path) as mesh:
+        network = await mesh.node("desk")
+        async with serving(network, ServerSettings()) as url:
+            printed = await node(program.replace("WHERE", json.dumps({"url": url, "token": new_token(network)})))
+        async with network.topic("valve", int).subscribe(last_values=True) as events:
+            assert (await events.receive(PATIENCE_S)).value == 22
+            await network.topic("valve", int).publish(0)
+            assert (await events.receive(PATIENCE_S)).value == 0
+    assert printed == [1, 1, "UsageError"]
 
 
 @in_loop

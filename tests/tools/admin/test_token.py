@@ -211,6 +211,15 @@ def test_a_key_with_awkward_characters_is_registered_unchanged(tmp_path, content
     renewed = run_here("zmesh", "renew-token", "lab", "--format", "env", home=tmp_path)
     assert renewed.stdout.decode().splitlines()[1:] == [f"CURVE_PUBLICKEY={KEY}"]
     assert b"needs it in single quotes" in renewed.stderr
+    assert b"for Node.js, use --format shell" in renewed.stderr
+
+
+def test_new_keys_have_no_character_at_which_node_js_ends_a_value(tmp_path):
+    """A key pair that is chosen without regard to this has one in two of three cases."""
+    tokens = Tokens(tmp_path)
+    for _ in range(8):
+        secret, token = tokens.make_key(None, 0, 60)
+        assert "#" not in secret + token.digest.decode()
 
 
 @pytest.mark.parametrize(

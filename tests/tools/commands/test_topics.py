@@ -142,6 +142,30 @@ def test_a_listener_that_joins_by_itself_is_an_ordinary_subscriber_with_json(hom
 
 
 @pytest.mark.slow
+def values_of(output):
+    return [event["value"] for event in map(json.loads, output.splitlines()) if "value" in event]
+
+
+def test_the_shell_retains_and_clears_values(home):
+    output_of(home, "publish", "valve", "18", "--retain", "--key", "night")
+    output_of(home, "publish", "valve", "22", "--retain", "--ttl", "1h")
+    output_of(home, "publish", "valve", "--clear-retained", "--key", "night")
+    assert values_of(output_of(home, "listen", "valve", "--last-values", "--count", "1", "--json")) == [22]
+
+
+def test_the_shell_continues_a_durable_queue_group_where_it_has_stopped(home):
+    listen = "listen", "orders", "--queue", "packers", "--durable"
+    with subprocess.Popen(command("zmesh", *listen), env=environment(home), stdout=subprocess.PIPE) as first:
+        first.stdout.readline()
+        first.terminate()
+    while "zmesh listen" in output_of(home, "agents", "--json"):
+        pass
+    for number in "123":
+        output_of(home, "publish", "orders", number, "--durable")
+    taken = [values_of(output_of(home, *listen, "--json", "--count", count)) for count in "12"]
+    assert sorted(taken[0] + taken[1]) == [1, 2, 3]
+
+
 @pytest.mark.parametrize("flags", [[], ["--no-mdns"]], ids=["in the node", "as a client"])
 def test_a_listener_with_a_blocked_pipe_skips_and_says_how_many(home, flags):
     words = command("zmesh", "listen", "--group", "flood", *flags)
@@ -169,6 +193,8 @@ def test_a_listener_with_a_blocked_pipe_skips_and_says_how_many(home, flags):
         ("lab {a} --format json", "--format json: "),
         ("lab hi --speed 2", "only works with --replay"),
         ("lab --replay -", "omit GROUP"),
+        ("lab hi --ttl 5", "only works with --retain"),
+        ("lab hi --clear-retained", "takes only GROUP and --key"),
         ("--replay -", "standard input contains no published messages"),
     ],
 )

@@ -37,11 +37,13 @@ from zmesh import (
 )
 from zmesh.base.model import Encoding, payload_fields
 from zmesh.base.wildcards import mqtt_hint
+from zmesh.frontend import topics
+from zmesh.frontend.authorization import act_to_join
 from zmesh.frontend.errors import KeyNotFound, Unauthenticated
 from zmesh.frontend.events import message_numbers
 from zmesh.frontend.json_input import for_json
 from zmesh.frontend.state import STRONG, ClientState
-from zmesh.frontend.topics import ClientFeed, prepare_publish
+from zmesh.frontend.topics import ClientFeed, prepare_publish, publish_payload
 from zmesh.gateway.http.context import authenticate, caller_of, gateway_of
 from zmesh.gateway.http.openapi import add_functions
 from zmesh.gateway.http.operations import OPERATIONS, Payload, QueryParams, openapi_document, operation
@@ -60,9 +62,8 @@ from zmesh.gateway.services.functions import (
 from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.services.values import MEDIA_TYPES, Format, encoding_of, json_of, value_fields
 from zmesh.node.network import node_of
-from zmesh.security import Act
 from zmesh.serialization.encoding import Mismatch, is_json
-from zmesh.topics.backend import SubscribeOptions
+from zmesh.topics.backend import SubscribeOptions, publish_options
 
 Seconds = Annotated[float, Meta(gt=0)]
 BODY_IDLE_TIMEOUT_S: Final = 30.0  # the longest pause between two parts of a payload
@@ -364,12 +365,17 @@ async def send(request: Request, params: SendParams) -> Response:
 # -- groups ------------------------------------------------------------------------------------------------------------
 
 
-class PublishParams(QueryParams, frozen=True):
+class EventKeyParams(QueryParams, frozen=True):
     key: Annotated[str, Meta(description="the message key: publishers retain the last message of each key")] = ""
+
+
+class PublishParams(EventKeyParams, frozen=True):
     durable: Annotated[
         bool, Meta(description="store a copy for each subscriber, so that it is delivered even after restarts")
     ] = False
     priority: Priority = "normal"
+    retain: Annotated[bool, Meta(description="keep the value in the mesh for subscribers with last_values")] = False
+    ttl_s: Annotated[Seconds | None, Meta(description="expire the retained value after this time")] = None
 
 
 class ListenParams(QueryParams, frozen=True):
@@ -378,6 +384,8 @@ class ListenParams(QueryParams, frozen=True):
     newest: Annotated[
         bool, Meta(description="skip superseded messages: after each event, send only the newest message")
     ] = False
+    queue: Annotated[str | None, Meta(description="a queue group, of which one member gets each message")] = None
+    durable: Annotated[bool, Meta(description="keep durable messages for the queue while it has no member")] = False
 
 
 class Message(msgspec.Struct, frozen=True, kw_only=True):
@@ -410,22 +418,25 @@ async def publish(request: Request, params: PublishParams) -> Response:
     payload = for_message(await read_body(request))
     agent = await gateway_of(request).agent_of(caller_of(request))
     priority = MessagePriority[params.priority.upper()]
-    receipt = await agent.publish(
-        group,
-        payload,
-        key=params.key,
-        priority=priority,
-        durable=params.durable,
-        encoding=_encoding_of(request, payload),
-    )
+    options = publish_options(retain=params.retain, ttl_s=params.ttl_s, durable=params.durable)
+    encoding = _encoding_of(request, payload)
+    network = gateway_of(request).network
+    receipt = await publish_payload(network, agent, group, payload, encoding, params.key, options, priority)
     return json_response(Sent(receipt.message_id), 202)
+
+
+@operation("POST", "/v1/clear_retained/{group:path}", EventKeyParams, None)
+async def clear_retained(request: Request, params: EventKeyParams) -> Response:
+    """Remove the retained value of a group and key."""
+    await topics.clear_retained(caller_of(request), request.path_params["group"], params.key)
+    return json_response(None)
 
 
 @operation("GET", "/v1/listen/{group:path}", ListenParams, {"message": Message, "missed": Missed})
 async def listen(request: Request, params: ListenParams) -> Response:
     """Receive the messages that are published to a group, or to all groups that match a pattern: ``sensors.>``."""
     group = request.path_params["group"]
-    caller_of(request).check(Act.WATCH, group)
+    caller_of(request).check(act_to_join(params.queue), group)
     return await event_stream(request, _group_events(request, group, params))
 
 
@@ -436,8 +447,8 @@ async def _group_events(request: Request, group: str, params: ListenParams) -> E
         # The handler of a conflating listener lasts until its message is sent, so that the next one is the latest.
         return feed.buffer.add(message, waits=params.newest and message.group is not None)
 
-    options = SubscribeOptions(group, None, params.newest, params.last_values, last=params.last)
-    async with feed.subscribed(options, add, {"kind": "gateway"}):
+    options = SubscribeOptions(group, params.queue, params.newest, params.last_values, params.durable, last=params.last)
+    async with feed.subscribed(options, add, {"kind": "gateway"}, None if params.queue is None else 1):
         if hint := mqtt_hint(group):
             yield "", f" {hint}"
         while True:

@@ -62,6 +62,7 @@ from zmesh.gateway.services.functions import (
 )
 from zmesh.gateway.services.subscriptions import OFFER, ClientSubscriptions, GroupPaused
 from zmesh.gateway.services.values import encoding_of, value_fields
+from zmesh.topics.backend import SubscribeOptions
 
 if TYPE_CHECKING:  # The tools are described before the library is loaded.
     from zmesh import Agent, AgentNetwork, FunctionInfo
@@ -463,12 +464,12 @@ class Assistant:
         for group in groups:
             try:
                 if group not in self._subscriptions:
-                    await self._subscriptions.join(group)
+                    await self._subscriptions.join(SubscribeOptions(group))
             except Refused as refusal:
                 if not may_wait:
                     raise
                 self._rights.record_refusal(refusal)
-                self._subscriptions.join_when_allowed(group, refusal)
+                self._subscriptions.join_when_allowed(SubscribeOptions(group), refusal)
 
     def fail(self, error: Exception) -> None:
         """Report to the tools that the mesh, or one of its groups, could not be joined."""
@@ -631,11 +632,11 @@ class Assistant:
     @tool
     async def publish(self, group: str, text: str) -> object:
         """Send a message to all agents of a group. Typed subscribers need JSON."""
-        from zmesh.frontend.topics import prepare_publish  # 'zmesh --help' does not import the library
+        from zmesh.frontend.topics import prepare_publish, publish_payload  # 'zmesh --help' does not need the node.
 
-        _, own = self._network_and_agent
+        network, own = self._network_and_agent
         await prepare_publish(self._rights, group)
-        receipt = await own.publish(group, text.encode(), encoding=encoding_of(text.encode()))
+        receipt = await publish_payload(network, own, group, text.encode(), encoding_of(text.encode()))
         with contextlib.suppress(MessageFailed):
             await receipt.delivered(timeout_s=DEFAULT_TIMEOUT_S)
         return "published"

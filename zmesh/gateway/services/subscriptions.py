@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from contextlib import nullcontext, suppress
+from typing import TYPE_CHECKING, Final
+
+from msgspec.structs import replace
 
 from zmesh.base.wildcards import matches
-from zmesh.errors import HandledElsewhere, NetworkError, Refused
+from zmesh.errors import HandledElsewhere, NetworkError, Refused, UsageError
 from zmesh.frontend.authorization import SUBSCRIBE, WATCH, act_to_join
 
 if TYPE_CHECKING:
     from zmesh import Agent
     from zmesh.base.process.tasks import Tasks
     from zmesh.frontend.authorization import ClientRights
+    from zmesh.messaging.mailboxes.handlers import Handler
+    from zmesh.topics.backend import SubscribeOptions
 
 OFFER: Final = "offer"
 
@@ -24,14 +28,6 @@ class GroupPaused(HandledElsewhere):
 
     def __init__(self, group: str | None) -> None:
         super().__init__(f"the receiver is no longer allowed to subscribe to the group {group!r}")
-
-
-class _JoinOptions(NamedTuple):
-    """How a group was joined, so that it can be joined again after a pause."""
-
-    queue: str | None
-    last_values: bool
-    newest: bool = False
 
 
 class ClientSubscriptions:
@@ -45,12 +41,13 @@ class ClientSubscriptions:
     def __init__(self, rights: ClientRights, agent: Agent, tasks: Tasks, on_pause: Callable[[str], None]) -> None:
         """``on_pause`` is called with the reason, after it was added to ``paused``."""
         self.paused: dict[tuple[str, str], str] = {}  # the reasons, by act and target
+        self.members: dict[str, Agent] = {}  # Each durable group has an agent of its own, as in Python.
         self._rights = rights
         self._agent = agent
         self._tasks = tasks
         self._on_pause = on_pause
         self._capabilities = agent.capabilities
-        self._groups: dict[str, _JoinOptions] = {}
+        self._groups: dict[str, SubscribeOptions] = {}
         self._left: set[str] = set()  # those of them that the agent is not in now
         self._has_newest = False  # it has ever joined a group for the newest message only
         self._is_away = False
@@ -66,29 +63,39 @@ class ClientSubscriptions:
         self._capabilities += (capability,)
         self.paused[OFFER, capability] = ""
 
-    def join_when_allowed(self, group: str, refusal: Refused) -> None:
+    def join_when_allowed(self, options: SubscribeOptions, refusal: Refused) -> None:
         """Add a group that ``join`` has just refused, as paused."""
-        self._groups[group] = _JoinOptions(None, last_values=False)
-        self._left.add(group)
-        self._pause(WATCH, group, refusal)
+        self._groups[options.topic] = options
+        self._left.add(options.topic)
+        self._pause(WATCH, options.topic, refusal)
 
-    async def join(
-        self, group: str, *, last: int = 0, last_values: bool = False, queue: str | None = None, newest: bool = False
-    ) -> None:
-        """See ``Agent.join_group``. Raises ``Refused``."""
-        self._rights.decide(act_to_join(queue), group)
+    async def join(self, options: SubscribeOptions, handler: Handler | None = None) -> None:
+        """Subscribe, or replace the options. ``handler`` is for a durable group. Raises ``NetworkError``."""
+        from zmesh.frontend.topics import subscriber_id  # It imports the node, which ``--help`` does not need.
+
+        group = options.topic
+        network = self._rights.network
+        self._rights.decide(act_to_join(options.queue), group)
         before = self._groups.get(group)
+        if before is not None and (before.durable or options.durable) and before != options:
+            raise UsageError(f"{group!r} is already joined with other options, and one join is durable: leave it first")
+        if before is None and (agent_id := subscriber_id(network, options)) is not None:
+            metadata = {"token": self._rights.name}
+            self.members[group] = await network.register_agent(agent_id, (), handler, metadata, concurrency=1)
         had_left = group in self._left
         # Recorded first, because the agent is in the group even if the join is cancelled.
-        self._groups[group] = _JoinOptions(queue, last_values, newest)
-        if newest:
+        self._groups[group] = replace(options, last=0)
+        if options.newest:
             self._has_newest = True
         self._left.discard(group)
         try:
-            await self._join(group, last, last_values=last_values, queue=queue, newest=newest)
+            async with self._syncing if options.durable else nullcontext():
+                await self._join(options)
         except NetworkError:
             if before is None:
                 self._groups.pop(group, None)
+                if group in self.members:
+                    await self.members.pop(group).close()
             else:
                 self._groups[group] = before
                 if had_left:
@@ -103,7 +110,14 @@ class ClientSubscriptions:
             self.paused.pop(self._need_of(group), None)
             del self._groups[group]
         self._left.discard(group)
-        await self._agent.leave_group(group)
+        if (member := self.members.pop(group, None)) is None:
+            await self._agent.leave_group(group)
+            return
+        try:
+            async with self._syncing:  # An agent must not close in the middle of recording its durable group.
+                pass
+        finally:
+            await member.close()
 
     def may_receive(self, group: str | None) -> bool:
         """Whether a message may be passed on. Those of a paused group arrive until its publishers know."""
@@ -199,16 +213,12 @@ class ClientSubscriptions:
         if self._belongs_in(group):
             if group in self._left:
                 self._left.remove(group)
-                queue, last_values, newest = self._groups[group]
-                await self._join(group, 0, last_values=last_values, queue=queue, newest=newest)
+                await self._join(self._groups[group])
         elif group not in self._left:
             self._left.add(group)
-            await self._agent.leave_group(group)
+            await self.members.get(group, self._agent).leave_group(group)
 
-    async def _join(self, group: str, last: int, *, last_values: bool, queue: str | None, newest: bool) -> None:
+    async def _join(self, options: SubscribeOptions) -> None:
         from zmesh.frontend.topics import join_topic  # It imports the node, which ``--help`` does not need.
-        from zmesh.topics.backend import SubscribeOptions
 
-        await join_topic(
-            self._rights.network, self._agent, SubscribeOptions(group, queue, newest, last_values, last=last)
-        )
+        await join_topic(self._rights.network, self.members.get(options.topic, self._agent), options)

@@ -149,6 +149,10 @@ export interface PublishOptions {
   key?: string;
   durable?: boolean;
   priority?: Route["priority"];
+  /** Keep the value in the mesh for subscribers with `lastValues`, until a newer one replaces it. */
+  retain?: boolean;
+  /** With `retain`, how long to keep the value. */
+  ttlMs?: number;
 }
 
 export interface Topic<T> {
@@ -156,6 +160,8 @@ export interface Topic<T> {
   publish(value: T, options?: PublishOptions): Promise<{ messageId: string }>;
   /** Receive messages, like `Mesh.join`. Returns a function that ends the subscription. */
   subscribe(listener: (message: Message<T>) => unknown, options?: JoinOptions): Promise<() => Promise<void>>;
+  /** Remove the retained value of a key. */
+  clearRetained(options?: { key?: string }): Promise<void>;
 }
 
 export interface JoinOptions {
@@ -167,6 +173,8 @@ export interface JoinOptions {
   newest?: boolean;
   /** Of the members of a queue one gets each message. */
   queue?: string;
+  /** Keep durable events for the `queue` while it has no member. An event is handled when the listener has finished. */
+  durable?: boolean;
 }
 
 export interface ServeOptions {
@@ -242,6 +250,8 @@ export class Mesh extends EventTarget {
   /** A group whose messages are values, as with `mesh.topic` in Python. */
   topic<T = any>(name: string): Topic<T>;
   publish(group: string, content?: Payload, options?: PublishOptions): Promise<{ messageId: string }>;
+  /** Remove the retained value of a group and key. */
+  clearRetained(group: string, options?: { key?: string }): Promise<void>;
   /** Returns a function that leaves the group. */
   join(group: string, listener: (message: Message) => unknown, options?: JoinOptions): Promise<() => Promise<void>>;
 

@@ -47,8 +47,9 @@ const OPTIONS = {
   stream: ["timeoutMs", "idleTimeoutMs", "idempotent", "resume", "signal", ...ROUTE_OPTIONS],
   send: ["durable", ...MESSAGE_OPTIONS, ...ROUTE_OPTIONS],
   broadcast: [...MESSAGE_OPTIONS, "priority"],
-  publish: ["key", "durable", "priority"],
-  join: ["last", "lastValues", "queue", "newest"],
+  publish: ["key", "durable", "priority", "retain", "ttlMs"],
+  clearRetained: ["key"],
+  join: ["last", "lastValues", "queue", "newest", "durable"],
   serve: ["description", "arguments", "result", "stream", "raises", "concurrency"],
   presence: [],
   get: ["consistency"],
@@ -816,6 +817,7 @@ export class Mesh extends EventTarget {
     return {
       publish: async (value, options) => this.#publish(name, { text: jsonOf(value), format: "json" }, options),
       subscribe: (listener, options) => this.join(name, listener, options),
+      clearRetained: (options) => this.clearRetained(name, options),
     };
   }
 
@@ -824,10 +826,15 @@ export class Mesh extends EventTarget {
   }
 
   async #publish(group, content, options) {
-    const { key, durable, priority } = checked("publish", options);
-    const terms = { key, durable, priority: PRIORITIES[priority] ?? priority };
+    const { key, durable, priority, retain, ttlMs } = checked("publish", options);
+    const terms = { key, durable, priority: PRIORITIES[priority] ?? priority, retain, ttl_s: seconds(ttlMs) };
     const done = await this.#session.call({ op: "publish", group, ...content, ...terms }).ended;
     return { messageId: done.message_id };
+  }
+
+  async clearRetained(group, options) {
+    const { key } = checked("clearRetained", options);
+    await this.#session.call({ op: "clear_retained", group, key }).ended;
   }
 
   async join(group, listener, options = {}) {
@@ -852,7 +859,8 @@ export class Mesh extends EventTarget {
     try {
       const newest = [...listeners.values()].every((each) => each.options.newest) || undefined;
       const wantsAll = !options.newest && [...listeners.values()].some((each) => each.options.newest);
-      if (isFirst || wantsAll || options.last || options.lastValues) await this.#join(group, { ...options, newest });
+      const isDurable = [...listeners.values()].some((each) => each.options.durable); // The gateway refuses a conflict.
+      if (isFirst || isDurable || wantsAll || options.last || options.lastValues) await this.#join(group, { ...options, newest });
     } catch (error) {
       listeners.delete(membership);
       if (!listeners.size) this.#joined.delete(group);
@@ -861,8 +869,9 @@ export class Mesh extends EventTarget {
     return leave;
   }
 
-  #join(group, { last, lastValues, queue, newest }) {
-    return this.#session.call({ op: "join", group, last, last_values: lastValues, queue, newest }, { again: true }).ended;
+  #join(group, { last, lastValues, queue, newest, durable }) {
+    const op = { op: "join", group, last, last_values: lastValues, queue, newest, durable };
+    return this.#session.call(op, { again: true }).ended;
   }
 
   #published(op) {
@@ -870,6 +879,7 @@ export class Mesh extends EventTarget {
     for (const [pattern, listeners] of this.#joined) {
       if (op.group === undefined || !matches(pattern, op.group)) continue;
       for (const { listener, options } of [...listeners.values()]) {
+        if (options.durable) continue; // Its events arrive as messages, which it acknowledges.
         if (!message.retained || options.last || options.lastValues) this.#run(listener, message);
       }
     }
@@ -966,7 +976,7 @@ export class Mesh extends EventTarget {
     };
     const progress = (fraction, text) => tell({ op: "progress", fraction, text });
     try {
-      const receiver = op.group === undefined ? this.#handler : this.#memberOf(op.group);
+      const receiver = op.group === undefined ? this.#handler : this.#memberOf(op);
       const handler = op.function === undefined ? receiver : this.#functions.get(op.function);
       if (!handler) throw new MeshError("NoHandler", "this client does not accept messages");
       const answer = await handler(new Message(op, work.abort.signal, progress));
@@ -982,11 +992,11 @@ export class Mesh extends EventTarget {
   }
 
   /** Who listens for a queue of a group. If nobody does, the message is a durable one for all its listeners. */
-  #memberOf(group) {
+  #memberOf({ group, subscription }) {
     const found = [];
     for (const [pattern, listeners] of this.#joined) {
       for (const { listener, options } of listeners.values()) {
-        if (!matches(pattern, group)) continue;
+        if (!matches(pattern, group) || subscription !== (options.durable ? pattern : undefined)) continue;
         if (options.queue !== undefined) return listener;
         found.push(listener);
       }
@@ -1028,7 +1038,7 @@ export class Mesh extends EventTarget {
     const lastValues = listeners.some(({ options }) => options.lastValues) || undefined;
     const newest = listeners.every(({ options }) => options.newest) || undefined;
     try {
-      await this.#join(group, { last, lastValues, queue: listeners[0].options.queue, newest });
+      await this.#join(group, { ...listeners[0].options, last, lastValues, newest });
     } catch (error) {
       this.#tell("error", { error });
     }

@@ -14,6 +14,7 @@ from zmesh.base.model import encoded_answer
 from zmesh.base.process.tasks import Tasks
 from zmesh.frontend.authorization import Caller, act_to_join
 from zmesh.frontend.errors import GONE, ClientError, ClientGone, ExternalWorkerLost
+from zmesh.frontend.topics import is_event
 from zmesh.gateway.services import agents
 from zmesh.gateway.services.external_functions import ExternalFunction
 from zmesh.gateway.services.payloads import expects_packed, pack_text
@@ -29,6 +30,7 @@ from zmesh.gateway.websocket.flow_control import (
 from zmesh.gateway.websocket.messages import check_content, check_size, encoding_in, format_fields
 from zmesh.gateway.websocket.operations import ClientSender, Reply
 from zmesh.security import Act
+from zmesh.topics.backend import SubscribeOptions
 
 
 class WorkTable:
@@ -205,13 +207,10 @@ class ClientReceiver:
             self._caller.decide(act, request.group)
         await self.register_agent()
         subscriptions = cast("ClientSubscriptions", self.subscriptions)
-        await subscriptions.join(
-            request.group,
-            last=request.last,
-            last_values=request.last_values,
-            queue=request.queue,
-            newest=request.newest,
+        options = SubscribeOptions(
+            request.group, request.queue, request.newest, request.last_values, request.durable, last=request.last
         )
+        await subscriptions.join(options, partial(self._handle_durable, request.group))
         return op.DoneOp(request.id)
 
     async def leave(self, request: op.LeaveOp) -> Reply:
@@ -233,6 +232,9 @@ class ClientReceiver:
         if message.to_agent is None:
             return self._deliver_published(message) if self._may_receive(message) else None
         return self._items_of_client(message) if message.is_stream else self._deliver(message)
+
+    def _handle_durable(self, pattern: str, message: AgentMessage) -> Awaitable[AgentMessage] | None:
+        return self._deliver(message, pattern) if is_event(message, pattern) else None
 
     def _may_receive(self, message: AgentMessage) -> bool:
         return self.subscriptions is None or self.subscriptions.may_receive(message.group)
@@ -287,9 +289,9 @@ class ClientReceiver:
         for group, count in missed.items():
             self._buffer.emit(op.MissedOp(count, group))
 
-    async def _deliver(self, message: AgentMessage) -> AgentMessage:
+    async def _deliver(self, message: AgentMessage, subscription: str = "") -> AgentMessage:
         kind = "request" if message.message_type is MessageType.QUERY else "message"
-        number, work = await self._begin_work(message, kind)
+        number, work = await self._begin_work(message, kind, subscription)
         try:
             return encoded_answer(await work.ended or b"", work.encoding)
         finally:
@@ -304,7 +306,7 @@ class ClientReceiver:
         finally:
             self._works.finish(number)
 
-    async def _begin_work(self, message: AgentMessage, kind: str) -> tuple[int, ClientWork]:
+    async def _begin_work(self, message: AgentMessage, kind: str, subscription: str = "") -> tuple[int, ClientWork]:
         check_size("a message", message.payload)
         await self._buffer.wait_for_room()
         if not self._may_receive(message):
@@ -327,6 +329,7 @@ class ClientReceiver:
                 message.key,
                 left_s,
                 message.offset,
+                subscription=subscription,
                 details=agents.message_details(message) if self.wants_details else None,
                 **format_fields(self._buffer.codec, message),
             )

@@ -291,6 +291,16 @@ class PublishOp(_FromClient):
     durable: bool = False
     priority: MessagePriority = MessagePriority.NORMAL
     format: Format | None = None
+    retain: bool = False
+    ttl_s: float | None = None
+
+
+class ClearRetainedOp(_FromClient, tag="clear_retained"):
+    """Remove the retained value of a group and key."""
+
+    id: int
+    group: str
+    key: str = ""
 
 
 class JoinOp(_FromClient):
@@ -302,6 +312,7 @@ class JoinOp(_FromClient):
     last_values: bool = False
     queue: str | None = None
     newest: bool = False
+    durable: bool = False
 
 
 class LeaveOp(_FromClient):
@@ -399,6 +410,7 @@ class MessageOp(_WithValue):
     timeout_s: float | None = None  # how long the requester will wait
     offset: int = 0  # of a stream: the number of items that the requester has
     function: str = ""  # set for a call of a function that the client serves
+    subscription: str = ""  # set for an event of a durable queue group: the ``group`` of its ``join``
 
 
 class ServingOp(_Op):
@@ -507,6 +519,7 @@ FromClient: TypeAlias = (
     | SendOp
     | BroadcastOp
     | PublishOp
+    | ClearRetainedOp
     | JoinOp
     | LeaveOp
     | ServeOp

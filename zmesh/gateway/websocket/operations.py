@@ -13,7 +13,7 @@ from zmesh import Agent, Capability, NetworkError, Progress, RequestOptions, Req
 from zmesh.base.model import destination
 from zmesh.base.process.tasks import Tasks, cancel_and_wait, is_cancelled
 from zmesh.frontend.authorization import AuthorizedRequest, Caller
-from zmesh.frontend.topics import prepare_publish
+from zmesh.frontend.topics import clear_retained, prepare_publish, publish_payload
 from zmesh.gateway.services import agents
 from zmesh.gateway.services.functions import name_function, problem_of, with_suggestions
 from zmesh.gateway.services.gateway import Gateway
@@ -21,6 +21,7 @@ from zmesh.gateway.services.payloads import for_message, for_request
 from zmesh.gateway.websocket import messages as op
 from zmesh.gateway.websocket.flow_control import MAX_BUFFERED_BYTES, ResumeBuffer, StreamWindow, content_of
 from zmesh.gateway.websocket.messages import check_content, check_size, encoding_in, format_fields
+from zmesh.topics.backend import publish_options
 
 MAX_OPEN: Final = 256  # requests, streams, subscriptions and writes that one client may have open
 _WATCHES: Final = (op.PresenceOp, op.WatchOp, op.ServeOp)
@@ -208,12 +209,13 @@ class ClientSender:
         await prepare_publish(self._caller, request.group)
         payload = for_message(check_content(request.text, request.data))
         sender = await self._current_agent()
-        receipt = await sender.publish(
-            request.group,
-            payload,
-            key=request.key,
-            priority=request.priority,
-            durable=request.durable,
-            encoding=encoding_in(request, payload),
+        options = publish_options(retain=request.retain, ttl_s=request.ttl_s, durable=request.durable)
+        encoding = encoding_in(request, payload)
+        receipt = await publish_payload(
+            self._caller.network, sender, request.group, payload, encoding, request.key, options, request.priority
         )
         return op.DoneOp(request.id, receipt.message_id)
+
+    async def clear_retained(self, request: op.ClearRetainedOp) -> Reply:
+        await clear_retained(self._caller, request.group, request.key)
+        return op.DoneOp(request.id)

@@ -6,6 +6,7 @@ which sends them over the current connection (``endpoint.py``).
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import aclosing
 from typing import Any, Final
@@ -69,6 +70,7 @@ class ClientSession:
             op.SendOp: self._sender.send,
             op.BroadcastOp: self._sender.send,
             op.PublishOp: self._sender.publish,
+            op.ClearRetainedOp: self._sender.clear_retained,
             op.JoinOp: self.receiver.join,
             op.LeaveOp: self.receiver.leave,
             op.ServeOp: self.works.serve,
@@ -152,7 +154,8 @@ class ClientSession:
         if self.receiver.agent is None:
             self._gateway.release(self._sender.agent)
         else:
-            await self.receiver.agent.close()
+            members = self.receiver.subscriptions.members.values() if self.receiver.subscriptions else ()
+            await asyncio.gather(*(each.close() for each in (self.receiver.agent, *members)))
 
     # -- ops of the client ---------------------------------------------------------------------------------------------
 

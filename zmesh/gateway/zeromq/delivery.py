@@ -8,8 +8,7 @@ from math import inf
 from typing import TYPE_CHECKING, Final, NoReturn
 
 from zmesh import AgentMessage, Encoding, Overflow
-from zmesh.errors import HandledElsewhere
-from zmesh.frontend.topics import ClientFeed
+from zmesh.frontend.topics import ClientFeed, is_event
 from zmesh.gateway.zeromq.messages import SendPart, SubscribeArguments, content_fields
 from zmesh.serialization.encoding import write
 from zmesh.topics.backend import SubscribeOptions
@@ -103,11 +102,7 @@ class ZeromqSubscription:
         self._window.confirm()
 
     def _handle(self, message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
-        if message.group is None:
-            if message.to_agent is not None:  # Every agent gets broadcasts.
-                raise HandledElsewhere(
-                    f"this agent only subscribes to {self._given.topic!r}: publish the message there"
-                )
+        if not is_event(message, self._given.topic):
             return None
         if self._given.queue is not None and not self._given.ack and message.is_durable:
             return self._add_within_window(message)

@@ -58,6 +58,7 @@ from zmesh.gateway.zeromq.messages import (
 )
 from zmesh.security import Act
 from zmesh.serialization.encoding import is_json, write
+from zmesh.topics.backend import publish_options
 
 if TYPE_CHECKING:
     from zmesh.frontend.authorization import Caller
@@ -419,12 +420,13 @@ class MajordomoOperations:
         await prepare_publish(self._caller, given.topic)
         payload, encoding = given.message_payload(encoding)
         sender = await self._sender()
-        receipt = await publish_payload(self._network, sender, given.topic, for_message(payload), encoding, given)
+        options = publish_options(retain=given.retain, ttl_s=given.ttl_s, durable=given.durable)
+        payload = for_message(payload)
+        receipt = await publish_payload(self._network, sender, given.topic, payload, encoding, given.key, options)
         return {"message_id": receipt.message_id}
 
     async def _clear_retained(self, given: _ClearRetained, _: Encoding) -> None:
-        await prepare_publish(self._caller, given.topic)
-        await clear_retained(self._network, await self._sender(), given.topic, given.key)
+        await clear_retained(self._caller, given.topic, given.key)
 
     async def _subscribe(self, request: MajordomoRequest, encoding: Encoding, send_part: SendPart) -> NoReturn:
         given = decode_map(request.arguments, SubscribeArguments, SUBSCRIBE.decode())
