@@ -1,7 +1,7 @@
 """Runs one tier of the tests, which ``selection.py`` describes: ``python -m tests.run TIER [PATH ...]``.
 
-Other arguments go to pytest. The tier ``quick`` includes ``make check``. ``core`` is no tier, but the selection of
-``core.toml``.
+Other arguments go to pytest. The tier ``quick`` includes ``make check``. ``core`` is no tier, but the tests of the
+core, which ``support/core_run.py`` describes.
 
 Tests that compute run first, one on each core. Tests in real time follow when the cores are free: they mostly wait, so
 more of them run at once, and nothing else makes them miss their deadlines. The tests of whole nodes are then repeated
@@ -120,11 +120,15 @@ def run_quick_tier(files, arguments):
 
 def run_core_tests(files, arguments):
     os.environ["PYTHONPATH"] = str(CORE_ONLY)
-    arguments = [*arguments, *(f"--deselect=tests/{name}" for name in selection.above_the_core() if "::" in name)]
-    simulated = [file for file in files if "/simulated/" in file]
-    others = [file for file in files if file not in simulated]
-    cases = run_in_shards("simulated tests", "quick or (standard and not slow)", CORES, simulated, arguments)
-    return cases + run_in_shards("other tests", "quick", 2 * CORES, others, arguments)
+    arguments = ["-p", "tests.support.core_run", "-rfE", "--continue-on-collection-errors", *arguments]
+    whole = [file for file in files if selection.runs_whole_in_core(selection.TESTS / file)]
+    computing = [file for file in whole if selection.only_computes(selection.TESTS / file)]
+    real_time = [file for file in whole if file not in computing]
+    others = [file for file in files if file not in whole]
+    markers = "quick or not (slow or ablation or system)"
+    cases = run_in_shards("tests that compute", markers, CORES, computing, arguments)
+    cases += run_in_shards("tests in real time", markers, 2 * CORES, real_time, arguments)
+    return cases + run_in_shards("quick tests of the other folders", "quick", 2 * CORES, others, arguments)
 
 
 def run_large_tier(tier, files, arguments):

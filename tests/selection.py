@@ -18,6 +18,7 @@ CORE_FOLDERS = (
     *("base", "serialization", "security", "transport", "registry", "messaging", "state", "coordinator"),
     *("topics", "node", "client", "testing"),
 )
+WHOLE_IN_CORE = ("client", "topics", "state", "security")
 COMPUTING = {"protocol", "security", "simulated", "sqlite", "testing"}  # folders whose tests have the marker `computes`
 
 # Nodes of one machine use Unix sockets, so these tests are repeated on each transport between machines.
@@ -54,17 +55,17 @@ def standard_names() -> set[str]:
     return promised | of_threats | {name for tests in read_table("standard.toml").values() for name in tests}
 
 
-def above_the_core() -> list[str]:
-    """The files and tests in the core's folders that use functions or the gateway."""
-    return read_table("core.toml")["except"]
-
-
 def core_files() -> set[Path]:
     """The files of ``make test-core``."""
-    quick = {name.partition("::")[0] for name in quick_names()}
-    simulated = {path.relative_to(TESTS).as_posix() for path in TESTS.glob("**/simulated/test_*.py")}
-    names = (quick | simulated) - set(above_the_core())
-    return {TESTS / name for name in names if name.partition("/")[0] in CORE_FOLDERS}
+    files = {path for folder in CORE_FOLDERS for path in (TESTS / folder).rglob("test_*.py")}
+    quick = {TESTS / name.partition("::")[0] for name in quick_names()}
+    return {path for path in files if path in quick or runs_whole_in_core(path)}
+
+
+def runs_whole_in_core(path: Path) -> bool:
+    """Whether ``make test-core`` runs all of this file's tests that are not slow, instead of only the quick ones."""
+    folders = path.relative_to(TESTS).parts
+    return "simulated" in folders or folders[0] in WHOLE_IN_CORE
 
 
 def only_computes(path: Path) -> bool:

@@ -19,9 +19,11 @@ EVERY_KIND = ["blocking", "async", "network", "blocking-own-node", "async-own-no
 BEGINNING = """
 import zmesh
 
+mesh = zmesh.connect()
+"""
+REMOTE = """
 def double(x: int) -> int: ...
 
-mesh = zmesh.connect()
 call = mesh.remote(double)
 """
 
@@ -89,7 +91,14 @@ async def double(x: int) -> int:
 
 
 def output_of(worker, program: str, before: str = "", mdns: str = "no") -> list[str]:
+    """Run a program that has the client ``mesh``, and the remote function ``call``."""
     worker.serve(double)
+    return output_of_client(worker, REMOTE + textwrap.dedent(program), before, mdns)
+
+
+def output_of_client(worker, program: str, before: str = "", mdns: str = "no") -> list[str]:
+    """Run a program that has only the client ``mesh``."""
+    worker.serve()
     variables = {"HOME": str(worker.home), "LISTEN": LOOPBACK, "MDNS": mdns, "PRESET": "patient"}
     done = subprocess.run(
         [sys.executable, "-W", "ignore::DeprecationWarning", "-c", before + BEGINNING + textwrap.dedent(program)],

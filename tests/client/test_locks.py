@@ -13,7 +13,7 @@ from contextlib import ExitStack
 import pytest
 
 import zmesh
-from tests.client.apis import Awaiting, output_of
+from tests.client.apis import Awaiting, output_of_client
 from tests.support.real_meshes import PATIENCE_S, config, node_of
 from tests.tools.programs import soon, start_node
 from zmesh.base.process.portability import socket_path
@@ -218,7 +218,7 @@ def test_ctrl_c_and_a_sudden_exit_leak_no_lock_and_a_fork_frees_none(make_worker
         os._exit(0)
     """
     node = make_worker()
-    assert output_of(node, program) == ["False", "False"]
+    assert output_of_client(node, program) == ["False", "False"]
     node.do(node.network.coordinator.lock("door").acquire())
 
 

@@ -103,6 +103,7 @@ def test_at_the_limit_of_open_files_a_new_connection_fails_at_once_with_the_reme
 
 
 def test_type_hints_name_classes_that_a_client_does_not_import():
+    pytest.importorskip("zmesh.functions")
     assert typing.get_type_hints(zmesh.Context.network.fget)["return"] is zmesh.AgentNetwork
     assert typing.get_type_hints(zmesh.AsyncClient.jobs.fget)["return"] is zmesh.Jobs
     for overload in typing.get_overloads(zmesh.BlockingClient.run):

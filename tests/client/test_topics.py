@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 import zmesh
-from tests.client.apis import Awaiting, output_of
+from tests.client.apis import Awaiting, output_of_client
 from tests.support.real_meshes import PATIENCE_S, config
 from zmesh.client.connection import OpenCall
 from zmesh.serialization.mismatch import warn_once
@@ -414,7 +414,7 @@ def test_script_that_exits_without_closing_loses_nothing(worker, program):
         received.append(number)
 
     worker.serve(collect)
-    output_of(worker, program)
+    output_of_client(worker, program)
     worker.until(lambda: len(received) >= 5000, "all events have arrived")
     assert received == list(range(5000))
 
@@ -435,7 +435,7 @@ def test_fork_during_a_burst_neither_repeats_nor_loses_events(make_worker):
             os.wait()
             print(sorted(events.receive().value for _ in range(1000)) == list(range(1000)))
     """
-    assert output_of(make_worker(), program) == ["True"]
+    assert output_of_client(make_worker(), program) == ["True"]
 
 
 @pytest.mark.slow
@@ -456,7 +456,7 @@ def test_clients_find_each_other_when_no_node_runs(make_worker):
 
 def test_publishing_script_imports_neither_asyncio_nor_logging(make_worker):
     program = "import sys; mesh.topic('a', int).publish(1); print(*{'asyncio', 'logging', 'zmq'} & set(sys.modules))"
-    assert output_of(make_worker(), program) == []
+    assert output_of_client(make_worker(), program) == []
 
 
 @pytest.mark.parametrize("api_kind", ["blocking"])

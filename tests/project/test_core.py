@@ -13,7 +13,6 @@ import pytest
 
 import zmesh
 from tests import selection
-from tests.project.test_promises import missing_tests
 from tests.support import CORE_ONLY
 from tests.tools.programs import PATIENCE_S, ROOT, environment, example, start_node
 
@@ -61,6 +60,37 @@ asyncio.run(main())
 with zmesh.connect() as mesh:
     print(mesh.run(lambda network: network.config.client))
 """
+SUBSCRIBER = """
+import zmesh
+
+@zmesh.subscriber("hall")
+def show(celsius: float) -> None: ...
+"""
+MIXED_TESTS = """
+import asyncio, zmesh
+
+@zmesh.function(durable=True)
+async def work(context: zmesh.Context) -> None: ...
+
+def test_core():
+    assert zmesh.unpack(zmesh.pack(1)) == 1
+
+def test_remote():
+    zmesh.connect().remote(work)
+
+def test_gateway_in_a_task_group():
+    async def load():
+        import zmesh.gateway
+
+    async def main():
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(load())
+
+    asyncio.run(main())
+
+def test_unasked():
+    zmesh.base.lazy.load("zmesh.functions")
+"""
 
 
 def run_without_the_packages(home: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -100,12 +130,21 @@ def test_zmesh_node_its_commands_and_its_clients_need_only_the_core(tmp_path):
             "True",
         ]
         assert "SHELL" in output_of(tmp_path, "-m", "zmesh.tools.main", "request", "shout", "shell")[0]
+        findings = run_without_the_packages(tmp_path, "-m", "zmesh.tools.main", "doctor").stdout
+        assert "??  the jobs were not checked: zmesh.functions is refused" in findings
         for line in ("members", "topics", "state list"):
             assert node.type(line)["event"] == "result"
         node.signal(signal.SIGTERM)
         code, errors = node.wait()
     assert code == 0, errors
     assert "is refused" not in f"{errors}{node.events}"
+
+
+def test_serving_a_subscriber_names_the_missing_package(tmp_path):
+    (tmp_path / "hall.py").write_text(SUBSCRIBER, encoding="utf-8")
+    done = run_without_the_packages(tmp_path, "-m", "zmesh.tools.node", "--agent", "hall")
+    assert done.returncode == 1
+    assert "ImportError: zmesh.functions is refused" in done.stderr
 
 
 @pytest.mark.parametrize("owner", ["AgentNetwork", "AsyncClient", "BlockingClient"])
@@ -118,8 +157,15 @@ def test_type_hints_of_the_core_name_the_types_of_functions(owner):
         assert "ForwardRef" not in str(hints)
 
 
-def test_the_exceptions_of_the_core_tests_exist():
-    assert missing_tests(selection.above_the_core()) == []
+def test_core_run_skips_a_test_that_asks_for_functions_and_fails_one_whose_core_loads_them(tmp_path):
+    (tmp_path / "test_mixed.py").write_text(MIXED_TESTS, encoding="utf-8")
+    done = run_without_the_packages(tmp_path, "-m", "pytest", "-v", "-p", "tests.support.core_run")
+    assert dict(re.findall(r"::test_(\w+) ([A-Z]+)", done.stdout)) == {
+        "core": "PASSED",
+        "remote": "SKIPPED",
+        "gateway_in_a_task_group": "SKIPPED",
+        "unasked": "FAILED",
+    }
 
 
 def imports_from_higher_layers(folder: str, source: str) -> list[str]:

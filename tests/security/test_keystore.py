@@ -495,6 +495,8 @@ def test_an_unsearchable_mesh_is_reported_in_one_sentence(unprivileged: Path) ->
 def test_programs_name_the_owner_of_another_users_home(
     unprivileged: Path, capsys: pytest.CaptureFixture[str], closed: str, line: str
 ) -> None:
+    if line == "mcp":
+        pytest.importorskip("zmesh.gateway")
     user = os.geteuid()
     home = unprivileged / "user" / "home"
     os.seteuid(0)

@@ -12,8 +12,6 @@ from tests.support.jobs import KIB, approve, keep, serving, until
 from tests.support.meshes import simulated
 from tests.support.real_meshes import node_of
 from zmesh import JobState
-from zmesh.gateway.metrics import counted_jobs, exposition
-from zmesh.gateway.services.functions import Problem, problem_of
 from zmesh.node.clients.messages import Failure
 from zmesh.state.protocol.kv_store import Delete, KeyValueStore, Put, Txn, load_snapshot
 from zmesh.tools.admin.raft import raft_status
@@ -238,6 +236,8 @@ async def test_full_store_admits_the_writes_of_a_plain_function_only_while_a_job
 
 
 def test_released_handlers_and_clients_take_a_full_store_for_a_minority_partition():
+    from zmesh.gateway.services.functions import Problem, problem_of
+
     error = zmesh.StoreFull("no room")
     assert isinstance(error, zmesh.MinorityPartition)
     assert zmesh.http_status(error) == 503
@@ -349,6 +349,8 @@ async def test_store_beyond_a_lowered_durable_limit_is_reported_but_refuses_noth
 
 @simulated
 async def test_nearly_full_queue_is_reported_until_it_has_room(mesh):
+    from zmesh.gateway.metrics import counted_jobs, exposition
+
     node = await mesh.node("worker", store_limit_bytes=MIB)
     caller = await mesh.node("caller", client=True)
     for _ in range(14):

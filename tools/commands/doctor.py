@@ -519,7 +519,7 @@ async def jobs(network: AgentNetwork) -> list[Finding]:
     try:
         counts = await network.jobs.counts()
         schedules = await network.jobs.schedules()
-    except NetworkError as error:
+    except (NetworkError, ImportError) as error:  # The core runs without ``zmesh.functions``.
         return [Finding(None, f"the jobs were not checked: {error}")]
     if not counts:
         return []

@@ -15,7 +15,6 @@ from tests.support.real_meshes import agents, link_of, node_of, until
 from zmesh import IncidentKind
 from zmesh.base.incidents import Shortage
 from zmesh.base.limits import INLINE_BYTES
-from zmesh.gateway.services.mesh_view import MeshSampler
 from zmesh.messaging.protocol.frames import ActivityReport, AskActivity, decode_control, encode_control
 from zmesh.testing.environment import DataFrame, PublishedFrame, Subscribe
 from zmesh.tools.commands.doctor import latest_incidents, problems
@@ -210,6 +209,8 @@ async def test_a_blocked_program_is_warned_if_it_runs_the_raft_replica(mesh: Dir
 
 @simulated
 async def test_an_agent_that_fails_a_fifth_of_its_requests_is_a_problem_until_it_recovers(mesh: SimulatedMesh) -> None:
+    from zmesh.gateway.services.mesh_view import MeshSampler
+
     a, b = await mesh.pair()
     seven, _ = await agents(a, b, b_handler=picky)
     await ask(seven, [b"bad", *[b"good"] * 4] * 4)

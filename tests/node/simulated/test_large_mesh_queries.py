@@ -9,7 +9,6 @@ import pytest
 import zmesh
 from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
-from zmesh.gateway.services.mesh_view import MeshSampler
 from zmesh.security import AuditQuery
 from zmesh.testing.environment import DataFrame
 from zmesh.tools.commands.doctor import problems, summary_reports
@@ -33,6 +32,8 @@ def connected(node):
 
 async def dashboard(network):
     """The first snapshot in which every node has its rates."""
+    from zmesh.gateway.services.mesh_view import MeshSampler
+
     async with aclosing(MeshSampler(network).views()) as views:
         return await anext(view async for view in views if all(node.rates for node in view.nodes))
 

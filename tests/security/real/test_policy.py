@@ -9,14 +9,9 @@ import aiohttp
 import pytest
 
 import zmesh
-from tests.gateway.support.gateways import new_token, shown
 from tests.support.real_meshes import PATIENCE_S, Mesh, in_loop, link_of, node_of, until
 from zmesh import Capability, Refused
 from zmesh.errors import MessageRefused
-from zmesh.gateway.mcp.assistant import Assistant
-from zmesh.gateway.mcp.jsonrpc import ToolRequest
-from zmesh.gateway.raw_json import raw_of
-from zmesh.gateway.server import ServerSettings, serving
 from zmesh.messaging.protocol.frames import RefusalsLeft
 from zmesh.node.admin.policy import MAX_INHERITED
 from zmesh.security import Keystore, PolicyError
@@ -462,6 +457,12 @@ async def test_the_strong_store_refuses_what_a_node_asks_against_its_own_policy(
 
 @in_loop
 async def test_the_commands_for_shared_state_ask_only_for_what_they_need(home: Path) -> None:
+    from tests.gateway.support.gateways import new_token, shown
+    from zmesh.gateway.mcp.assistant import Assistant
+    from zmesh.gateway.mcp.jsonrpc import ToolRequest
+    from zmesh.gateway.raw_json import raw_of
+    from zmesh.gateway.server import ServerSettings, serving
+
     async with Mesh(home) as mesh:
         hub, phone = await hub_and_phone(mesh)
         await hub.state.put("mail.phone", b"read by the hub alone")

@@ -6,7 +6,7 @@ import sys
 class CoreOnlyFinder:
     def find_spec(self, name, path=None, target=None):
         if name in ("zmesh.functions", "zmesh.gateway"):
-            raise ImportError(f"{name} is refused: the core must not load it (ARCHITECTURE.md, tests/core.toml)")
+            raise ImportError(f"{name} is refused: the core must not load it (see ARCHITECTURE.md)")
 
 
 sys.meta_path.insert(0, CoreOnlyFinder())

@@ -161,6 +161,7 @@ async def test_new_queue_groups_wait_together_and_further_members_of_the_node_do
 
 @simulated
 async def test_zmesh_node_waits_once_for_all_its_queue_groups(mesh, size):
+    pytest.importorskip("zmesh.functions")
     _, shop, packer = await three_nodes(mesh)
     got = []
     subscribers = [AgentDefinition(f"pack{n}", subscriber(got, f"orders.{n}"), is_function=True) for n in range(10)]
