@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 import zmesh
-from zmesh.base.config import NetworkConfig, parse_listen
+from zmesh.base.config import NetworkConfig, endpoint_of, parse_listen
 from zmesh.base.incidents import Incident
 from zmesh.base.model import STORE_NODE
 from zmesh.base.process.forks import direct_descriptors
@@ -141,7 +141,7 @@ class StoreProcess:
     def _child_config(self) -> NetworkConfig:
         config = self._network.config
         host, port = parse_listen(config.listen)
-        any_port = f"tcp://[{host}]:0" if ":" in host else f"tcp://{host}:0"
+        any_port = endpoint_of(host, 0)
         return config.with_changes(
             node_id=self._name,
             home=config.home.absolute(),

@@ -17,7 +17,7 @@ from tests.security.crypto.diallers import CarelessDialler
 from tests.support.real_meshes import PATIENCE_S, in_loop, until
 from tests.transport.ends import turns
 from zmesh.base.incidents import IncidentLog
-from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.forks import close_direct, direct_descriptors
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.records import Contact, RelayAddress
 from zmesh.security.crypto.handshake import PROOF_BYTES
@@ -37,7 +37,7 @@ from zmesh.transport.relay.codec import (
     encode_signal,
     name_hash,
 )
-from zmesh.transport.relay.pipes import Pipes, dial, own, receive_exactly, release, send_now
+from zmesh.transport.relay.pipes import Pipes, dial, own, receive_exactly, send_now
 from zmesh.transport.relay.server import RelayLimits, RelayRefused
 from zmesh.transport.relay.thread import OwnPorts, RelayThread, relayed_address
 
@@ -100,7 +100,7 @@ class Scene:
             writer.close()
 
     def kept(self, connection):
-        self.stack.callback(release, connection)
+        self.stack.callback(close_direct, connection)
         return connection
 
     async def ask(self, member, request):
@@ -332,7 +332,7 @@ def joined(all_pipes, stack):
     ends = [[own(end) for end in socket.socketpair()] for _ in range(2)]
     all_pipes.join(ends[0][1], ends[1][1])
     for pair in ends:
-        stack.callback(release, pair[0])
+        stack.callback(close_direct, pair[0])
     stack.callback(all_pipes.close)
     return ends[0][0], ends[1][0]
 

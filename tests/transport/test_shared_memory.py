@@ -20,7 +20,6 @@ import pytest
 from zmesh.base.process.portability import open_memory_file
 from zmesh.errors import ProtocolViolation
 from zmesh.transport.shared_memory import (
-    LARGEST_SLOT_BYTES,
     NO_SLOT,
     SLOTS,
     SharedMemoryReader,
@@ -105,7 +104,7 @@ def test_a_frame_that_fills_its_slot_arrives_and_a_larger_one_takes_the_next_siz
     (slot_bytes, count), first = SLOTS[kind], sum(count for _, count in SLOTS[:kind])
     size = slot_bytes - MARGIN_BYTES
     larger = writer.write((bytes(size + 1),), size + 1)
-    assert larger == NO_SLOT if slot_bytes == LARGEST_SLOT_BYTES else larger >= first + count
+    assert larger == NO_SLOT if slot_bytes == SLOTS[-1][0] else larger >= first + count
     frames = [bytes([number]) * size for number in range(count)]
     slots = [writer.write((frame,), size) for frame in frames]
     assert sorted(slots) == list(range(first, first + count))
@@ -134,7 +133,7 @@ def test_freed_slots_return_to_their_own_size_while_an_older_one_is_still_held()
 
 @pytest.mark.parametrize(
     ("slot", "size"),
-    [(0, SLOTS[0][0] - MARGIN_BYTES + 1), (ALL_SLOTS - 1, LARGEST_SLOT_BYTES - MARGIN_BYTES + 1), (ALL_SLOTS, 1)],
+    [(0, SLOTS[0][0] - MARGIN_BYTES + 1), (ALL_SLOTS - 1, SLOTS[-1][0] - MARGIN_BYTES + 1), (ALL_SLOTS, 1)],
 )
 def test_what_lies_outside_of_the_slots_is_refused(slot: int, size: int) -> None:
     _, reader = pair()

@@ -32,6 +32,7 @@ from zmesh.base.config import (
     ValueKind,
     chosen_elsewhere,
     count,
+    endpoint_of,
     nearest,
     parse_address,
     positive,
@@ -144,7 +145,7 @@ class ClientSettings(CommonSettings):
         if self.listen is None:
             return config
         host, _ = parse_address(self.listen)
-        return config.with_changes(listen=f"tcp://[{host}]:0" if ":" in host else f"tcp://{host}:0")
+        return config.with_changes(listen=endpoint_of(host, 0))
 
 
 SettingsT = TypeVar("SettingsT", bound=CommonSettings)

@@ -6,7 +6,7 @@ import dataclasses
 import zlib
 from typing import TYPE_CHECKING, Final
 
-from zmesh.base.config import parse_advertised, parse_listen
+from zmesh.base.config import endpoint_of, parse_advertised, parse_listen
 from zmesh.tools.framework.options import NodeSettings
 
 if TYPE_CHECKING:
@@ -44,9 +44,9 @@ def worker_settings(network: AgentNetwork, settings: NodeSettings, name: str) ->
         home=network.config.home.absolute(),
         mesh=network.info().mesh,
         join=None,
-        listen=settings.listen if has_usual_ports else _address(host, 0),
+        listen=settings.listen if has_usual_ports else endpoint_of(host, 0),
         advertise=tuple(each for each in settings.advertise if parse_advertised(each)[1] is None),
-        bootstrap=(_address(*node_of(network).local_address),),
+        bootstrap=(endpoint_of(*node_of(network).local_address),),
         discover=(),
         mdns=False,
         voter=False,
@@ -54,7 +54,3 @@ def worker_settings(network: AgentNetwork, settings: NodeSettings, name: str) ->
         http=None,
         zmq=None,
     )
-
-
-def _address(host: str, port: int) -> str:
-    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"

@@ -759,6 +759,11 @@ def _advertised_form(text: str) -> str:
     return "HOST or HOST:PORT, as in 203.0.113.5, home.example.org:17650 or [2001:db8::5]:17650"
 
 
+def endpoint_of(host: str, port: int) -> str:
+    """The ZeroMQ endpoint, with brackets around an IPv6 host."""
+    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+
+
 def _advertised(text: str) -> str:
     host, port = parse_advertised(text)
     if port is None:

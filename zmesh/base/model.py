@@ -521,9 +521,9 @@ def show_size(size: int) -> str:
     return show_count(size, "byte")
 
 
-def show_count(count: int, singular: str, plural: str = "") -> str:
-    """Format a count with its noun: ``1 entry``, ``2,000 entries``. The default plural adds an "s"."""
-    noun = singular if count == 1 else plural or f"{singular}s"
+def show_count(count: int, singular: str) -> str:
+    """Format a count with its noun: ``1 file``, ``2,000 files``."""
+    noun = singular if count == 1 else f"{singular}s"
     return f"{count:,} {noun}"
 
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from math import inf
 from typing import Final
 
-from zmesh.base.config import Timings
+from zmesh.base.config import Timings, endpoint_of
 from zmesh.base.incidents import Incident
 from zmesh.base.records import MemberEventKind, NodeRecord
 from zmesh.coordinator.partitions import Partitions
@@ -29,7 +29,7 @@ from zmesh.registry.control_events import (
 )
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.signed import PolicyOrder
-from zmesh.transport.interfaces import PeerAddress, endpoint_of
+from zmesh.transport.interfaces import PeerAddress
 
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 

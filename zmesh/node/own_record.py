@@ -9,7 +9,7 @@ from typing import Final, Unpack
 
 from msgspec.structs import replace
 
-from zmesh.base.config import NetworkConfig
+from zmesh.base.config import NetworkConfig, endpoint_of
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import DESCRIPTION_HASH_KEY
 from zmesh.base.records import AgentRecord, NodeRecord, RecordChanges, StrongPart, VoterPreference
@@ -22,7 +22,6 @@ from zmesh.registry.control_events import RelaysNotice
 from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
-from zmesh.transport.interfaces import endpoint_of
 
 REPLACEMENT_S: Final = 10  # after the hang timeout, for a supervisor to requeue the jobs of its worker and to kill it
 MAX_BUSY_LIMIT_S: Final = 3600  # also without a hang timeout, so that a stopped process cannot keep its jobs for ever

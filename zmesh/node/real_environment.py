@@ -26,6 +26,7 @@ from zmesh.base.config import (
     DEFAULT_PORT,
     LAST_PORT,
     NetworkConfig,
+    endpoint_of,
     parse_advertised,
     parse_listen,
     timeout_scale_of,
@@ -77,7 +78,7 @@ from zmesh.state.storage import StateStorage, VoterMemory
 from zmesh.transport.connections import NodeTransports
 from zmesh.transport.interfaces import SharedPlaneState
 from zmesh.transport.tls import tls_socket
-from zmesh.transport.zeromq import BoundSockets, bind_port_block, endpoint, new_context, scale_handshake_timeout
+from zmesh.transport.zeromq import BoundSockets, bind_port_block, new_context, scale_handshake_timeout
 
 logger = logging.getLogger("zmesh.zeromq.planes")
 
@@ -210,7 +211,7 @@ class OpenZmqEnvironment:
         """
         advertise = tuple(map(parse_advertised, self._config.advertise))
         own = self._home.identity.node_id
-        mapped = [endpoint(host, port) for host, port in advertise if port is not None]
+        mapped = [endpoint_of(host, port) for host, port in advertise if port is not None]
         others = [node for node in self._home.local_nodes() if node.node_id != own] if mapped else []
         base = self._bound.base_port
         why = ""

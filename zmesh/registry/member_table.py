@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from zmesh.base.config import endpoint_of
 from zmesh.base.interpreter.internals import running_loop
 from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, check_timeout
 from zmesh.base.process.loop import LoopThread
@@ -24,7 +25,6 @@ from zmesh.errors import NotJoined, RequestTimeout
 from zmesh.registry.agent_index import AgentIndex
 from zmesh.registry.event_stream import EventStream
 from zmesh.security.crypto.certificates import is_ephemeral
-from zmesh.transport.interfaces import endpoint_of
 
 CLOCKS_APART_MS: Final = 60_000  # clocks of members that differ by more are set wrong
 MAX_FORMER_QUEUES: Final = 10_000  # This bounds the memory for a node that keeps joining new queues.

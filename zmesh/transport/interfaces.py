@@ -57,10 +57,6 @@ class ControlAddress(Struct, frozen=True):
     path: NetworkPath = DIRECT
 
 
-def endpoint_of(host: str, port: int) -> str:
-    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
-
-
 # The interfaces that carry the frames of the data plane: sockets, or a simulated network.
 # All are used on the event loop's thread, and call back there.
 

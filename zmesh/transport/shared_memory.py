@@ -28,7 +28,6 @@ KIB: Final = 1024
 # Sizes and numbers of the slots. Each size has room for all frames that a receiver's default window allows in transit,
 # and for some views that handlers keep. Unused pages take no memory.
 SLOTS: Final = ((24 * KIB, 256), (96 * KIB, 64), (MAX_PART_BYTES + 64 * KIB, 8))
-LARGEST_SLOT_BYTES: Final = SLOTS[-1][0]
 _FLAGS_BYTES: Final = 4096  # at the start: one byte for each slot, 1 while it is in use
 # The offset of a slot's contents. Some CPUs copy at a twentieth of their speed if the target begins 1 to 31 bytes
 # after the source, relative to their 4 KiB pages (measured on AMD EPYC with 64 KiB: 35 us instead of 1.7). Python's

@@ -30,7 +30,7 @@ import zmq
 from zmesh.base.config import PORTS_PER_NODE
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import MAX_PART_BYTES
-from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.forks import close_direct, direct_descriptors
 from zmesh.base.process.hidden_conflicts import create_listener
 from zmesh.base.process.portability import keep_alive, limit_unacknowledged, path_of_bytes, set_no_delay
 from zmesh.base.process.tasks import Tasks
@@ -478,11 +478,6 @@ def listen_beside(host: str, base_port: int, ports: int) -> socket.socket | None
     return None
 
 
-def _drop(connection: socket.socket) -> None:
-    direct_descriptors.discard(connection.fileno())
-    connection.close()
-
-
 def machine_at(address: str) -> str:
     """The address itself, or its 64-bit network for IPv6, because a machine may use any address of that."""
     if ":" not in address:
@@ -544,11 +539,11 @@ class TlsListener:
         try:
             self._loop.call_soon_threadsafe(self._adopt, connection, address)
         except RuntimeError:  # the loop is closed
-            _drop(connection)
+            close_direct(connection)
 
     def _adopt(self, connection: socket.socket, address: str) -> None:
         if self._listener.fileno() < 0:
-            _drop(connection)
+            close_direct(connection)
             return
         if self._preparing is None:
             self._prepare()
@@ -590,7 +585,7 @@ class TlsListener:
         machine = machine_at(address)
         is_greedy = self._handshakes_from[machine] >= MAX_HANDSHAKES_FROM and not is_relayed
         if len(self._handshakes) >= MAX_HANDSHAKES or is_greedy:
-            _drop(connection)
+            close_direct(connection)
             return
         self._handshakes_from[machine] += 1
         task = self._tasks.spawn(self._handshake(connection, address, is_relayed), "tls handshake")
@@ -599,7 +594,7 @@ class TlsListener:
 
     def _handshake_ended(self, machine: str, connection: socket.socket, task: asyncio.Task[None]) -> None:
         if task.cancelled():  # perhaps before its first step
-            _drop(connection)
+            close_direct(connection)
         del self._handshakes[task]
         self._handshakes_from[machine] -= 1
         if not self._handshakes_from[machine]:
@@ -612,7 +607,7 @@ class TlsListener:
                 await asyncio.wait([self._preparing])
         finally:
             if (context := self._context) is None:
-                _drop(connection)
+                close_direct(connection)
         if context is None:
             return
         connection.setblocking(False)
@@ -718,7 +713,7 @@ class TlsConnection:
                 else:
                     unused = self._socket
                     self._socket = await self._proxy.call(*address)
-                    _drop(unused)
+                    close_direct(unused)
                 buffer = memoryview(bytearray(LISTENED_BYTES))
                 self._stream = stream = TlsStream(
                     self._loop, self._socket, dialler_context(), buffer, is_behind_nat=self._is_behind_nat
@@ -773,7 +768,7 @@ class TlsConnection:
         if self._stream is not None:
             self._stream.close()
         else:
-            _drop(self._socket)
+            close_direct(self._socket)
 
     def send(self, parts: tuple[bytes | memoryview, ...]) -> bool:
         """Send a frame. Returns False if the connection has ended."""

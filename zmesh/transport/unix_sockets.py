@@ -39,7 +39,7 @@ from typing import Final
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import MAX_PART_BYTES
-from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.forks import close_direct, direct_descriptors
 from zmesh.base.process.portability import PeerProcess, abstract_address, packet_socket
 from zmesh.errors import ProtocolViolation
 from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
@@ -381,7 +381,7 @@ class UnixListener:
             self._again.cancel()
         if self._listener is not None:
             self._loop.remove_reader(self._listener.fileno())
-            _close(self._listener)
+            close_direct(self._listener)
             self._listener = None
 
     def _resume_accepting(self) -> None:
@@ -530,7 +530,7 @@ class _IncomingUnix(IncomingConnection):
         if self._writer is not None:
             self._writer.close()
         self._loop.remove_reader(self._connection.fileno())
-        _close(self._connection)
+        close_direct(self._connection)
 
     # -- received packets ----------------------------------------------------------------------------------------------
 
@@ -569,11 +569,6 @@ class _IncomingUnix(IncomingConnection):
             self._writer.share_memory()
         if self._writer.waiting <= MAX_WAITING:
             self._writer.send((data,))
-
-
-def _close(connection: socket.socket) -> None:
-    direct_descriptors.discard(connection.fileno())
-    connection.close()
 
 
 # -- connecting --------------------------------------------------------------------------------------------------------
@@ -669,7 +664,7 @@ class UnixConnection:
         if self._connection.fileno() >= 0:
             self._loop.remove_reader(self._connection.fileno())
             self._writer.close()
-            _close(self._connection)
+            close_direct(self._connection)
 
     def wait_for(self, marker: int) -> bool:
         """Make the peer read later frames only after this marker, which is sent over ZeroMQ."""

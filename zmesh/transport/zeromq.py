@@ -25,7 +25,7 @@ from weakref import WeakKeyDictionary
 import zmq
 from msgspec import Struct
 
-from zmesh.base.config import DEFAULT_PORT, PORTS_PER_NODE
+from zmesh.base.config import DEFAULT_PORT, PORTS_PER_NODE, endpoint_of
 from zmesh.base.limits import MAX_INTRODUCTION_BYTES, MAX_MEMBERSHIP_BYTES, MAX_PART_BYTES
 from zmesh.base.process.forks import listening_ports, peer_endpoints
 from zmesh.base.process.hidden_conflicts import has_hidden_conflict
@@ -899,11 +899,6 @@ def bound_host(bound: zmq.Socket[bytes]) -> str:
     return host.strip("[]")
 
 
-def endpoint(host: str, port: int) -> str:
-    """The ZeroMQ endpoint, with brackets around an IPv6 host."""
-    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
-
-
 def _candidates(port: int | None) -> Iterator[int]:
     if port is None:
         yield from range(DEFAULT_PORT, DEFAULT_PORT + BLOCKS_TRIED * BLOCK_STEP, BLOCK_STEP)
@@ -963,7 +958,7 @@ def bind(bound: zmq.Socket[bytes], host: str, port: int) -> None:
     """Raises ``zmq.ZMQError``. libzmq aborts the process if it has no descriptor with which to list the interfaces."""
     if is_near_file_limit():
         raise zmq.ZMQError(errno.EMFILE)
-    bound.bind(endpoint(host, port))
+    bound.bind(endpoint_of(host, port))
 
 
 def _try_bind(sockets: BoundSockets, host: str) -> int | None:
@@ -991,7 +986,7 @@ def explain_bind_error(error: zmq.ZMQError, host: str, port: int) -> Configurati
             f"cannot listen on {host}: this machine has no such address (see `ip address`, or `ifconfig` on a Mac)"
         )
     if error.errno == errno.EMFILE:
-        return ConfigurationError(f"cannot listen on {endpoint(host, port)}: {too_many_files()}")
+        return ConfigurationError(f"cannot listen on {endpoint_of(host, port)}: {too_many_files()}")
     if error.errno == errno.EACCES:
         return ConfigurationError(f"cannot listen on port {port}: ports below 1024 need root, so choose a higher one")
-    return ConfigurationError(f"cannot listen on {endpoint(host, port)}: {error.strerror}")
+    return ConfigurationError(f"cannot listen on {endpoint_of(host, port)}: {error.strerror}")

@@ -23,7 +23,8 @@ from perf.harness.servers import node_port
 from tests.node.control.mesh import Mesh
 from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
 from zmesh import AgentNetwork, Capability, PeerLost, Timings, UsageError
-from zmesh.transport.zeromq import bind_port_block, connect, endpoint
+from zmesh.base.config import endpoint_of
+from zmesh.transport.zeromq import bind_port_block, connect
 
 FORK = multiprocessing.get_context("fork")
 NODE = """
@@ -143,7 +144,7 @@ def test_a_child_keeps_sockets_at_addresses_that_zeromq_no_longer_uses(tmp_path:
             bound = bind_port_block(former, identity, "127.0.0.1", node_port())
             bound.close()
         address = "127.0.0.1", bound.base_port
-        connect(dealer, endpoint(*address))
+        connect(dealer, endpoint_of(*address))
         with socket.create_server(address) as server, socket.create_connection(address) as client:
             assert kept_by_a_child(server, client) == [True, False], "the client looks like the dealer's connection"
             dealer.close(0)

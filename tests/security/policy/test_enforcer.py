@@ -134,7 +134,7 @@ def test_roles_change_with_the_certificate(mesh: Mesh) -> None:
 
 
 def test_observing_refuses_nothing_and_counts(mesh: Mesh) -> None:
-    mesh.access.install(POLICY, is_observing=True)
+    mesh.access.install(None, beside=POLICY)
     mesh.tell("phone", AgentRecord(8), AgentRecord(9, ("clean",)))
     assert mesh.access.may_send("phone", 8, 1) is True
     assert mesh.access.may("phone", Act.WRITE, "k") is True
@@ -173,7 +173,7 @@ def test_an_agent_of_this_node_learns_what_is_missing(mesh: Mesh) -> None:
     assert mesh.access.refusals() == [Refusal(own, "write k", 1), Refusal(own, "ask plan", 1)], (
         "nobody else counts them"
     )
-    mesh.access.install(POLICY, is_observing=True)
+    mesh.access.install(None, beside=POLICY)
     mesh.access.check(Act.WRITE, "k")
 
 
@@ -275,7 +275,7 @@ def test_only_what_the_policy_names_must_be_sealed(mesh):
 
 
 def test_an_observed_policy_wants_nothing_sealed(mesh):
-    mesh.access.install(SEALING, is_observing=True)
+    mesh.access.install(None, beside=SEALING)
     mesh.access.check_sealed("secrets/door", b"open")
     mesh.access.check_publish_unsealed("alarms.fire")
     assert mesh.access.may_publish_unsealed("hub", "alarms.fire")
@@ -313,7 +313,7 @@ def test_only_a_node_that_may_read_and_write_everything_keeps_state(mesh):
     mesh.access.install(STATE)
     assert list(filter(mesh.access.may_replicate_state, nodes)) == ["hub"]
     assert [node for node in nodes if not mesh.access.may_some(node, Act.READ)] == ["sensor"]
-    mesh.access.install(STATE, is_observing=True)
+    mesh.access.install(None, beside=STATE)
     assert all(mesh.access.may_replicate_state(node) and mesh.access.may_some(node, Act.READ) for node in nodes)
 
 
@@ -325,7 +325,7 @@ def test_a_node_knows_what_others_allow_it(mesh):
     access.check_below(Act.READ, "ro")
     with pytest.raises(Refused, match="does not allow here to read door"):
         access.check_below(Act.READ, "door")
-    access.install(STATE, is_observing=True)
+    access.install(None, beside=STATE)
     assert (access.allows(Act.READ, "door"), access.is_granted("here", Act.READ, "door")) == (True, False)
 
 
@@ -364,7 +364,7 @@ def test_a_role_must_be_allowed_to_reach_every_agent_that_may_be_chosen(mesh, ac
         mesh.access.check_roles(("driver",), act, target, reached)
     with pytest.raises(Refused, match="does not allow the role guest"):
         mesh.access.check_roles(("guest",), act, target, reached)
-    mesh.access.install(DRIVERS, is_observing=True)
+    mesh.access.install(None, beside=DRIVERS)
     mesh.access.check_roles(("guest",), act, target, reached)
     assert len(mesh.access.refusals()) == 1
 

@@ -58,6 +58,12 @@ class Sender(Protocol):
 senders: WeakSet[Sender] = WeakSet()
 
 
+def close_direct(connection: socket.socket) -> None:
+    """Close a socket, and remove it from ``direct_descriptors``."""
+    direct_descriptors.discard(connection.fileno())
+    connection.close()
+
+
 def is_worker() -> bool:
     """Whether this process was forked, or started by ``multiprocessing``, as the workers of web servers are."""
     started = sys.modules.get("multiprocessing.process")

@@ -18,7 +18,7 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 from msgspec import Meta
 
-from zmesh.base.config import PORTS_PER_NODE, parse_peer_address
+from zmesh.base.config import PORTS_PER_NODE, endpoint_of, parse_peer_address
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.hidden_conflicts import create_listener
 from zmesh.base.process.loop import outcome
@@ -39,7 +39,6 @@ from zmesh.security.crypto.pairing_code import (
     show_code,
 )
 from zmesh.transport.acceptor import Acceptor
-from zmesh.transport.interfaces import endpoint_of
 
 logger = logging.getLogger("zmesh")
 

@@ -7,14 +7,13 @@ messages are sent to, and ``PortProbes`` checks whether a node's process still l
 from __future__ import annotations
 
 import errno
-import ipaddress
 import itertools
 import socket
 import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from operator import attrgetter
 from typing import Final
 
@@ -22,11 +21,13 @@ import zmq
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from zmesh.base.config import endpoint_of
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.portability import READABLE, WRITABLE, new_poll
 from zmesh.base.process.threads import start_thread
 from zmesh.base.records import Contact
 from zmesh.node.control.admission import AllowList
+from zmesh.registry.discovery.addresses import is_numeric
 from zmesh.registry.protocol.messages import ProbeOutcome
 from zmesh.security import Identity
 from zmesh.transport.interfaces import DIRECT, ControlAddress, NetworkPath
@@ -39,7 +40,6 @@ from zmesh.transport.zeromq import (
     Connector,
     NoMoreFiles,
     SocketMonitor,
-    endpoint,
     limit_handshake,
     monitored,
     needs_files,
@@ -371,7 +371,7 @@ class ControlLinks:
         except NoMoreFiles as error:
             report_no_more_files(self._incidents, identity.node_id, node_id, error)
             return None
-        connector = Connector(dealer, endpoint(route.host, route.port), route.path)
+        connector = Connector(dealer, endpoint_of(route.host, route.port), route.path)
         link = self.open_links[node_id] = _Link(route, dealer, monitor, connector, self._clock() + CONNECT_TIMEOUT_S)
         self._reactor.watch(monitor.reader, lambda: self._on_events(node_id, link))
         return link
@@ -430,16 +430,6 @@ def report_no_more_files(incidents: IncidentLog, own: str, peer: str, error: NoM
 
 MAX_LOOKUPS = 64  # at once; a name server that does not answer holds each for about 10 s
 MAX_ADDRESSES = 8  # of one name
-
-
-@lru_cache(maxsize=4096)
-def is_literal(host: str) -> bool:
-    """Whether ``host`` is an IPv4 or IPv6 address, with or without a zone, and needs no lookup."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 class Resolver:
@@ -711,7 +701,7 @@ class PeerRoutes:
 
 def _has_one_address(contact: Contact) -> bool:
     """Whether the contact itself gives the route: one host, which is an IP address and not a name."""
-    return len(contact.hosts) == 1 and is_literal(contact.hosts[0])
+    return len(contact.hosts) == 1 and is_numeric(contact.hosts[0])
 
 
 # -- port probes -------------------------------------------------------------------------------------------------------

@@ -13,17 +13,17 @@ from typing import Final
 
 from msgspec import Struct, field
 
-from zmesh.base.config import PORTS_PER_NODE
+from zmesh.base.config import PORTS_PER_NODE, endpoint_of
 from zmesh.base.records import MAX_HOSTS, Contact, addresses_of
 from zmesh.errors import ProtocolViolation
-from zmesh.node.control.connections import PortProbes, Resolver, is_literal
+from zmesh.node.control.connections import PortProbes, Resolver
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.handshake import DialFailure, HandshakeSockets
-from zmesh.registry.discovery.addresses import is_loopback
+from zmesh.registry.discovery.addresses import is_loopback, is_numeric
 from zmesh.registry.protocol.codec import decode_answer
 from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, HandshakeRequest, Rejection, Welcome
 from zmesh.registry.protocol.messages import ProbeOutcome
-from zmesh.transport.interfaces import ControlAddress, endpoint_of
+from zmesh.transport.interfaces import ControlAddress
 
 MAX_CHECKS: Final = 16  # at the same time
 LATE_GRACE_S: Final = 0.02  # after a deadline: this thread may have been stalled, and not read the answers
@@ -84,7 +84,7 @@ class DirectChecks:
         addresses = addresses_of(contact)
         usable = [(host, port) for host, port in addresses if is_local or not is_loopback(host)]
         for host, port in usable or addresses:
-            if is_literal(host):
+            if is_numeric(host):
                 self._probe(check, (host, port), 0)
             else:
                 self._look_up(check, (host, port))
@@ -180,7 +180,7 @@ class DirectChecks:
     def _fail(self, check: _DialCheck, address: Address, error: str) -> None:
         check.pending.discard(address)
         check.errors[address] = error
-        if not any(each is check for each in self._of_dial.values()) and all(is_literal(h) for h, _ in check.pending):
+        if not any(each is check for each in self._of_dial.values()) and all(is_numeric(h) for h, _ in check.pending):
             check.deadline = min(check.deadline, self._clock() + check.wait_s)
         self._end_if_hopeless(check)
 

@@ -22,16 +22,16 @@ import zmq
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from zmesh.base.config import parse_peer_address, timeout_scale_of
+from zmesh.base.config import endpoint_of, parse_peer_address, timeout_scale_of
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
 from zmesh.base.process.threads import start_thread
 from zmesh.base.records import Alive, Contact, addresses_of, relays_of
 from zmesh.errors import ConfigurationError, InvitationError, KeystoreError, MessageTooLarge, ProtocolViolation
-from zmesh.node.control.connections import Resolver, client_socket, is_literal, report_no_more_files
+from zmesh.node.control.connections import Resolver, client_socket, report_no_more_files
 from zmesh.node.control.context import ControlContext
 from zmesh.node.control.membership import MembershipDriver
-from zmesh.registry.discovery.addresses import is_loopback
+from zmesh.registry.discovery.addresses import is_loopback, is_numeric
 from zmesh.registry.protocol.codec import (
     CONTROL_VERSION,
     decode_answer,
@@ -91,7 +91,6 @@ from zmesh.transport.zeromq import (
     NoMoreFiles,
     SocketMonitor,
     connect,
-    endpoint,
     has_input,
     monitored,
     needs_files,
@@ -447,7 +446,7 @@ class HandshakeSockets:
     def answering(self, is_overdue: Callable[[int], bool]) -> set[str]:
         """The addresses at which a CURVE handshake or an answer is pending, and not overdue. Safe on any thread."""
         dials = [dial for number, dial in list(self._dials.items()) if not is_overdue(number)]
-        return {endpoint(*dealer.address) for dial in dials for dealer in dial.dealers if dealer.is_answering}
+        return {endpoint_of(*dealer.address) for dial in dials for dealer in dial.dealers if dealer.is_answering}
 
     def connected(self) -> list[int]:
         """The dials whose connection stands, so that an answer may still come."""
@@ -464,7 +463,7 @@ class HandshakeSockets:
     ) -> None:
         """Connect to the host, and send the request once connected."""
         self._dials[dial] = _Dial(port, path, question, report)
-        if path.relay or is_literal(host):
+        if path.relay or is_numeric(host):
             self._connect(dial, host)
         else:
             self._resolver.resolve(
@@ -509,7 +508,7 @@ class HandshakeSockets:
         self._reactor.watch(socket, partial(self._send_request, dial, address, socket), writable=True)
         self._reactor.watch(monitor.reader, partial(self._on_events, dial, address, dealer))
         with contextlib.suppress(OSError):  # as above
-            connect(socket, endpoint(*address), self._dials[dial].path)
+            connect(socket, endpoint_of(*address), self._dials[dial].path)
 
     def _send_request(self, dial: int, address: _Address, dealer: zmq.Socket[bytes]) -> None:
         if dial not in self._dials:
@@ -825,7 +824,7 @@ class HandshakeClient:
         if failure is DialFailure.HUNG_UP:
             self._hang_ups[dial] = self._hang_ups.get(dial, 0) + 1
             if self._hang_ups[dial] >= FAILURES_REPORTED:
-                where = endpoint(*address)
+                where = endpoint_of(*address)
                 failure = DialFailure.FOREIGN
                 self._foreign[where] = None
                 reason = f"cannot join at {where}: {failure.value}"
@@ -847,7 +846,7 @@ class HandshakeClient:
                 case DialFailed(node_id, reason):
                     self._membership.handshake_failed(node_id, reason)
                 case SeedUnanswered(host, port, reason):
-                    where = endpoint(host, port)
+                    where = endpoint_of(host, port)
                     self.stalled_seeds -= {where}
                     if reason == DialFailure.SILENT.value:
                         self.stalled_seeds |= {where}
@@ -1000,7 +999,7 @@ class _EnrolmentAttempt:
             host, port = parse_peer_address(address)
         except ConfigurationError as error:
             raise InvitationError(f"the join string contains an invalid address: {error}") from None
-        if is_literal(host):
+        if is_numeric(host):
             self._connect(address, host, port)
         else:
             self._resolver.resolve(host, lambda found, error: self._looked_up(address, found, error, port))
@@ -1016,7 +1015,7 @@ class _EnrolmentAttempt:
         dealer = client_socket(self._context, keys.curve_public, keys.curve_secret, self._invitation.gate_public)
         self._dealers[dealer] = address
         self._poller.register(dealer, zmq.POLLIN | zmq.POLLOUT)
-        connect(dealer, endpoint(host, port))
+        connect(dealer, endpoint_of(host, port))
 
     def _handle(self, dealer: zmq.Socket[bytes]) -> SealedEnrolment | None:
         if dealer.poll(0, zmq.POLLIN):

@@ -28,7 +28,6 @@ class MemberRulings:
 
     def __init__(self, rulings: Rulings, verifier: Verifier, own: str, incidents: IncidentLog) -> None:
         self._rulings = rulings
-        self._verifier = verifier
         self._own = own
         self._incidents = incidents
         self.revocation_of = verifier.revocation_of

@@ -16,7 +16,7 @@ import socket
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import closing
-from functools import partial
+from functools import lru_cache, partial
 from typing import Annotated, TypeVar
 
 from msgspec import Meta, Struct, field
@@ -214,8 +214,9 @@ async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerat
                 yield tuple(current[0])
 
 
+@lru_cache(maxsize=4096)
 def is_numeric(host: str) -> bool:
-    """Whether ``host`` is an IP address, rather than a name."""
+    """Whether ``host`` is an IPv4 or IPv6 address, with or without a zone, and needs no lookup."""
     try:
         ipaddress.ip_address(host)
     except ValueError:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import logging
 import socket
 from collections.abc import Callable
 from typing import Final
@@ -24,8 +23,6 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import look_up
 from zmesh.errors import PeerError
 from zmesh.registry.discovery.addresses import DiscoveredNode
-
-logger = logging.getLogger("zmesh.discovery")
 
 SERVICE: Final = "_zmesh._tcp."
 ANSWER_S: Final = 5.0  # for each query, with all its attempts

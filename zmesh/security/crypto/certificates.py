@@ -7,7 +7,6 @@ Certificates are issued in ``security/ca/authority.py``.
 
 from __future__ import annotations
 
-import logging
 import time
 from collections.abc import Callable, Sequence
 from functools import lru_cache
@@ -38,8 +37,6 @@ from zmesh.security.protocol.chains import (
     check_period,
 )
 from zmesh.security.protocol.rulings import CertifiedKeys, Ruling, Standing
-
-logger = logging.getLogger("zmesh")
 
 # -- certificates as bytes ---------------------------------------------------------------------------------------------
 #

@@ -167,14 +167,12 @@ class AccessControl:
         self._has_audit = True
         self._was_suspended = False
 
-    def install(self, policy: Policy | None, *, is_observing: bool = False, beside: Policy | None = None) -> None:
-        """Use this policy from now on, and observe the one ``beside`` it. None allows everything.
-
-        With ``is_observing``, ``policy`` itself is only observed.
-        """
+    def install(self, policy: Policy | None, *, beside: Policy | None = None) -> None:
+        """Use this policy from now on, and observe the one ``beside`` it. None allows everything."""
         for call in self.before_policy:
             call()
-        self.enforced, self.observed = (None, policy) if is_observing else (policy, beside)
+        self.enforced = policy
+        self.observed = beside
         self.policy = self.enforced or self.observed
         self._while_reading = None
         self._refusals.clear()

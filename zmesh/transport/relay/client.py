@@ -8,6 +8,7 @@ import time
 from contextlib import closing, suppress
 from typing import Final, Protocol
 
+from zmesh.base.process.forks import close_direct
 from zmesh.base.process.network_interfaces import InterfaceChanges
 from zmesh.base.process.tasks import Tasks
 from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof
@@ -23,7 +24,7 @@ from zmesh.transport.relay.codec import (
     decode_signal,
     encode_request,
 )
-from zmesh.transport.relay.pipes import Pipes, dial, receive_exactly, release, released_on_failure, send_now
+from zmesh.transport.relay.pipes import Pipes, dial, receive_exactly, released_on_failure, send_now
 from zmesh.transport.relay.server import RelayRefused
 from zmesh.transport.zeromq import CurveKeys
 
@@ -147,7 +148,7 @@ class Tunnel:
                         )
         finally:
             pinging.cancel()
-            release(tunnel)
+            close_direct(tunnel)
             self._pipes.close_of(self)
 
     async def _ping(self, tunnel: socket.socket, relay: ControlAddress) -> None:
@@ -205,7 +206,7 @@ async def _answers(relay: ControlAddress) -> bool:
     """Whether its machine accepts or refuses a connection."""
     try:
         async with asyncio.timeout(CONNECT_S):
-            release(await dial(relay.host, relay.port))
+            close_direct(await dial(relay.host, relay.port))
     except OSError as error:
         return isinstance(error, ConnectionRefusedError)
     return True

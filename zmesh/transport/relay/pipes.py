@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
-from zmesh.base.process.forks import direct_descriptors
+from zmesh.base.process.forks import close_direct, direct_descriptors
 from zmesh.base.process.portability import keep_alive, limit_unacknowledged, set_no_delay
 from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, UNACKED_MS
 
@@ -26,11 +26,11 @@ class _Owned(socket.socket):
     """A task that is cancelled before its first step cannot release its socket."""
 
     def __del__(self) -> None:
-        release(self)
+        close_direct(self)
 
 
 def own(plain: socket.socket) -> socket.socket:
-    """Take over a TCP socket. It should end by ``release``."""
+    """Take over a TCP socket. It should end by ``close_direct``."""
     connection = _Owned(plain.family, plain.type, plain.proto, plain.detach())
     connection.setblocking(False)
     set_no_delay(connection)
@@ -40,17 +40,12 @@ def own(plain: socket.socket) -> socket.socket:
     return connection
 
 
-def release(connection: socket.socket) -> None:
-    direct_descriptors.discard(connection.fileno())
-    connection.close()
-
-
 @contextmanager
 def released_on_failure(connection: socket.socket) -> Iterator[socket.socket]:
     try:
         yield connection
     except BaseException:
-        release(connection)
+        close_direct(connection)
         raise
 
 
@@ -92,7 +87,7 @@ async def accept_all(listener: socket.socket, take: Callable[[socket.socket, str
             if (pause := take(own(connection), str(address[0]).removeprefix("::ffff:"))) is not None:
                 await pause
     finally:
-        release(listener)
+        close_direct(listener)
 
 
 class Pipes:
@@ -222,4 +217,4 @@ class Pipe:
         for end in self._ends:
             self._pipes.loop.remove_reader(end.fileno())
             self._pipes.loop.remove_writer(end.fileno())
-            release(end)
+            close_direct(end)

@@ -16,8 +16,9 @@ from typing import Final
 
 from msgspec import Struct
 
+from zmesh.base.process.forks import close_direct
 from zmesh.base.process.tasks import Tasks
-from zmesh.transport.relay.pipes import Pipes, accept_all, own, release, released_on_failure
+from zmesh.transport.relay.pipes import Pipes, accept_all, own, released_on_failure
 
 LOOPBACK: Final = "127.0.0.1"
 MAX_CALLS: Final = 16  # at one local port, pending or joined: any process of this machine can connect there
@@ -82,7 +83,7 @@ class PortForwards:
     def _accept(self, forward: _PortForward, connection: socket.socket, _address: str) -> None:
         forward.is_used = True
         if forward.calling + self._pipes.of_owner[forward] >= MAX_CALLS:
-            release(connection)
+            close_direct(connection)
         else:
             forward.calling += 1
             self._tasks.spawn(self._join(forward, connection), "connection through a relay")

@@ -16,6 +16,7 @@ from contextlib import suppress
 from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.process.forks import close_direct
 from zmesh.base.process.tasks import Tasks
 from zmesh.security.crypto.handshake import PROOF_BYTES, ListenerProof, hello_bytes
 from zmesh.security.crypto.keys import z85_encode
@@ -32,7 +33,7 @@ from zmesh.transport.relay.codec import (
     encode_signal,
     name_hash,
 )
-from zmesh.transport.relay.pipes import Pipes, accept_all, receive_exactly, release, released_on_failure, send_now
+from zmesh.transport.relay.pipes import Pipes, accept_all, receive_exactly, released_on_failure, send_now
 from zmesh.transport.tls import machine_at
 from zmesh.transport.zeromq import CurveKeys
 
@@ -133,7 +134,7 @@ class RelayServer:
             return connection, relayed
         except BaseException:
             if answer.done() and not answer.cancelled() and answer.exception() is None:
-                release(answer.result())
+                close_direct(answer.result())
             raise
         finally:
             del self._pending_calls[number]
@@ -157,7 +158,7 @@ class RelayServer:
             self._handshakes_from.total() >= limits.handshakes
             or self._handshakes_from[machine] >= limits.handshakes_from
         ):
-            release(connection)
+            close_direct(connection)
         else:
             self._handshakes_from[machine] += 1
             self._tasks.spawn(self._serve_one(connection, address), "relayed connection")

@@ -17,16 +17,17 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmesh.base.config import PORTS_PER_NODE
+from zmesh.base.config import PORTS_PER_NODE, endpoint_of
 from zmesh.base.incidents import IncidentLog
+from zmesh.base.process.forks import close_direct
 from zmesh.base.process.loop import loop_factory
 from zmesh.base.process.open_files import file_limit
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.records import Contact, RelayAddress
-from zmesh.transport.interfaces import DIRECT, ControlAddress, NetworkPath, endpoint_of
+from zmesh.transport.interfaces import DIRECT, ControlAddress, NetworkPath
 from zmesh.transport.relay.client import Tunnel, ask_relay
 from zmesh.transport.relay.codec import RelayPurpose, RelayRequest, name_hash
-from zmesh.transport.relay.pipes import Pipes, dial, own, release, released_on_failure
+from zmesh.transport.relay.pipes import Pipes, dial, own, released_on_failure
 from zmesh.transport.relay.port_forwards import LOOPBACK, Called, PortForwards
 from zmesh.transport.relay.server import RelayLimits, RelayServer
 from zmesh.transport.tls import listen_beside
@@ -164,7 +165,7 @@ class RelayThread:
             return await asyncio.wrap_future(called)
         except asyncio.CancelledError:
             if not called.cancel() and called.exception() is None:
-                release(called.result())
+                close_direct(called.result())
             raise
 
     @property
@@ -263,4 +264,4 @@ class RelayThread:
             if called.set_running_or_notify_cancel():
                 called.set_result(connection)
             else:
-                release(connection)
+                close_direct(connection)
