@@ -32,7 +32,10 @@ async def raft_status(context: CommandContext) -> Reports:
             yield report
             return
     usage = await network.state.strong_usage(timeout_s=context.timeout_s)
-    queues = await functions_of(network).jobs.queues()
+    try:
+        queues = await functions_of(network).jobs.queues()
+    except ImportError:  # The core runs without ``zmesh.functions``.
+        queues = {}
     lines = [*report.lines, f"the store uses {usage}"]
     lines += [f"  the job queue of {name} uses {queue}" for name, queue in queues.items() if queue.used_bytes]
     yield Report("raft", lines, {**report.fields, **msgspec.to_builtins({"usage": usage, "queues": queues})})
