@@ -30,20 +30,24 @@ def census() -> Counter[str]:
 def census_of(root: object) -> Counter[str]:
     """Like ``census``, for the components of one node."""
     counts = Counter[str]()
-    for each in components_of(root):
+    for each in components_of(root, with_public=True):
         counts[type(each).__name__] += 1
         _count_entries(counts, type(each).__name__, _attributes(each))
     return counts
 
 
-def components_of(root: object) -> Iterator[object]:
-    """The objects of zmesh that ``root`` refers to, directly or not, without those of the simulator."""
+def components_of(root: object, *, with_public: bool = False) -> Iterator[object]:
+    """The objects of zmesh that ``root`` refers to, directly or not, without those of the simulator.
+
+    The search ends at the classes that ``zmesh`` itself exports, such as ``Agent``, unless ``with_public`` is set.
+    """
     seen = {id(root)}
     waiting = [root]
     while waiting:
         for each in gc.get_referents(waiting.pop()):
             module = str(type(each).__module__)
-            is_component = module.startswith("zmesh.") and not module.startswith("zmesh.testing")
+            is_internal = module.startswith("zmesh.") and not module.startswith("zmesh.testing")
+            is_component = is_internal or (with_public and module == "zmesh")
             if id(each) not in seen and (is_component or isinstance(each, (*CONTAINERS, tuple))):
                 seen.add(id(each))
                 waiting.append(each)
@@ -53,7 +57,7 @@ def components_of(root: object) -> Iterator[object]:
 
 def bytes_of(root: object) -> Counter[str]:
     """The memory of the components of ``root`` by class, with the containers, strings and numbers that they hold."""
-    components = list(components_of(root))
+    components = list(components_of(root, with_public=True))
     seen = set(map(id, components))
     sizes = Counter[str]()
     for component in components:

@@ -30,11 +30,11 @@ aging = partial(directed, longest_s=1000)
 
 # What holds each residue. The first three have limits that so few operations do not reach.
 RESIDUES = {
-    "recent writes": "Log EventHistory FrameHistory _Segment HeldFrame",
+    "recent writes": "Log EventHistory KeyValue FrameHistory _Segment HeldFrame",
     "recent names": (
         "Groups Publisher PublishedTopic TopicPublisher TopicMeter LocalMembers ConflatingPublisher ObserverFeeds"
         " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
-        " LoopThread Origin AckWaiters TicketQueue"
+        " ServedSlot.keys RunningKey ActorState AgentKey StrongValue LoopThread Origin AckWaiters TicketQueue"
     ),
     "recent nodes": (
         "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"
@@ -183,7 +183,7 @@ async def age(servers, operation, settle_s=SETTLE_S):
 async def test_overwritten_values_leave_nothing(mesh):
     servers = await three_servers(mesh)
     growth = await age(servers, partial(servers[0].call, overwrite, servers[0].network), BRIEF_S)
-    growth.check(entries=5, stored_bytes=10, memory_bytes={"recent writes": 5000})
+    growth.check(entries=5, stored_bytes=10, memory_bytes={"recent writes": 9000})
 
 
 @pytest.mark.slow
@@ -193,7 +193,7 @@ async def test_new_names_leave_only_the_stated_residues(mesh):
     await asyncio.sleep(BRIEF_S)
     unused = await traffic_during(servers, asyncio.sleep(IDLE_S))
     growth = await age(servers, partial(servers[0].call, use_new_names, servers[0].network))
-    limits = {"recent writes": 25_000, "recent names": 25_000, "former writers": 8000, "durable pairs": 600}
+    limits = {"recent writes": 50_000, "recent names": 25_000, "former writers": 8000, "durable pairs": 600}
     growth.check(entries=1, stored_bytes=300, memory_bytes=limits)
     assert growth.idle_messages < 1.2 * unused["messages"]
 
