@@ -221,6 +221,19 @@ async def test_killed_containers_leave_only_the_stated_residues(mesh):
 
 @pytest.mark.slow
 @aging
+async def test_directory_without_groups_forgets_its_departed_listeners(mesh):
+    server = await mesh.node("server", **SETTINGS)
+    for number in range(12):
+        node = await ephemeral(mesh, f"container{number}", **SETTINGS)
+        await node.call(node.network.topic("orders.new", int).publish, number, durable=True)
+        await node.leave()
+        mesh.nodes.remove(node)
+        await asyncio.sleep(11)
+    assert 0 < census_of(node_of(server.network))["GroupDirectory._listeners"] <= 5
+
+
+@pytest.mark.slow
+@aging
 async def test_former_writers_add_nothing_to_puts_or_idle_traffic(mesh):
     servers = await three_servers(mesh)
     state = servers[0].network.state

@@ -256,9 +256,19 @@ class GroupDirectory:
     def _receive_question(self, outbox: Outbox, question: AskGroups) -> None:
         self._runtime.tasks.spawn(self._answer(outbox, question))
 
+    def _prune_listeners(self) -> None:
+        # A listener's incarnation is 0 if its question has arrived before its record.
+        self._listeners = {
+            name: incarnation
+            for name, incarnation in self._listeners.items()
+            if incarnation in (0, self._registry.incarnation_of(name))
+        }
+
     async def _answer(self, outbox: Outbox, question: AskGroups) -> None:
         node_id = outbox.origin.node_id
         if question.follows:
+            if len(self._listeners) > 2 * len(self._registry.table.nodes):
+                self._prune_listeners()
             self._listeners[node_id] = self._registry.incarnation_of(node_id)
             _send_groups(outbox, list(self.table.records.values()))
         await self._settled()
@@ -303,12 +313,7 @@ class GroupDirectory:
             return
         self._unsaved |= dict.fromkeys(group.key for group in news)
         self._keep_copy()
-        # A listener's incarnation is 0 if its question has arrived before its record.
-        self._listeners = {
-            name: incarnation
-            for name, incarnation in self._listeners.items()
-            if incarnation in (0, self._registry.incarnation_of(name))
-        }
+        self._prune_listeners()
         receivers = dict.fromkeys(self._listeners)
         if source not in self._keepers or self._own in self._keepers:
             receivers |= dict.fromkeys(self._followed)
