@@ -23,6 +23,7 @@ help:
 	@echo 'make test-core the tests of the core, with the imports of functions and the gateway refused'
 	@echo 'make check     lint, types and import contracts'
 	@echo 'make examples  build the examples in C, Node.js, Rust and Zig, in build/examples'
+	@echo 'make test-bindings  format check, lint and tests of the Rust crate and the Zig module'
 	@echo 'make mistakes  switch off safety rules and plant mistakes, one at a time, and see the tests catch each'
 	@echo 'make mutants   mutation testing of FILES with their tests (TESTS, SINCE, SAMPLE, SEED)'
 	@echo 'make docs      generate the reference pages for commands and settings'
@@ -61,7 +62,7 @@ $(VENV)/.installed-dev: pyproject.toml setup.cfg | $(BIN)/python
 	@touch $@ $(VENV)/.installed
 
 # The tests make network namespaces with `ip`, open pages in Chromium, ask dnsmasq for names and curl for answers, and
-# complete commands in zsh and fish. The examples in other languages need ZeroMQ's headers, Rust crates, cargo and npm.
+# complete commands in zsh and fish. The other languages need ZeroMQ's headers, Debian's Rust with its crates, and npm.
 .PHONY: system-packages
 system-packages:
 	@export PATH="$$PATH:/usr/sbin:/sbin"; \
@@ -73,7 +74,10 @@ system-packages:
 	command -v dnsmasq >/dev/null || missing+=(dnsmasq-base); \
 	command -v zsh >/dev/null || missing+=(zsh); \
 	command -v fish >/dev/null || missing+=(fish); \
-	command -v cargo >/dev/null || missing+=(cargo); \
+	[ -x /usr/bin/cargo ] || missing+=(cargo); \
+	[ -x /usr/bin/cargo-fmt ] || missing+=(rustfmt); \
+	[ -x /usr/bin/cargo-clippy ] || missing+=(rust-clippy); \
+	command -v pkg-config >/dev/null || missing+=(pkg-config); \
 	command -v npm >/dev/null || missing+=(npm); \
 	[ -e /usr/include/zmq.h ] || missing+=(libzmq3-dev); \
 	compgen -G '$(DEBIAN_CRATES)/zmq-0*' >/dev/null || missing+=(librust-zmq-dev); \
@@ -130,13 +134,15 @@ $(FRAMEWORKS)/.installed: examples/research_team/requirements.txt | $(BIN)/pytho
 .PHONY: frameworks
 frameworks: $(FRAMEWORKS)/.installed
 
-# The programs of examples/zeromq. The test of one that cannot be built is skipped, which in CI is a failure.
+# The programs of examples/zeromq, and the tests of bindings/. One that its formatter or linter refuses is not built.
+# The test of a program that is not built is skipped, which in CI is a failure.
 EXAMPLES := build/examples
+BINDINGS := $(addprefix $(EXAMPLES)/,test_rust test_zig packer subscribe)
 .PHONY: examples
 examples:
 	@echo '== building the examples in C, Node.js, Rust and Zig in $(EXAMPLES)'
 	@mkdir -p $(EXAMPLES)
-	@$(MAKE) --no-print-directory -s -k $(addprefix $(EXAMPLES)/,publish serve.mjs call subscribe agent_rust agent_zig) || \
+	@$(MAKE) --no-print-directory -s -k $(addprefix $(EXAMPLES)/,publish serve.mjs agent_rust agent_zig) $(BINDINGS) || \
 	  echo 'note: the tests of the examples that were not built are skipped' >&2
 
 $(EXAMPLES)/publish: examples/zeromq/publish.c
@@ -149,25 +155,49 @@ $(EXAMPLES)/serve.mjs: examples/zeromq/serve.mjs
 	  --prefix $(EXAMPLES) zeromq@6.8.0 >/dev/null
 	cp $< $@
 
-$(EXAMPLES)/call $(EXAMPLES)/agent_rust &: $(addprefix examples/zeromq/,call.rs agent_network.rs Cargo.toml)
-	rm -f $(EXAMPLES)/call $(EXAMPLES)/agent_rust
-	cp $^ $(EXAMPLES)
-	cd $(EXAMPLES) && cargo build --quiet --offline --target-dir target \
-	  --config 'source.crates-io.replace-with="debian"' --config 'source.debian.directory="$(DEBIAN_CRATES)"'
-	cp $(EXAMPLES)/target/debug/call $(EXAMPLES)/call
+# Debian's Rust comes first, because it is the oldest that the crate supports, and its lints do not change.
+CARGO := PATH="/usr/bin:$$PATH" CARGO_HOME="$(CURDIR)/$(EXAMPLES)/cargo" CARGO_TARGET_DIR="$(CURDIR)/$(EXAMPLES)/target" \
+  CARGO_PROFILE_DEV_DEBUG=0 CARGO_PROFILE_TEST_DEBUG=0 cargo --quiet
+CRATE := $(wildcard bindings/rust/Cargo.toml bindings/rust/README.md bindings/rust/src/*.rs) $(EXAMPLES)/cargo/config.toml
+RUST_EXAMPLES := $(addprefix $(EXAMPLES)/,call packer agent_rust)
+
+$(EXAMPLES)/cargo/config.toml:
+	mkdir -p $(@D)
+	printf '[source.crates-io]\nreplace-with = "debian"\n[source.debian]\ndirectory = "$(DEBIAN_CRATES)"\n' > $@
+
+# A lock file that another cargo has written would name versions that Debian lacks.
+$(EXAMPLES)/test_rust: $(CRATE) $(wildcard bindings/rust/tests/*.rs bindings/rust/examples/*.rs)
+	rm -f $@ bindings/rust/Cargo.lock
+	cd bindings/rust && $(CARGO) fmt --check && $(CARGO) clippy --all-targets -- -D warnings && $(CARGO) test --doc
+	cd bindings/rust && cp "$$($(CARGO) test --test node --no-run --message-format json-render-diagnostics | \
+	  sed -n 's/.*"executable":"\([^"]*\)".*/\1/p')" "$(CURDIR)/$@"
+
+$(RUST_EXAMPLES) &: $(CRATE) $(wildcard examples/zeromq/*.rs) examples/zeromq/Cargo.toml
+	rm -f $(RUST_EXAMPLES) examples/zeromq/Cargo.lock
+	cd examples/zeromq && $(CARGO) fmt --check && $(CARGO) build
+	cp $(EXAMPLES)/target/debug/call $(EXAMPLES)/target/debug/packer $(EXAMPLES)
 	cp $(EXAMPLES)/target/debug/agent_network $(EXAMPLES)/agent_rust
+
+# For perf/gateway.py.
+$(EXAMPLES)/sends_rust: $(CRATE) bindings/rust/examples/sends.rs
+	cd bindings/rust && $(CARGO) build --release --example sends
+	cp $(EXAMPLES)/target/release/examples/sends $@
 
 # Zig's version is fixed, because the language still changes.
 $(EXAMPLES)/zig/.installed: | $(BIN)/python
 	$(BIN)/python $(PIP) --upgrade --target $(@D) ziglang==0.17.1
 	touch $@
 
+# 'zig build' is not used, because it first compiles its own build system for minutes.
+ZIG := ZIG_GLOBAL_CACHE_DIR=$(EXAMPLES)/zig-cache ZIG_LOCAL_CACHE_DIR=$(EXAMPLES)/zig-cache $(EXAMPLES)/zig/ziglang/zig
 $(EXAMPLES)/subscribe: examples/zeromq/subscribe.zig
 $(EXAMPLES)/agent_zig: examples/zeromq/agent_network.zig
-$(EXAMPLES)/subscribe $(EXAMPLES)/agent_zig: $(EXAMPLES)/zig/.installed
+$(EXAMPLES)/test_zig: bindings/zig/tests.zig
+$(EXAMPLES)/subscribe $(EXAMPLES)/agent_zig $(EXAMPLES)/test_zig: bindings/zig/zmesh.zig $(EXAMPLES)/zig/.installed
 	rm -f $@
-	PYTHONPATH=$(EXAMPLES)/zig ZIG_GLOBAL_CACHE_DIR=$(EXAMPLES)/zig-cache ZIG_LOCAL_CACHE_DIR=$(EXAMPLES)/zig-cache \
-	  $(BIN)/python -m ziglang build-exe $(filter %.zig,$^) -lc -lzmq -femit-bin=$@
+	$(ZIG) fmt --check --ast-check build.zig build.zig.zon $(filter %.zig,$^)
+	$(ZIG) $(if $(filter %/test_zig,$@),test --test-no-exec,build-exe) -lc -lzmq -femit-bin=$@ \
+	  --dep zmesh -Mroot=$(filter-out $<,$(filter %.zig,$^)) -Mzmesh=$<
 
 # -- what people run --------------------------------------------------------------------------------------------------
 
@@ -194,6 +224,10 @@ test: $(VENV)/.installed-dev
 .PHONY: test-core
 test-core: $(VENV)/.installed-dev
 	@$(BIN)/python -m tests.run core $(TESTS)
+
+.PHONY: test-bindings
+test-bindings: $(VENV)/.installed-dev system-packages $(BINDINGS)
+	$(BIN)/python -m pytest -q tests/bindings
 
 .PHONY: test-standard test-extended
 test-standard test-extended: test-%: test-requirements

@@ -13,7 +13,7 @@ do not use TLS. ``--clients`` changes the number 1000 in the names of the cases.
 - ``forward/c``, ``send/c``, ``request/c``: a C program sends messages of 64 B over CURVE to a second C agent that
   acknowledges them, or to a Python agent on the node, or makes one request at a time of that agent. These cases need
   ``cc`` and libzmq's headers, and run only if ``--case`` selects them. ``--before DIRECTORY`` also runs the node from
-  another checkout.
+  another checkout. After ``make build/examples/sends_rust``, ``send/c`` also measures the Rust crate.
 - ``.../functions``: the CPU time of the node's event loop per HTTP request, with 0, 100 and 1,000 extra durable
   functions in the mesh. These cases run only if ``--case`` selects them. Only ``find/chosen/functions`` should get
   slower: a user-defined id does not identify the job's function, so the lookup must try every function.
@@ -67,6 +67,7 @@ PING: Final = 0x89
 ZEROMQ: Final = "zeromq"
 NO_GATEWAY: Final = "no gateway"
 C_SOURCE: Final = Path(__file__).parent / "harness" / "zeromq_client.c"
+RUST_CLIENT: Final = Path(__file__).parents[1] / "build" / "examples" / "sends_rust"
 C_BATCH: Final = 50  # One reply or acknowledgement covers this many messages.
 # This maps each workload of the C client to its messages in flight, and to its count if each message has a reply.
 C_WORKLOADS: Final = {"forward": (200, 10_000), "send": (200, 20_000), "request": (1, 5000)}
@@ -76,6 +77,7 @@ GOALS: Final = (
     Goal("requests/1000", "requests_per_second", "bare", at_least=0.6),
     Goal("forward/c", "messages_per_second", "", at_least=20_000, ours="batched"),
     Goal("send/c", "messages_per_second", "", at_least=50_000, ours="batched"),
+    Goal("send/c", "messages_per_second", "c client", at_least=0.8, ours="rust"),
     Goal("request/c", "mean_us", "before", at_most=0.7),
     Goal("group/1000", "lost", "", at_most=0),
     Goal("group/1000", "megabytes_grown", "", at_most=64),
@@ -440,15 +442,18 @@ def measure_c_clients(results: Results, directory: Path, loop: str, options: arg
     subprocess.run(["cc", "-O2", "-pthread", C_SOURCE, "-lzmq", "-o", program], check=True)
     here = Path(zmesh.__file__).parents[1]
     for workload, (in_flight, count) in C_WORKLOADS.items():
-        variants = [(OURS, "batched", here, C_BATCH)] if in_flight > 1 else []
-        variants.append((OURS, "one reply each", here, 1))
+        variants = [(OURS, "batched", program, here, C_BATCH)] if in_flight > 1 else []
+        variants.append((OURS, "one reply each", program, here, 1))
+        if workload == "send" and RUST_CLIENT.exists():
+            variants += [(OURS, "rust", RUST_CLIENT, here, 1), (OURS, "batched in rust", RUST_CLIENT, here, C_BATCH)]
+            variants.append(("baseline", "c client", program, here, 1))
         if options.before:
-            variants.append(("baseline", "before", options.before.resolve(), 1))
+            variants.append(("baseline", "before", program, options.before.resolve(), 1))
         contenders = []
-        for system, variant, checkout, batch in variants:
+        for system, variant, client, checkout, batch in variants:
             scaled = max(500, int(count * options.scale * (1 if batch == 1 else 5)))
             job = Job("serve_zmesh", scaled, warmup=500, in_flight=in_flight, pattern=ZEROMQ, loop=loop)
-            measure = partial(measure_c_client, program, checkout, workload, batch, job)
+            measure = partial(measure_c_client, client, checkout, workload, batch, job)
             contenders.append(Contender(system, f"{variant},{loop}", measure, loop))
         results.measure(f"{workload}/c", contenders)
 

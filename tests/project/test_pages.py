@@ -118,7 +118,7 @@ OPTIONS_OF_OTHERS = {
         "--publish",
         "--replicas",
     ),
-    "--bin",
+    *("--bin", "--dep"),  # of cargo, and zig
     *("--endpoints", "--auto-compaction-mode", "--auto-compaction-retention", "--max-txn-ops", "--max-request-bytes"),
     "--client-cert-auth",
     "--quota-backend-bytes",
@@ -190,7 +190,7 @@ def test_every_name_of_zmesh_exists(name: str) -> None:
     classes = [each for each in zmesh.__all__ if each[0].isupper()]
     used |= {f"zmesh.{each}" for each in re.findall(rf"(?<![\w.])((?:{'|'.join(classes)})\.\w+)", text)}
     assert [
-        each for each in sorted(used) if not re.search(r"\.(md|py|service|js|ts)$", each) and not exists(each)
+        each for each in sorted(used) if not re.search(r"\.(md|py|service|js|ts|zig)$", each) and not exists(each)
     ] == []
 
 

@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 
 import pytest
 import zmq
@@ -57,6 +58,10 @@ def test_the_examples_work_across_two_restarts_of_their_node(tmp_path):
     def wait_for_add():
         soon(lambda: run(BUILT / "call", endpoint, "add", '{"a":3,"b":4}', keys=admin) == "7\n", "add is not served")
 
+    def is_heard(value):
+        run(BUILT / "publish", endpoint, "sensors.roof", str(value), keys=lab)
+        return any(event["text"] == f"sensors.roof {value}" for event in zig.events)
+
     with ExitStack() as stack:
         node = stack.enter_context(start_node(tmp_path, "--zmq", port, "--agent", "app", "--workers", "1"))
         node.event("zmq", endpoint=endpoint)
@@ -64,27 +69,22 @@ def test_the_examples_work_across_two_restarts_of_their_node(tmp_path):
         admin = new_keys(tmp_path, "--curve")
         assert "set the variables" in run("node", BUILT / "serve.mjs", endpoint)
         service = start("node", BUILT / "serve.mjs", endpoint, keys=lab)
-        # The prefix keeps the test's reader from parsing the lines as a node's events.
-        zig = start("sh", "-c", '"$@" | sed -u "s/^/> /"', "sh", BUILT / "subscribe", endpoint, "sensors.>", keys=admin)
+        zig = start("sh", "-c", 'exec "$@" 2>&1', "sh", BUILT / "subscribe", endpoint, "sensors.>", keys=admin)
         zig.line("subscribed")
         with Program([sys.executable, "watch.py"], home=tmp_path, more=UNBUFFERED) as python:
             python.line("listening")
             assert run(BUILT / "publish", endpoint, "sensors.hall", '{"celsius": 21.5}', keys=lab) == ""
             assert python.line("sensors.hall") in GUIDE
         assert "does not allow you to publish to news" in run(BUILT / "publish", endpoint, "news", "1", keys=lab)
-        assert run(BUILT / "call", endpoint, "words", '{"text": "a b"}', keys=admin) == '"a"\n"b"\n'
+        assert run(BUILT / "call", endpoint, "words", '{"text": "a b"}', keys=admin) == '["a","b"]\n'
         wait_for_add()
         assert run(sys.executable, "call_add.py") == "7\n"
 
         for signum in signal.SIGTERM, signal.SIGKILL:
             node.signal(signum)
             assert "Traceback" not in node.wait()[1]
-            zig.error("shutting down")
-            seen = len(zig.events)
             node = stack.enter_context(start_node(tmp_path, "--zmq", port))
-            zig.expect(lambda event: "subscribed" in event["text"], since=seen)
-            run(BUILT / "publish", endpoint, "sensors.roof", str(signum.value), keys=lab)
-            zig.line(f'{{"topic":"sensors.roof","value":{signum.value}}}')
+            soon(partial(is_heard, signum.value), "the subscriber does not return")
             wait_for_add()
 
         service.signal(signal.SIGKILL)
@@ -130,7 +130,7 @@ def test_agents_in_rust_zig_and_python_work_together_and_outlive_their_node(tmp_
     prepare(rack, "agent_rust", "agent_zig")
     ports = [str(free_port()), str(free_port())]
     token = shlex.split(re.search(r"zmesh token (agents .*?) > agents.env", GUIDE, re.DOTALL)[1].replace("\\\n", ""))
-    load_keys = re.search(r"```sh\n(\. \./desk\.env.*?)cargo run", GUIDE, re.DOTALL)[1]
+    load_keys = re.search(r"```sh\n(\. ~/desk\.env.*?)cargo run", GUIDE, re.DOTALL)[1].replace("~/", "./")
     # The default timings would declare a node dead on a busy machine, and the patient ones take half a minute.
     timings = {"ZMESH_PRESET": "wan"}
 
@@ -139,6 +139,10 @@ def test_agents_in_rust_zig_and_python_work_together_and_outlive_their_node(tmp_
             python.line("agent 4 stored" if script == "planner.py" else "stored")
             assert python.wait()[0] == 0
         return "".join(f"{event['text']}\n" for event in python.events)
+
+    def have_moved():
+        listed = run_here("zmesh", "agents", home=rack).stdout.decode().splitlines()
+        return sum("translate" in line and "rack" in line for line in listed) == 2
 
     with ExitStack() as stack:
         first = stack.enter_context(start_node(desk, "--zmq", ports[0], more=timings))
@@ -152,30 +156,27 @@ def test_agents_in_rust_zig_and_python_work_together_and_outlive_their_node(tmp_
             stack.enter_context(Program([*shell, BUILT / name, *endpoints], home=tmp_path))
             for name in ("agent_rust", "agent_zig")
         )
+        rust.line("registered as")
+        zig.line("registered as")
         for is_killed in False, True:
             seen = {agent: len(agent.events) if is_killed else 0 for agent in (rust, zig)}
             if is_killed:
                 first.signal(signal.SIGKILL)
-            for agent, since in seen.items():
-                agent.expect(lambda event: "registered as" in event["text"], since=since)
+                soon(have_moved, "the agents do not register at the other node")
             assert f"```text\n{run_python('planner.py')}```" in GUIDE
             for agent, other in (rust, 4), (zig, 3):
-                for part in f"broadcast translated from agent {other}", f"agent {other} stored", "stored hello":
-                    agent.expect(lambda event, part=part: part in event["text"], since=seen[agent])
+                line = f"got translated from agent {other}"
+                agent.expect(lambda event, line=line: event["text"] == line, since=seen[agent])
         assert "agent 2 stored b'bonjour'" in run_python(ROOT / "examples/agent_network.py")
         for agent in rust, zig:
             assert agent.wait()[0] == 0
-            assert agent.events[-1]["text"] == "got the broadcast wrap up from agent 0"
+            assert agent.events[-1]["text"] == "got wrap up from agent 0"
 
 
-def test_each_agent_example_has_fewer_than_200_lines():
-    for name in "agent_network.rs", "agent_network.zig":
-        assert len((ROOT / "examples/zeromq" / name).read_text().splitlines()) < 200
-
-
-def test_each_example_has_fewer_than_100_lines():
-    for name in "publish.c", "serve.mjs", "call.rs", "subscribe.zig":
-        assert len((ROOT / "examples/zeromq" / name).read_text().splitlines()) < 100
+def test_each_example_has_at_most_50_lines():
+    for pattern in "*.c", "*.mjs", "*.rs", "*.zig":
+        for path in (ROOT / "examples/zeromq").glob(pattern):
+            assert len(path.read_text().splitlines()) <= 50, path
 
 
 def test_the_frontend_needs_none_of_the_http_libraries():

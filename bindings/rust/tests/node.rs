@@ -1,0 +1,185 @@
+//! Tests against a real node, which `make test-bindings` starts with the functions of tests/bindings/app.py.
+use std::{env, thread, time::Duration};
+use zmesh::*;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn config(variable: &str) -> NetworkConfig {
+    let address = env::var(variable).expect("run these tests with 'make test-bindings'");
+    NetworkConfig { timeout: PATIENCE, silence_timeout: PATIENCE, ..NetworkConfig::from_env([address]).unwrap() }
+}
+
+fn join(config: NetworkConfig) -> Result<AgentNetworkManager> {
+    block_on(AgentNetworkManager::join_network(config))
+}
+
+fn name_of<T>(result: Result<T>) -> String {
+    match result.err() {
+        Some(Error::Node { name, .. }) => name,
+        other => format!("{other:?}"),
+    }
+}
+
+/// Compiles only for futures that a multi-threaded runtime can spawn.
+fn run(future: impl std::future::Future<Output = Result<()>> + Send) {
+    block_on(future).unwrap();
+}
+
+#[test]
+fn agents_exchange_messages_requests_and_broadcasts() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        let agent = network.register_agent(u64::MAX, &["rust"], &[("language", "fr")]).await?;
+        let sender = network.register_agent(0, &[], &[]).await?;
+        assert_eq!(name_of(network.register_agent(u64::MAX, &[], &[]).await), "AgentExists");
+        let listed = network.agents().await?.into_iter().find(|each| each.agent_id == u64::MAX).unwrap();
+        assert_eq!((&*listed.capabilities[0], &*listed.metadata["language"]), ("rust", "fr"));
+
+        let mut sent = AgentMessage::new(sender.agent_id(), Some(u64::MAX), Payload::bytes([0, 255]));
+        sent.priority = MessagePriority::High;
+        sent.message_type = MessageType::Heartbeat;
+        sent.message_id = network.send_message(&sent).await?;
+        let got = agent.receive(PATIENCE).await?;
+        assert_eq!(got.item, AgentMessage { timestamp: got.timestamp, ..sent });
+        got.ack().await?;
+
+        let clone = network.clone();
+        let question = AgentMessage::to_capability(0, "rust", Payload::Json(json!([1])));
+        let asking = thread::spawn(move || block_on(clone.request(&question, false)));
+        let got = agent.receive(PATIENCE).await?;
+        assert_eq!((got.message_type, &got.payload), (MessageType::Query, &Payload::Json(json!([1]))));
+        got.reply(Payload::Json(json!(null))).await?;
+        assert_eq!(asking.join().unwrap()?, Payload::Json(json!(null)));
+
+        network.broadcast_message(sender.agent_id(), Payload::bytes("all")).await?;
+        let got = agent.receive(PATIENCE).await?;
+        assert_eq!((got.to_agent, &got.payload), (None, &Payload::bytes("all")));
+        assert_eq!(agent.receive(Duration::from_millis(1)).await.err(), Some(Error::Timeout));
+
+        drop((got, agent));
+        while network.agents().await?.iter().any(|each| each.agent_id == u64::MAX) {}
+        network.leave_network().await?;
+        assert_eq!(network.agents().await, Err(Error::NotConnected));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_batch_arrives_in_order_and_reports_an_error_in_its_middle() {
+    let network = join(NetworkConfig { concurrency: 300, ..config("NODE") }).unwrap();
+    run(async {
+        let agent = network.register_agent(31, &[], &[]).await?;
+        let mut batch: Vec<_> = (0..600).map(|n| AgentMessage::new(0, Some(31), Payload::Json(json!(n)))).collect();
+        network.send_messages(&batch).await?;
+        for half in batch.chunks(300) {
+            let mut deliveries = Vec::new();
+            for sent in half {
+                deliveries.push(agent.receive(PATIENCE).await?);
+                assert_eq!(deliveries.last().unwrap().payload, sent.payload);
+            }
+            agent.ack_all(deliveries).await?;
+        }
+        batch[1].to_agent = Some(999);
+        assert_eq!(name_of(network.send_messages(&batch[..3]).await), "UnknownAgent");
+        Ok(())
+    });
+}
+
+#[test]
+fn state_has_versions_and_conflicts_and_can_be_watched() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        let _agent = network.register_agent(32, &[], &[]).await?;
+        assert_eq!(network.get_state("rust/a", ConsistencyLevel::Eventual).await?, None);
+        let first = network.sync_state(&DistributedState::new("rust/a", 32, "one")).await?;
+        assert_eq!((first.agent_id, &first.data[..]), (32, &b"one"[..]));
+        assert_eq!(network.watch_state("rust/").await?.receive(PATIENCE).await?.item, first);
+        let second = network.sync_state(&DistributedState { data: "two".into(), ..first.clone() }).await?;
+        assert!(second.version > first.version && second.conflicts.is_empty());
+        let stale = network.sync_state(&DistributedState { data: "three".into(), agent_id: 0, ..first }).await?;
+        assert_eq!(stale.conflicts.len(), 1);
+        assert_eq!(network.get_state("rust/a", ConsistencyLevel::Eventual).await?, Some(stale));
+        Ok(())
+    });
+}
+
+#[test]
+fn topics_retain_values_and_deliver_a_dropped_durable_event_again() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        for key in ["cleared", "kept"] {
+            let options = PublishOptions { key, retain: true, ttl: Some(PATIENCE * 10), ..Default::default() };
+            network.publish("rust.limit", Payload::Json(json!(21)), options).await?;
+        }
+        network.clear_retained("rust.limit", "cleared").await?;
+        let limits = network.subscribe("rust.limit", SubscribeOptions { last_values: true, ..Default::default() });
+        let event = limits.await?.receive(PATIENCE).await?;
+        assert_eq!((&*event.key, &event.payload), ("kept", &Payload::Json(json!(21))));
+
+        let options = SubscribeOptions { queue: Some("packers"), durable: true, ..Default::default() };
+        let orders = network.subscribe("rust.orders", options).await?;
+        network
+            .publish("rust.orders", Payload::bytes("1"), PublishOptions { durable: true, ..Default::default() })
+            .await?;
+        let dropped = orders.receive(PATIENCE).await?.item.clone();
+        let again = orders.receive(PATIENCE).await?;
+        assert_eq!(again.item, dropped);
+        again.ack().await
+    });
+}
+
+#[test]
+fn a_call_that_outlasts_the_silence_timeout_runs_once() {
+    let network = join(NetworkConfig { silence_timeout: Duration::from_secs(5), ..config("NODE") }).unwrap();
+    assert_eq!(block_on(network.call("count", json!({"name": "rust slow", "wait_s": 6}), false)), Ok(json!(1)));
+}
+
+#[test]
+fn calls_have_streams_timeouts_and_typed_errors() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        assert_eq!(network.call("words", json!({"text": "a b"}), false).await?, json!(["a", "b"]));
+        assert_eq!(name_of(network.call("words", json!({}), false).await), "InvalidArguments");
+        let hasty = network.with_timeout(Duration::from_secs(1));
+        assert_eq!(hasty.call("count", json!({"name": "", "wait_s": 600}), false).await, Err(Error::Timeout));
+        Ok(())
+    });
+}
+
+#[test]
+fn after_a_lost_connection_only_an_idempotent_call_is_repeated() {
+    let network = join(config("PROXY")).unwrap();
+    run(async {
+        let agent = network.register_agent(33, &[], &[]).await?;
+        network.send_message(&AgentMessage::new(0, Some(33), Payload::bytes("before"))).await?;
+        let before = agent.receive(PATIENCE).await?;
+        assert_eq!(network.call("cut", json!({"name": "rust once"}), false).await, Err(Error::ConnectionLost));
+        assert_eq!(before.ack().await, Err(Error::ConnectionLost));
+        network.send_message(&AgentMessage::new(33, Some(33), Payload::bytes("after"))).await?;
+        assert!(agent.receive(PATIENCE).await?.after_gap);
+        assert_eq!(network.call("count", json!({"name": "rust once"}), false).await?, 2);
+        assert_eq!(network.call("cut", json!({"name": "rust twice"}), true).await?, 2);
+
+        let network = join(NetworkConfig { silence_timeout: Duration::from_secs(5), ..config("PROXY") })?;
+        assert_eq!(network.call("cut", json!({"name": "rust silent", "silently": true}), true).await?, 2);
+        Ok(())
+    });
+}
+
+#[test]
+fn joining_tells_rejected_keys_from_an_absent_node() {
+    let stranger = zmq::CurveKeyPair::new().unwrap();
+    let mut unknown = config("NODE");
+    unknown.endpoints[0].public_key = zmq::z85_encode(&stranger.public_key).unwrap();
+    unknown.endpoints[0].secret_key = zmq::z85_encode(&stranger.secret_key).unwrap();
+    let mut foreign = config("NODE");
+    foreign.endpoints[0].server_key = unknown.endpoints[0].public_key.clone();
+    assert_eq!(join(unknown.clone()).err(), Some(Error::KeysRejected));
+    assert_eq!(join(foreign).err(), Some(Error::KeysRejected));
+    let absent = NetworkConfig { timeout: Duration::from_millis(300), ..config("NOBODY") };
+    assert_eq!(join(absent).err(), Some(Error::NotConnected));
+    assert!(matches!(join(NetworkConfig::new(Vec::new())), Err(Error::Invalid(_))));
+
+    let endpoints = [config("NOBODY"), unknown, config("NODE")].map(|mut each| each.endpoints.remove(0));
+    assert!(join(NetworkConfig { endpoints: endpoints.into(), ..config("NODE") }).is_ok());
+}

@@ -1,0 +1,156 @@
+//! Tests against a real node, which `make test-bindings` starts with the functions of tests/bindings/app.py.
+const std = @import("std");
+const zmesh = @import("zmesh");
+const testing = std.testing;
+const expect = testing.expect;
+const expectEqual = testing.expectEqual;
+const expectError = testing.expectError;
+const expectString = testing.expectEqualStrings;
+
+const patience_ms = 60_000;
+var results: std.heap.ArenaAllocator = .init(std.heap.page_allocator);
+const arena = results.allocator();
+
+extern fn zmq_curve_keypair(public_key: [*]u8, secret_key: [*]u8) c_int;
+
+fn config(variables: []const [*:0]const u8) !zmesh.NetworkConfig {
+    const endpoints = try arena.alloc([:0]const u8, variables.len);
+    for (endpoints, variables) |*each, name| each.* = std.mem.span(std.c.getenv(name) orelse return error.NoNode);
+    return .{ .endpoints = endpoints, .timeout_ms = patience_ms, .silence_timeout_ms = patience_ms, .concurrency = 300 };
+}
+
+fn join(given: zmesh.NetworkConfig) !zmesh.AgentNetwork {
+    return .joinNetwork(testing.allocator, testing.io, given);
+}
+
+test "agents exchange messages, requests and broadcasts" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    const id = std.math.maxInt(u64) - 1;
+    const sender = try network.registerAgent(0, &.{}, .{});
+    try expectEqual(id, try network.registerAgent(id, &.{"zig"}, .{ .language = "it" }));
+    try expectError(error.AgentExists, network.registerAgent(id, &.{}, .{}));
+    for (try network.agents(arena)) |each| {
+        if (each.agent_id == id) break try expectString("it", each.metadata.map.get("language").?);
+    } else return error.NotListed;
+
+    try network.sendMessage(.{ .from_agent = sender, .capability = "zig", .payload = .{ .bytes = "\x00\xff" }, .priority = .high });
+    const got = try network.receive(arena, patience_ms);
+    try expectString("\x00\xff", got.item.message.payload.bytes);
+    try expect(got.item.message.from_agent == sender and got.item.message.to_agent == id and got.item.message.priority == .high);
+    try network.ack(got);
+    try expectError(error.Timeout, network.receive(arena, 1));
+
+    const answer = try network.request(arena, .{ .capability = "count", .payload = .{ .json = "{\"name\": \"zig asks\"}" } }, false);
+    try expectString("1", answer.slice());
+    try expectError(error.InvalidArguments, network.sendMessage(.{ .to_agent = id, .payload = .{ .json = "1, \"to\": 2" } }));
+
+    try network.broadcastMessage(sender, .{ .json = "[1.50]" });
+    const broadcast = (try network.receive(arena, patience_ms)).item.message;
+    try expect(broadcast.to_agent == null);
+    try expectString("[1.50]", broadcast.payload.json);
+}
+
+test "a batch arrives in order, and reports an error in its middle" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    _ = try network.registerAgent(41, &.{}, .{});
+    var batch: [600]zmesh.AgentMessage = undefined;
+    for (&batch, 0..) |*each, n| each.* = .{ .to_agent = 41, .payload = .{ .json = try std.fmt.allocPrint(arena, "{d}", .{n}) } };
+    try network.sendMessages(&batch);
+    var deliveries: [300]zmesh.Delivery = undefined;
+    for (batch, 0..) |sent, n| {
+        deliveries[n % 300] = try network.receive(arena, patience_ms);
+        try expectString(sent.payload.json, deliveries[n % 300].item.message.payload.json);
+        if (n % 300 == 299) try network.ackAll(&deliveries);
+    }
+    batch[1].to_agent = 999;
+    try expectError(error.UnknownAgent, network.sendMessages(batch[0..3]));
+}
+
+test "state has versions and conflicts, and can be watched" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    _ = try network.registerAgent(42, &.{}, .{});
+    try expectError(error.NoSuchKey, network.getState(arena, "zig/a", .eventual));
+    var state = try network.syncState(arena, .{ .state_id = "zig/a", .agent_id = 42, .data = "one" });
+    try network.watchState("zig/");
+    const watched = (try network.receive(arena, patience_ms)).item.state;
+    try expect(watched.agent_id == 42 and watched.version == state.version);
+    try expectString("one", watched.data);
+    state.data = "two";
+    try expectEqual(0, (try network.syncState(arena, state)).conflicts.len);
+    state.data = "three";
+    state.agent_id = try network.registerAgent(0, &.{}, .{});
+    _ = try network.syncState(arena, state);
+    try expectEqual(1, (try network.getState(arena, "zig/a", .eventual)).conflicts.len);
+}
+
+test "topics retain values, and deliver a failed durable event again" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    try network.subscribe("zig.orders", .{ .queue = "packers", .durable = true });
+    try network.publish("zig.orders", .{ .bytes = "1" }, .{ .durable = true });
+    const failed = try network.receive(arena, patience_ms);
+    try network.fail(failed, "out of boxes");
+    const again = try network.receive(arena, patience_ms);
+    try expectString(failed.item.event.message_id, again.item.event.message_id);
+    try network.ack(again);
+
+    for ([_][]const u8{ "cleared", "kept" }) |key| try network.publish("zig.limit", .{ .json = "21" }, .{ .key = key, .retain = true, .ttl_s = 600 });
+    try network.clearRetained("zig.limit", "cleared");
+    try network.subscribe("zig.limit", .{ .last_values = true });
+    try expectString("kept", (try network.receive(arena, patience_ms)).item.event.key);
+}
+
+test "a call that outlasts the silence timeout runs once" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    network.config.silence_timeout_ms = 5000;
+    try expectEqual(1, try network.call(u8, arena, "count", .{ .name = "zig slow", .wait_s = 6 }, false));
+}
+
+test "calls have streams, timeouts and typed errors" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    try expectString("b", (try network.call([2][]const u8, arena, "words", .{ .text = "a b" }, false))[1]);
+    try expectError(error.InvalidArguments, network.call(u8, arena, "words", .{}, false));
+    try expect(std.mem.find(u8, network.lastError(), "text") != null);
+    network.config.timeout_ms = 1000;
+    try expectError(error.Timeout, network.call(u8, arena, "count", .{ .name = "", .wait_s = 600 }, false));
+}
+
+test "after a lost connection, only an idempotent call is repeated" {
+    var network = try join(try config(&.{"PROXY"}));
+    defer network.leaveNetwork();
+    _ = try network.registerAgent(43, &.{}, .{});
+    try network.sendMessage(.{ .to_agent = 43, .payload = .{ .bytes = "before" } });
+    const before = try network.receive(arena, patience_ms);
+    try expectError(error.ConnectionLost, network.call(u8, arena, "cut", .{ .name = "zig once" }, false));
+    try expectError(error.ConnectionLost, network.ack(before));
+    try network.sendMessage(.{ .from_agent = 43, .to_agent = 43, .payload = .{ .bytes = "after" } });
+    try expect((try network.receive(arena, patience_ms)).after_gap);
+    try expectEqual(2, try network.call(u8, arena, "count", .{ .name = "zig once" }, false));
+    try expectEqual(2, try network.call(u8, arena, "cut", .{ .name = "zig twice" }, true));
+    network.config.silence_timeout_ms = 5000;
+    try expectEqual(2, try network.call(u8, arena, "cut", .{ .name = "zig silent", .silently = true }, true));
+}
+
+test "joining tells rejected keys from an absent node" {
+    var public_key: [41]u8 = undefined;
+    var secret_key: [41]u8 = undefined;
+    try expectEqual(0, zmq_curve_keypair(&public_key, &secret_key));
+    var unknown = try config(&.{"NODE"});
+    var foreign = unknown;
+    unknown.public_key = &public_key;
+    unknown.secret_key = &secret_key;
+    foreign.server_key = &public_key;
+    try expectError(error.KeysRejected, join(unknown));
+    try expectError(error.KeysRejected, join(foreign));
+    var absent = try config(&.{"NOBODY"});
+    absent.timeout_ms = 300;
+    try expectError(error.NotConnected, join(absent));
+    try expectError(error.InvalidConfig, join(.{ .endpoints = &.{"desk"} }));
+    var network = try join(try config(&.{ "NOBODY", "NODE" }));
+    network.leaveNetwork();
+}
