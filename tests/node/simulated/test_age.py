@@ -223,6 +223,7 @@ async def test_killed_containers_leave_only_the_stated_residues(mesh):
 @aging
 async def test_directory_without_groups_forgets_its_departed_listeners(mesh):
     server = await mesh.node("server", **SETTINGS)
+    await server.call((await server.agent(handler=lambda _: None)).join_group, "orders.new")
     for number in range(12):
         node = await ephemeral(mesh, f"container{number}", **SETTINGS)
         await node.call(node.network.topic("orders.new", int).publish, number, durable=True)
