@@ -39,12 +39,19 @@ impl Request {
         Self { service: service.into(), bodies: vec![arguments.to_string()], ..Self::default() }
     }
 
+    /// The node answers sends in order, so a single one needs no request id. That saves a frame in each direction,
+    /// each with its own encryption.
+    fn is_answered_in_order(&self) -> bool {
+        self.service == "zmesh.send" && self.bodies.len() == 1
+    }
+
     fn send(&self, socket: &zmq::Socket, id: u64) -> zmq::Result<()> {
+        let skipped = usize::from(self.is_answered_in_order());
         let id = id.to_be_bytes();
         let head = [&id[..], b"MDPC02", b"\x01", self.service.as_bytes()];
         self.bodies.iter().try_for_each(|body| {
             let frames = head.into_iter().chain([body.as_bytes()]).chain(self.options.iter().map(String::as_bytes));
-            socket.send_multipart(frames, zmq::DONTWAIT)
+            socket.send_multipart(frames.skip(skipped), zmq::DONTWAIT)
         })
     }
 }
@@ -64,6 +71,7 @@ pub struct State {
     last_id: u64,
     unsent: Vec<u64>,
     unwatched: Vec<Request>,
+    sent_in_order: VecDeque<u64>,
     inbox: VecDeque<(Value, usize)>,
     inbox_bytes: usize,
     has_gap: bool,
@@ -107,6 +115,7 @@ impl State {
 
     fn lose_session(&mut self) {
         self.session += 1;
+        self.sent_in_order.clear();
         self.has_gap |= mem::take(&mut self.is_ready);
         // The node has failed the unacknowledged items, and delivers the durable ones again.
         self.inbox.retain(|(item, _)| item["id"].is_null());
@@ -373,6 +382,7 @@ fn send_waiting(state: &mut State, socket: &zmq::Socket) -> zmq::Result<()> {
         if let Some(call) = state.calls.get_mut(&id).filter(|call| call.result.is_none()) {
             call.was_sent = true;
             call.request.send(socket, id)?;
+            state.sent_in_order.extend(call.request.is_answered_in_order().then_some(id));
         }
     }
     Ok(())
@@ -380,9 +390,12 @@ fn send_waiting(state: &mut State, socket: &zmq::Socket) -> zmq::Result<()> {
 
 /// Returns whether the node still serves this connection. An error ends the subscription.
 fn handle_reply(state: &mut State, frames: &[Vec<u8>]) -> Result<bool> {
-    let id = frames[0][..].try_into().map_or(UNWATCHED, u64::from_be_bytes);
+    let (id, frames) = match frames[0][..].try_into() {
+        Ok(id) => (u64::from_be_bytes(id), &frames[1..]),
+        Err(_) => (state.sent_in_order.pop_front().unwrap_or(UNWATCHED), frames),
+    };
     match frames {
-        [_, _, _, _, _, name, message] => {
+        [_, _, _, _, name, message] => {
             let message = String::from_utf8_lossy(message).into();
             let error = match &*String::from_utf8_lossy(name) {
                 "NotJoined" => return Ok(false),
@@ -398,7 +411,7 @@ fn handle_reply(state: &mut State, frames: &[Vec<u8>]) -> Result<bool> {
             }
             state.finish(id, Err(error));
         }
-        [_, _, command, _, body] => {
+        [_, command, _, body] => {
             let value = serde_json::from_slice(body).map_err(|_| Error::Invalid("the reply is not JSON".into()));
             match state.calls.get_mut(&id) {
                 Some(call) if command == b"\x02" && value.is_ok() => call.parts.extend(value),

@@ -60,7 +60,9 @@ impl AgentNetworkManager {
         for (index, message) in messages.iter().enumerate() {
             let (service, mut arguments) = send_arguments(message);
             let is_last = request.bodies.len() == BATCH || messages.get(index + 1).map(route) != Some(route(message));
-            arguments["reply"] = is_last.into();
+            if !is_last {
+                arguments["reply"] = false.into();
+            }
             request.bodies.push(arguments.to_string());
             if is_last {
                 request.service = service.into();
@@ -181,8 +183,11 @@ impl AgentNetworkManager {
 
 fn send_arguments(message: &AgentMessage) -> (&'static str, Value) {
     let mut arguments = message.arguments();
-    arguments["message_type"] = (message.message_type as u8).into();
-    arguments["ttl_ms"] = message.ttl.into();
+    // Each field costs the node time, so defaults are left out.
+    if message.message_type != MessageType::Command || message.ttl != 0 {
+        arguments["message_type"] = (message.message_type as u8).into();
+        arguments["ttl_ms"] = message.ttl.into();
+    }
     if message.durable {
         arguments["durable"] = true.into();
     }

@@ -193,7 +193,10 @@ impl AgentMessage {
 
     /// The arguments that sends and requests have in common.
     pub(crate) fn arguments(&self) -> Value {
-        let mut arguments = self.payload.add_to(json!({ "priority": self.priority as u8 }));
+        let mut arguments = self.payload.add_to(json!({}));
+        if self.priority != MessagePriority::Normal {
+            arguments["priority"] = (self.priority as u8).into();
+        }
         if let Some(to) = self.to_agent.map(Value::from).or_else(|| self.capability.clone().map(Value::from)) {
             arguments["to"] = to;
         }

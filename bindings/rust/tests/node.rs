@@ -86,6 +86,23 @@ fn a_batch_arrives_in_order_and_reports_an_error_in_its_middle() {
 }
 
 #[test]
+fn concurrent_sends_each_get_their_own_result() {
+    let network = join(config("NODE")).unwrap();
+    let _agent = block_on(network.register_agent(34, &[], &[])).unwrap();
+    thread::scope(|scope| {
+        for (to, size, expected) in [(34, 1, "None"), (999, 1, "UnknownAgent"), (34, 12 << 20, "MessageTooLarge")] {
+            let message = AgentMessage::new(0, Some(to), Payload::bytes(vec![0; size]));
+            let network = &network;
+            scope.spawn(move || {
+                for _ in 0..if size == 1 { 200 } else { 1 } {
+                    assert_eq!(name_of(block_on(network.send_message(&message))), expected);
+                }
+            });
+        }
+    });
+}
+
+#[test]
 fn state_has_versions_and_conflicts_and_can_be_watched() {
     let network = join(config("NODE")).unwrap();
     run(async {
