@@ -306,6 +306,21 @@ def test_how_long_a_client_waits_for_a_restart(make_worker, monkeypatch, timeout
     assert search() == pytest.approx(min(waits_s, 10 - waits_s), abs=0.25)  # the 10 s are for all calls together
 
 
+def test_a_refusal_is_forgotten_once_its_node_is_gone(make_worker):
+    worker = make_worker()
+    worker.serve()
+    attaching = attachment.Attachment(config(worker.home, None, zone="north"))
+
+    def refusal() -> str:
+        request = Request(Op.CALL)
+        assert pool.ConnectionPool().open(attaching.search(request, TimeLimits.of(request, PATIENCE_S))) is None
+        return attaching.refusal
+
+    assert "zone" in refusal()
+    worker.stop_accepting()
+    assert refusal() == attachment.NO_NODE
+
+
 def test_a_stalled_node_is_waited_for_until_the_timeout_of_the_call(make_worker):
     async def wait_in_vain(mesh: zmesh.AsyncClient) -> None:
         async with mesh:

@@ -206,6 +206,7 @@ class Attachment:
         asked: dict[Connection, Path] = {}
         next_at = 0.0
         delay_s = MIN_DELAY_S
+        has_found_node = False
         try:
             while True:
                 now = time.monotonic()
@@ -217,8 +218,10 @@ class Attachment:
                         unasked.remove(path)
                         if connection is not None:
                             asked[connection] = path
+                            has_found_node = True
                             next_at = now + NEXT_NODE_S
                 if not (asked or unasked):
+                    self.refusal = self.refusal if has_found_node else NO_NODE
                     return None
                 yield delay_s
                 delay_s = min(delay_s * 1.5, MAX_DELAY_S)
