@@ -43,7 +43,7 @@ test "agents exchange messages, requests and broadcasts" {
 
     const answer = try network.request(arena, .{ .capability = "count", .payload = .{ .json = "{\"name\": \"zig asks\"}" } }, false);
     try expectString("1", answer.slice());
-    try expectError(error.InvalidArguments, network.sendMessage(.{ .to_agent = id, .payload = .{ .json = "1, \"to\": 2" } }));
+    try expectError(error.InvalidJson, network.sendMessage(.{ .to_agent = id, .payload = .{ .json = "1, \"to\": 2" } }));
 
     try network.broadcastMessage(sender, .{ .json = "[1.50]" });
     const broadcast = (try network.receive(arena, patience_ms)).item.message;
@@ -74,6 +74,9 @@ test "state has versions and conflicts, and can be watched" {
     _ = try network.registerAgent(42, &.{}, .{});
     try expectError(error.NoSuchKey, network.getState(arena, "zig/a", .eventual));
     var state = try network.syncState(arena, .{ .state_id = "zig/a", .agent_id = 42, .data = "one" });
+    _ = try network.call(i64, arena, "zmesh.add", .{ .key = "zig/0" }, false);
+    try network.watchState("zig/0");
+    try expectError(error.Timeout, network.receive(arena, 500));
     try network.watchState("zig/");
     const watched = (try network.receive(arena, patience_ms)).item.state;
     try expect(watched.agent_id == 42 and watched.version == state.version);
@@ -116,6 +119,7 @@ test "calls have streams, timeouts and typed errors" {
     try expectString("b", (try network.call([2][]const u8, arena, "words", .{ .text = "a b" }, false))[1]);
     try expectError(error.InvalidArguments, network.call(u8, arena, "words", .{}, false));
     try expect(std.mem.find(u8, network.lastError(), "text") != null);
+    try expectError(error.UnknownFunction, network.call(u8, arena, "zmesh.nothing", .{}, false));
     network.config.timeout_ms = 1000;
     try expectError(error.Timeout, network.call(u8, arena, "count", .{ .name = "", .wait_s = 600 }, false));
 }

@@ -17,11 +17,13 @@ pub const Error = error{
     Timeout,
     /// The reply does not have the expected type.
     InvalidReply,
+    /// A payload is not one JSON value.
+    InvalidJson,
     OutOfMemory,
 } || NodeError;
 
 /// The node's errors, which `lastError` explains. `RequestFailed` stands for all that are not listed.
-pub const NodeError = error{ Refused, UnknownAgent, AgentExists, InvalidArguments, HandlerFailed, NoSuchKey, ValueChanged, TooMuch, RequestFailed };
+pub const NodeError = error{ Refused, UnknownAgent, UnknownFunction, AgentExists, InvalidArguments, HandlerFailed, NoSuchKey, ValueChanged, TooMuch, RequestFailed };
 
 pub const NetworkConfig = struct {
     /// One node is used at a time, as in "tcp://desk:5555". The strings of a config must outlive the network.
@@ -277,7 +279,7 @@ pub const AgentNetwork = struct {
         return (try self.call(Item, arena, "zmesh.get", given, true)).state(arena, state_id, level);
     }
 
-    /// Makes `receive` deliver each eventually consistent key with the prefix, and then its changes.
+    /// Makes `receive` deliver each eventually consistent key with the prefix, and then its changes. It leaves out CRDTs.
     pub fn watchState(self: *AgentNetwork, prefix: []const u8) Error!void {
         _ = try self.open("zmesh.watch", .{ .prefix = prefix, .raw = true });
     }
@@ -505,8 +507,9 @@ pub const AgentNetwork = struct {
     fn handleItem(self: *AgentNetwork, stream: *Stream, body: []const u8) Error!void {
         var scratch: std.heap.ArenaAllocator = .init(self.gpa);
         defer scratch.deinit();
-        const Head = struct { registered: ?u64 = null, subscribed: ?Value = null, watching: ?Value = null, heartbeat: bool = false, missed: u64 = 0, id: ?u64 = null };
+        const Head = struct { registered: ?u64 = null, subscribed: ?Value = null, watching: ?Value = null, heartbeat: bool = false, missed: u64 = 0, id: ?u64 = null, other: ?Value = null, seen: ?Value = null };
         const head = try parse(Head, scratch.allocator(), body);
+        if (head.other != null and head.seen == null) return; // A key that has only a CRDT would look deleted.
         if (head.registered != null or head.subscribed != null or head.watching != null) {
             stream.has_gap = stream.has_begun;
             stream.has_begun = true;
@@ -528,7 +531,7 @@ pub const AgentNetwork = struct {
         self.error_text.print(self.gpa, "{s}: {s}", .{ name, message }) catch return error.OutOfMemory;
         if (eql(u8, name, "NotLetIn")) return error.KeysRejected;
         if (eql(u8, name, "RequestTimeout")) return error.Timeout;
-        const listed = [_]NodeError{ error.Refused, error.UnknownAgent, error.AgentExists, error.InvalidArguments, error.HandlerFailed, error.NoSuchKey, error.ValueChanged, error.TooMuch };
+        const listed = [_]NodeError{ error.Refused, error.UnknownAgent, error.UnknownFunction, error.AgentExists, error.InvalidArguments, error.HandlerFailed, error.NoSuchKey, error.ValueChanged, error.TooMuch };
         for (listed) |known| if (eql(u8, name, @errorName(known))) return known;
         return error.RequestFailed;
     }
@@ -643,7 +646,7 @@ fn encode(allocator: Allocator, parts: anytype, payload: ?Payload) Error![]const
         .bytes => |bytes| try text.print(allocator, ",\"data\":\"{b64}\"", .{bytes}),
         .json => |json| {
             // Other text could add fields to the request.
-            if (!try std.json.validate(allocator, json)) return error.InvalidArguments;
+            if (!try std.json.validate(allocator, json)) return error.InvalidJson;
             try text.print(allocator, ",\"value\":{s}", .{json});
         },
     };

@@ -431,6 +431,9 @@ fn handle_reply(state: &mut State, frames: &[Vec<u8>]) -> Result<bool> {
 
 fn handle_item(state: &mut State, mut item: Value, size: usize) {
     let has = |name: &str| item.get(name).is_some();
+    if has("other") && !has("seen") {
+        return; // A key that has only a CRDT would look deleted.
+    }
     if has("registered") || has("subscribed") || has("watching") {
         state.has_gap |= mem::replace(&mut state.is_ready, true);
         state.agent_id = number(&item["registered"]);

@@ -130,7 +130,7 @@ impl AgentNetworkManager {
         }
     }
 
-    /// Delivers each eventually consistent key with the prefix, and then its changes.
+    /// Delivers each eventually consistent key with the prefix, and then its changes. It leaves out CRDTs.
     pub async fn watch_state(&self, prefix: &str) -> Result<Subscription<DistributedState>> {
         let read = |item: &Value| DistributedState::read(&text(&item["key"]), ConsistencyLevel::Eventual, item);
         self.open("zmesh.watch", json!({"prefix": prefix, "raw": true}), read).await

@@ -110,6 +110,9 @@ fn state_has_versions_and_conflicts_and_can_be_watched() {
         assert_eq!(network.get_state("rust/a", ConsistencyLevel::Eventual).await?, None);
         let first = network.sync_state(&DistributedState::new("rust/a", 32, "one")).await?;
         assert_eq!((first.agent_id, &first.data[..]), (32, &b"one"[..]));
+        network.call("zmesh.add", json!({"key": "rust/0"}), false).await?;
+        let counters = network.watch_state("rust/0").await?;
+        assert_eq!(counters.receive(Duration::from_millis(500)).await.err(), Some(Error::Timeout));
         assert_eq!(network.watch_state("rust/").await?.receive(PATIENCE).await?.item, first);
         let second = network.sync_state(&DistributedState { data: "two".into(), ..first.clone() }).await?;
         assert!(second.version > first.version && second.conflicts.is_empty());
