@@ -256,7 +256,9 @@ class Handover:
         while clock() < min(busy_at + IDLE_S, progress_at + timeout_s, began + max(timeout_s, MAX_DURABLE_S)):
             handled = len(self.handled or ())
             await asyncio.sleep(POLL_S)
-            if self._mailbox.running or self._mailbox.backlog or self._mailbox.delivered != delivered:
+            inbox = self._node.agent_manager.durable.inbox
+            is_arriving = inbox is not None and inbox.is_storing_for(self._agent.agent_id)
+            if is_arriving or self._mailbox.running or self._mailbox.backlog or self._mailbox.delivered != delivered:
                 busy_at = clock()
                 delivered = self._mailbox.delivered
             if len(self.handled or ()) > handled:

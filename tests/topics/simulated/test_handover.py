@@ -8,6 +8,7 @@ import pytest
 
 import zmesh
 from tests.support.meshes import simulated
+from tests.support.real_meshes import node_of
 from zmesh.frontend.durable_groups import list_durable_groups
 from zmesh.node.network import serve_subscriber
 from zmesh.testing import Delay, Rule
@@ -83,6 +84,25 @@ async def test_two_switches_keep_the_order_of_a_backlog(mesh, options, is_durabl
     await asyncio.sleep(backlog / 5 + 3)
     assert numbers(handled) == list(range(backlog + 40))
     assert handled[-1][0] == "last"
+
+
+@simulated
+async def test_predecessor_waits_for_the_durable_events_that_its_slow_disk_is_storing(mesh):
+    sensor, first = await mesh.pair()
+    handled = []
+    old = await Worker().start(first, handled, has_predecessor=False)
+    publishing = asyncio.create_task(publish(sensor, 0, is_durable=True))
+    await asyncio.sleep(2)
+    new = await Worker().start(await mesh.node("new"), handled, has_predecessor=True)
+    # A simulated sync would block the whole process, but a real one blocks only the journal's thread.
+    table = node_of(first).durable.inbox.table
+    store = table.store
+    loop = node_of(first).plane.runtime.loop
+    table.store = lambda spans, done: store(spans, lambda *result: loop.call_later(2, done, *result))
+    await hand_over(old, new, SETTLING_S, GRACE_S)
+    await publishing
+    await asyncio.sleep(10)
+    assert numbers(handled) == list(range(40))
 
 
 @pytest.mark.parametrize("queue", [None, "q"])

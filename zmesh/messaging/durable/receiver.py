@@ -189,7 +189,7 @@ class DurableInbox:
         self.store_error = ""  # why the last messages could not be stored; empty if they were
         # Maps the id of a reassigned or replayed message to the agent that handled it, or to 0 if it was passed on.
         self.outcomes: dict[str, int] = {}
-        self._storing = 0  # batches that the journal has not committed yet
+        self._storing: dict[object, list[StoredSpan]] = {}  # the batches that the journal has not committed yet
         # A message has ended on its last attempt, and its deletion may not have been submitted yet.
         self._has_ended_at_last_attempt = False
         self._refused_on_arrival: dict[int, None] = {}  # the rows of refused spans, which end within the same tick
@@ -248,10 +248,9 @@ class DurableInbox:
                 check_origin(stored, self._signer, is_from_server=self._locator.may_serve(node_id))
         size = sum(stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first) for stored in fresh)
         self.held_bytes += size
-        self._storing += 1
 
         def done(_: None, error: Exception | None) -> None:
-            self._storing -= 1
+            del self._storing[done]
             release()
             if fresh:
                 self.store_error = "" if error is None else str(error)
@@ -268,6 +267,7 @@ class DurableInbox:
             self.held_bytes -= size
             self._on_room()
 
+        self._storing[done] = fresh
         if not fresh:
             done(None, None)
             return
@@ -275,6 +275,10 @@ class DurableInbox:
             self.table.store(fresh, done)
         except JournalError as error:  # the journal is closed, or too many sequences have messages
             done(None, error)
+
+    def is_storing_for(self, agent_id: int) -> bool:
+        """Whether messages for an agent have arrived, and wait for their commit."""
+        return any(stored.to_agent == agent_id for fresh in self._storing.values() for stored in fresh)
 
     def _committed(self, checked: Checked, fresh: list[StoredSpan]) -> None:
         now = self._runtime.clock()
