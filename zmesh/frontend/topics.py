@@ -214,6 +214,8 @@ class ClientFeed:
         self, rights: ClientRights, overflow: Overflow, numbers: Iterator[int], *, sorts_by_priority: bool = False
     ) -> None:
         self.buffer = EventBuffer(overflow, numbers, sorts_by_priority=sorts_by_priority)
+        self.agent_id: int | None = None  # This is set while the agent is open.
+        self.is_away = False
         self._rights = rights
         self._clock = asyncio.get_running_loop().time
         self._unconfirmed: deque[tuple[float, str]] = deque(maxlen=MAX_UNCONFIRMED)
@@ -231,15 +233,25 @@ class ClientFeed:
         network = self._rights.network
         agent_id = subscriber_id(network, options)
         agent = await network.register_agent(agent_id, handler=handler, metadata=metadata, concurrency=concurrency)
+        self.agent_id = agent.agent_id
         try:
             agent.on_missed(lambda missed: self.buffer.miss(missed.count))
             await join_topic(network, agent, options)
             yield
         finally:
+            self.agent_id = None
             self.buffer.close()
             with contextlib.suppress(NetworkError):  # The network may have been left.
                 self._record_unconfirmed(agent)
                 await agent.close()
+
+    def set_away(self, *, is_away: bool) -> None:
+        """Have publishers prefer the other members of the queue group, or end that."""
+        if self.agent_id is not None and is_away != self.is_away and self._rights.network.is_joined:
+            self.is_away = is_away
+            manager = node_of(self._rights.network).agent_manager
+            manager.health.set_leaving(self.agent_id, is_on=is_away)
+            manager.announce(self.agent_id)
 
     def end_unconfirmed(self, entry: BufferedMessage) -> None:
         """Count a message as handled because it has been sent."""

@@ -12,7 +12,7 @@ import zmq
 
 from tests.gateway.zeromq.test_agents import ProgramAgent, registered
 from tests.gateway.zeromq.test_frontend import with_frontend
-from tests.support.real_meshes import until
+from tests.support.real_meshes import Mesh, until
 from zmesh import Capability
 from zmesh.base.process.portability import tcp_counters
 
@@ -63,10 +63,10 @@ async def test_an_unreachable_program_gets_no_work_until_it_returns_and_a_busy_o
     await busy.register(id=2, concurrency=20)
     for _ in range(20):
         await python.send(2, bytes(10_000))
-    replaced = await registered(front, 3)
-    returning = ProgramAgent(front, front.keys(may=["offer clean", "send to everyone"]))
-    own_id = int((await returning.register(capabilities=["clean"]))["registered"])
+    replaced = [await registered(front, agent_id) for agent_id in (3, 4)]
+    returning = await registered(front, 5, capabilities=["clean"])
     holder = await subscribed(front, "orders", queue="packers", ack=True)
+    plain_holder = await subscribed(front, "tools", queue="packers", ack=True)
     idle = await subscribed(front, "parts", queue="packers")
     last = await subscribed(front, "bills", queue="clerks", ack=True)
     listener = await subscribed(front, "news")
@@ -75,29 +75,41 @@ async def test_an_unreachable_program_gets_no_work_until_it_returns_and_a_busy_o
     calling = asyncio.ensure_future(python.request(Capability("weigh"), b"{}", timeout_s=3600))
     await worker.receive()
     await python.publish("orders", b"1", durable=True)
-    order = await holder.item()
-    others = [await subscribed(front, topic, queue="packers", ack=True) for topic in ("orders", "parts")]
-    lost = [replaced, returning, holder, idle, last, listener]
+    tool_receipt = await python.publish("tools", b"1")
+    order, tool = await holder.item(), await plain_holder.item()
+    others = [await subscribed(front, topic, queue="packers", ack=True) for topic in ("orders", "parts", "tools")]
+    lost = [*replaced, returning, holder, plain_holder, idle, last, listener]
     links = [await Link.of(program) for program in (worker, *(each.program for each in lost))]
 
     for link in links:
         link.cut()
     await python.publish("news", b"2")
     await python.publish("bills", b"3")
-    await until(lambda: not (registry.agent(3) or registry.agent(own_id)), "the agents are gone")
-    await until(lambda: not registry.agents("weigh"), "the worker gets no calls")
-    await until(lambda: len(registry.members(("parts", "packers"))) == 1, "the idle member has left")
+    receipts = [await python.send(5, b"during the outage") for _ in range(2)]
+    await until(lambda: all("zmesh.unreachable" in registry.agent(n).metadata for n in (3, 4, 5)), "it is noticed")
+    await until(lambda: not (registry.agents("weigh") or registry.agents("clean")), "nothing is offered")
+    for topic in ("parts", "tools"):
+        await until(lambda topic=topic: len(registry.members((topic, "packers"))) == 1, "the other member is preferred")
+    receipts.append(await python.send(5, b"after it was noticed"))
     assert (await others[0].item())["message_id"] == order["message_id"]
+    assert (await ProgramAgent(front).register(id=2)).startswith("AgentExists")
     await registered(front, 3)
-    assert registry.agent(2) is not None
+    async with Mesh(front.network.config.home) as mesh:
+        spare = await mesh.node("spare", by=front.network)
+        await spare.register_agent(4)
+        await until(lambda: registry.home_of(4) == "spare", "the id has moved to the other node")
 
-    for link in links:
-        link.restore()
-    await returning.post("send", to=1, value=4, reply=False, **{"from": own_id})
-    assert (await anext(python)).from_agent == own_id
-    assert await returning.item() == {"registered": str(own_id)}
-    assert registry.agent(own_id).capabilities == ["clean"]
-    assert (await replaced.item()).startswith("AgentExists")
+        for link in links:
+            link.restore()
+        for each in replaced:
+            assert (await each.item()).startswith("AgentExists")
+    for receipt in receipts:
+        assert await returning.call("ack", id=(await returning.item())["id"]) is True
+        await receipt.handled()
+    assert (registry.agent(5).capabilities, list(registry.agent(5).metadata)) == (["clean"], ["token"])
+    assert await plain_holder.call("ack", id=tool["id"]) is True
+    await tool_receipt.handled()
+    assert len(registry.members(("tools", "packers"))) == 2
     assert await idle.item() == {"subscribed": "parts"}
     assert [(await each.item())["topic"] for each in (listener, last)] == ["news", "bills"]
     await registry.wait_for_capability("weigh")

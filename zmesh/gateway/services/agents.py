@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 SEND: Final = "send to"
 EVERYONE: Final = "everyone"  # A broadcast needs the permission to send to this party.
 KEYED: Final = "keyed"  # Policies take the value of this metadata key for a capability of the agent.
+UNREACHABLE: Final = "zmesh.unreachable"  # This metadata key marks an agent whose client has lost its power or link.
 
 
 async def register_agent(
@@ -38,13 +39,12 @@ async def register_agent(
     metadata: Mapping[str, str],
     *,
     concurrency: int | None = None,
-    former_id: int | None = None,
 ) -> Agent:
     """Create a client's own agent. Raises ``Refused``, ``AgentExists`` or ``UsageError``.
 
     Whoever has an id gets its messages, including the durable ones that wait for it. So choosing an id needs the
-    permission to offer it, and the id must be free in the whole mesh, and not only on this node. A client that
-    returns gets its ``former_id`` again, if that is still free.
+    permission to offer it, and the id must be free in the whole mesh, and not only on this node. Only the agent of
+    an ``UNREACHABLE`` client gives way.
     """
     claimed = [metadata[KEYED]] if KEYED in metadata else []
     for capability in (*capabilities, *claimed):
@@ -52,10 +52,11 @@ async def register_agent(
     if agent_id is not None:
         agent_id = parse_agent_id(agent_id)
         rights.check(OFFER, str(agent_id))
-    agent_id = former_id if agent_id is None else agent_id
-    if agent_id is not None:
         holder = rights.network.registry.agent(agent_id)
-        if holder is not None and holder.status is not NodeStatus.DISCONNECTED:
+        if holder is not None and UNREACHABLE in holder.metadata:
+            if holder.node_id == rights.network.node_id:  # Another node closes its own when it sees the new agent.
+                await rights.network.unregister_agent(agent_id)
+        elif holder is not None and holder.status is not NodeStatus.DISCONNECTED:
             raise AgentExists(
                 f"agent {agent_id} is already registered on node {holder.node_id}: choose another id, or try again "
                 "when that agent or its node is gone"

@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 
 from zmesh import Encoding, MessageType, NetworkError, Overflow
 from zmesh.frontend.events import BufferedMessage, EventBuffer
-from zmesh.gateway.services.agents import message_details, register_agent
+from zmesh.gateway.services.agents import UNREACHABLE, message_details, register_agent
 from zmesh.gateway.services.external_functions import MAX_CONCURRENCY
 from zmesh.gateway.services.subscriptions import ClientSubscriptions
 from zmesh.gateway.zeromq.messages import SendPart, message_fields
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from zmesh import Agent
     from zmesh.base.process.tasks import Tasks
     from zmesh.frontend.authorization import Caller
+    from zmesh.registry.registry import Registry
 
 HEARTBEAT_S: Final = 1.0  # ZeroMQ hides a lost connection, so a client can detect it only by the silence.
 BATCH_BYTES: Final = 16 * 1024  # Messages are passed to ZeroMQ together, so that they share its system calls.
@@ -39,34 +40,25 @@ class RegisterArguments(Struct, forbid_unknown_fields=True):
 class ZeromqAgent:
     """An ordinary agent whose handler passes each message to the client, and lasts until the client's ``zmesh.ack``."""
 
-    def __init__(self, agent: Agent, buffer: EventBuffer, offers: ClientSubscriptions, *, is_raw: bool) -> None:
+    def __init__(
+        self, agent: Agent, buffer: EventBuffer, offers: ClientSubscriptions, registry: Registry, *, is_raw: bool
+    ) -> None:
         self.agent = agent
         self.buffer = buffer
         self._offers = offers
+        self._registry = registry
         self._is_raw = is_raw
 
     @classmethod
-    async def register(
-        cls,
-        caller: Caller,
-        given: RegisterArguments,
-        numbers: Iterator[int],
-        tasks: Tasks,
-        former_id: int | None = None,
-    ) -> Self:
+    async def register(cls, caller: Caller, given: RegisterArguments, numbers: Iterator[int], tasks: Tasks) -> Self:
         """Create the agent. Raises ``NetworkError``."""
         buffer = EventBuffer(Overflow.DROP_NEWEST, numbers)
         agent = await register_agent(
-            caller,
-            buffer.add,
-            given.id,
-            given.capabilities,
-            given.metadata,
-            concurrency=given.concurrency,
-            former_id=former_id,
+            caller, buffer.add, given.id, given.capabilities, given.metadata, concurrency=given.concurrency
         )
         agent.on_missed(lambda missed: buffer.miss(missed.count))
-        return cls(agent, buffer, ClientSubscriptions(caller, agent, tasks, lambda _: None), is_raw=given.raw)
+        offers = ClientSubscriptions(caller, agent, tasks, lambda _: None)
+        return cls(agent, buffer, offers, caller.network.registry, is_raw=given.raw)
 
     async def deliver(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
         """Send the agent's messages to the client, until the request is cancelled."""
@@ -97,6 +89,24 @@ class ZeromqAgent:
             return {"kind": "broadcast", **fields}
         kind = "request" if message.message_type is MessageType.QUERY else "message"
         return {"kind": kind, "id": entry.number, **fields, "timeout_s": message.remaining_s}
+
+    def set_away(self, *, is_away: bool) -> None:
+        """While its client is unreachable, the agent offers nothing. Its messages wait, unless another takes its id."""
+        if not self.must_end() and is_away != (UNREACHABLE in self.agent.metadata):
+            with suppress(NetworkError):  # The client's own metadata may leave no room.
+                self._offers.set_away(is_away=is_away)
+                if is_away:
+                    self.agent.metadata[UNREACHABLE] = "true"
+                else:
+                    del self.agent.metadata[UNREACHABLE]
+
+    def must_end(self) -> bool:
+        """Whether another agent has taken the id while the client was unreachable."""
+        registry = self._registry
+        agent_id = self.agent.agent_id
+        homes = filter(registry.table.is_present, registry.table.index.homes_of(agent_id))
+        are_marked = [UNREACHABLE in registry.agents_of(home)[agent_id].metadata for home in homes]
+        return UNREACHABLE in self.agent.metadata and not (are_marked and all(are_marked))
 
     def withdraw(self) -> None:
         """Stop offering the capabilities. The agent can still send."""

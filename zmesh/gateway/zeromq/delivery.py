@@ -71,7 +71,7 @@ class ZeromqSubscription:
         self._given = given
         self._feed = ClientFeed(caller, Overflow.DROP_NEWEST, numbers)
         self.buffer = self._feed.buffer
-        self._window = ConfirmationWindow(self.has_other_members)
+        self._window = ConfirmationWindow(self._has_other_members)
 
     async def run(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
         given = self._given
@@ -96,6 +96,16 @@ class ZeromqSubscription:
                 if not given.ack:
                     self._feed.end_unconfirmed(entry)
 
+    def set_away(self, *, is_away: bool) -> None:
+        """While its client is unreachable, the member of a queue group gets events only if there is no other."""
+        if self._given.queue is not None:
+            self._feed.set_away(is_away=is_away)
+
+    def must_end(self) -> bool:
+        """Whether closing would pass the durable events of an unreachable client to others, and lose no plain one."""
+        is_lossless = all(entry.message.is_durable for entry in self.buffer.entries.values())
+        return self._feed.is_away and is_lossless and self._has_other_members()
+
     def confirm(self) -> None:
         """Handle a repetition of the request, which shows that the client has read all earlier events."""
         self._feed.confirm()
@@ -113,6 +123,7 @@ class ZeromqSubscription:
         if (outcome := self.buffer.add(message)) is not None:
             await outcome
 
-    def has_other_members(self) -> bool:
+    def _has_other_members(self) -> bool:
         queue = self._given.topic, self._given.queue or ""
-        return not self.buffer.is_closed and len(self._caller.network.registry.members(queue)) > 1
+        members = self._caller.network.registry.members(queue)
+        return not self.buffer.is_closed and any(agent_id != self._feed.agent_id for agent_id, *_ in members)

@@ -223,24 +223,25 @@ class MajordomoOperations:
         self._buffers: list[EventBuffer] = []
         self._numbers = message_numbers()
         self._is_reachable = asyncio.Event()
-        # These cancel the blocks of ``_while_reachable``, each with its condition.
-        self._scopes: dict[asyncio.Timeout, Callable[[], bool]] = {}
+        self._scopes: dict[asyncio.Timeout, ZeromqAgent | ZeromqSubscription] = {}  # See ``_until_replaced``.
 
     def set_reachable(self, *, is_reachable: bool) -> None:
-        """Suspend or resume the client's agents, and its memberships in queue groups that have other members."""
+        """Stop or resume giving work to the client's agents and subscriptions. An outage calls this repeatedly."""
         if is_reachable:
             self._is_reachable.set()
-            return
-        self._is_reachable.clear()
-        for scope, should_end in self._scopes.items():
-            if not scope.expired() and should_end():
-                scope.reschedule(0)
+        else:
+            self._is_reachable.clear()
+        for scope, receiver in self._scopes.items():
+            if not scope.expired():
+                receiver.set_away(is_away=not is_reachable)
+                if receiver.must_end():
+                    scope.reschedule(0)
 
     @asynccontextmanager
-    async def _while_reachable(self, should_end: Callable[[], bool] = lambda: True) -> AsyncIterator[None]:
-        """Cancel the block if the client is unreachable, and then wait for the client's return."""
+    async def _until_replaced(self, receiver: ZeromqAgent | ZeromqSubscription) -> AsyncIterator[None]:
+        """Cancel the block if others take over from an unreachable client, and then wait for the client's return."""
         scope = asyncio.timeout(None)
-        self._scopes[scope] = should_end
+        self._scopes[scope] = receiver
         try:
             async with scope:
                 yield
@@ -349,11 +350,9 @@ class MajordomoOperations:
     # -- agents --------------------------------------------------------------------------------------------------------
 
     async def _register(self, given: RegisterArguments, encoding: Encoding, send_part: SendPart) -> NoReturn:
-        agent_id = None
         while True:
-            async with self._while_reachable():
-                own = await ZeromqAgent.register(self._caller, given, self._numbers, self._gateway.tasks, agent_id)
-                agent_id = own.agent.agent_id
+            own = await ZeromqAgent.register(self._caller, given, self._numbers, self._gateway.tasks)
+            async with self._until_replaced(own):
                 await self._serve_agent(own, encoding, send_part)
 
     async def _serve_agent(self, own: ZeromqAgent, encoding: Encoding, send_part: SendPart) -> NoReturn:
@@ -436,8 +435,7 @@ class MajordomoOperations:
         while True:
             subscription = self._subscriptions[request] = ZeromqSubscription(self._caller, given, self._numbers)
             self._buffers.append(subscription.buffer)
-            # The last member of a queue group stays, so that the events wait for its return.
-            async with self._while_reachable(subscription.has_other_members):
+            async with self._until_replaced(subscription):
                 try:
                     await subscription.run(encoding, send_part)
                 finally:
