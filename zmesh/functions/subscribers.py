@@ -9,6 +9,7 @@ import sys
 import typing
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextvars import copy_context
 from functools import partial
 from pathlib import Path
 from types import MethodType
@@ -105,6 +106,8 @@ class SubscriberServer:
             concurrency=concurrency,
         )
         self._mailbox = self._node.plane.mailboxes[self._agent.agent_id]
+        if self._is_plain and concurrency == 1 and self._context is None and self._middleware is None:
+            self._mailbox.serial_handler = self._handle
         report_stalls(self._node, self._mailbox, f"the subscriber {self.name}() of {subscription.topic!r}")
         self._agent.on_missed(self._report_gap)
         try:
@@ -128,22 +131,22 @@ class SubscriberServer:
             why = f", {FORBIDDEN_GAP}" if missed.was_forbidden else ""
             logger.warning("the subscriber %s has missed %d events of %r%s", self.name, missed.count, missed.group, why)
 
-    async def _handle(self, message: ReceivedMessage) -> None:
+    async def _handle(self, message: ReceivedMessage, following: deque[ReceivedMessage] | None = None) -> None:
         while self._gaps and self._gaps[0] <= self._mailbox.position:
             self._gaps.popleft()
             self._has_gap = True
         handover = self._handover
         topic = message.group
-        if topic is None or (handover is not None and handover.repeats and handover.is_repeat(message)):
-            return
-        if handover is not None and handover.kept is not None and handover.set_aside(message):
+        if topic is None or (handover is not None and (handover.is_repeat(message) or handover.set_aside(message))):
             return
         while self._node.agent_manager.health.is_starting(self._agent.agent_id):
             self._mailbox.record_progress()
             await asyncio.sleep(STARTUP_POLL_S)
         call = partial(self._function, **{self._parameter: self._argument(message, topic)})
         invocation = None
-        if self._context is not None:
+        if following and not self._gaps and not (handover and handover.kept is not None):
+            call = partial(self._call_each, call, following)
+        elif self._context is not None:
             invocation = PlainCall(message, self._threads, self._threads, ())
             invocation.use_middleware(self._middleware, self.name)
             call = partial(call, self._context(invocation))
@@ -160,6 +163,19 @@ class SubscriberServer:
             raise
         if handover is not None and handover.handled is not None:
             handover.record_handled(message)
+
+    def _call_each(self, first: Callable[[], object], following: deque[ReceivedMessage]) -> object:
+        """In a thread, call a plain function for one event after the other, until it raises or returns an awaitable."""
+        handover = self._handover
+        result = copy_context().run(first)
+        while result is None or not inspect.isawaitable(result):
+            try:
+                message = following.popleft()
+            except IndexError:
+                break
+            if (topic := message.group) is not None and not (handover and handover.is_repeat(message)):
+                result = copy_context().run(self._function, **{self._parameter: self._argument(message, topic)})
+        return result
 
     def _argument(self, message: ReceivedMessage, topic: str) -> object:
         try:

@@ -135,6 +135,8 @@ class Handover:
 
     def is_repeat(self, message: ReceivedMessage) -> bool:
         """Whether the predecessor has handled or returned another copy of this event."""
+        if not self.repeats:
+            return False
         content, timestamp = _fingerprint(message)
         timestamps = self.repeats.get(content)
         if not timestamps or isinstance(message._origin, _ReturnedOrigin):

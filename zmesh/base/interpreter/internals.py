@@ -14,6 +14,7 @@ import asyncio
 import dis
 import inspect
 import sys
+import weakref
 from collections.abc import Collection, Iterable, Iterator
 from operator import attrgetter
 from types import CodeType, CoroutineType, FrameType, FunctionType
@@ -72,6 +73,11 @@ def _has_known_frames(name: str) -> bool:
 def awaited_future(task: object) -> object:
     """Return the future for which a task waits. Returns None if the task is ready to run, or if it is no task."""
     return getattr(task, "_fut_waiter", None)
+
+
+def count_references(task: object) -> int:
+    """Count the references to a task, including the weak ones and the callbacks that wait for its end."""
+    return sys.getrefcount(task) + weakref.getweakrefcount(task) + len(getattr(task, "_callbacks", None) or ())
 
 
 def is_gathering(future: object) -> bool:

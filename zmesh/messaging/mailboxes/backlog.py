@@ -148,6 +148,16 @@ class Backlog:
         """Remove an empty batch, which is the first of its priority."""
         self._waiting.remove(self._queue.take_from(batch.priority))
 
+    def take_message(self, batch: Batch, *, keeps_credit: bool) -> None:
+        """Account for one message that was taken from the first batch. This is ``release``, inlined for speed."""
+        batch.left -= 1
+        if not batch.left:
+            self.remove(batch)
+        if not keeps_credit:
+            self._buffered_bytes.release(batch, batch.credit_bytes)
+        if updates := self._pressure.departed(1, batch.credit_bytes, batch.priority):
+            self._notify_senders(updates)
+
     def stop_counting(self, batch: Batch, count: int) -> None:
         """Stop counting messages that no longer wait, and tell senders that they may send more."""
         if count and not batch.is_durable:

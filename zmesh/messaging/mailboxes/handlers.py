@@ -17,7 +17,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
-from zmesh.base.interpreter.internals import enter_task, leave_task, mark_as_awaited
+from zmesh.base.interpreter.internals import count_references, enter_task, leave_task, mark_as_awaited
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.model import AgentMessage, Encoding, MessageType
 from zmesh.base.public import exported_from
@@ -143,6 +143,8 @@ class EagerStarter:
         self._context = contextvars.copy_context()
         self._context.run(OVERDRAWN.set, 0)
         self._spare: tuple[asyncio.Task[None], _TaskBody, contextvars.Context] | None = None
+        # A running task has this many references if no handler has kept one. That depends on Python and on the loop.
+        self._own_references: int | None = None
         self.call_soon = loop.call_soon
         self.is_closing = False  # the node leaves: handlers that are cancelled now have not failed
 
@@ -183,6 +185,24 @@ class EagerStarter:
         if body.handoff is not None and not body.handoff.done():
             body.handoff.set_result(None)
         return task
+
+    def is_reusable(self, work: RunningHandler) -> bool:
+        """Whether the task of a handler that has returned is as good as a new one. Call this within that task.
+
+        A handler may have kept its task, for example to cancel it later, which must not affect another message.
+        """
+        if self._own_references is None:
+            self._own_references = 0
+            probe = RunningHandler(None)
+            probe.task = self._loop.create_task(self._count_own_references(probe), context=self.new_context())
+        return (
+            count_references(work.task) <= self._own_references
+            and not work.task.cancelling()  # type: ignore[union-attr]  # The caller runs in this task.
+            and contextvars.copy_context() == self._context
+        )
+
+    async def _count_own_references(self, work: RunningHandler) -> None:
+        self._own_references = count_references(work.task)
 
     async def close(self, sparing: asyncio.Task[Any] | None, running: Iterable[asyncio.Task[None]] = ()) -> None:
         """Cancel the ``running`` handlers, and the spare task unless it is ``sparing``, and wait for them."""
@@ -254,6 +274,7 @@ class RunningHandler(msgspec.Struct, eq=False):
 
     reply_to: Outbox | None
     message: ReceivedMessage = None  # type: ignore[assignment]  # set before a handler can suspend
+    batch: Batch = None  # type: ignore[assignment]  # set if the handler takes messages from several batches
     # ``task`` is set when the handler suspends, and ``key`` when ``RunningHandlers`` indexes the handler.
     task: asyncio.Task[Any] | DeferredReply | None = None
     key: tuple[Origin | None, int] | None = None

@@ -11,9 +11,13 @@ import asyncio
 import inspect
 import logging
 import sys
+from collections import deque
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
+from contextlib import suppress
 from contextvars import copy_context
+from copy import copy
 from functools import partial
+from itertools import islice, takewhile
 from math import inf
 from typing import Any, Final
 
@@ -64,6 +68,10 @@ DEFAULT_LIMIT: Final = 10_000
 # per handler.
 STARTS_PER_TICK: Final = 48
 HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
+# A handler's thread may take up to this many waiting messages in a row. After this long, the event loop takes the rest
+# back, and reports those that were handled.
+MAX_LENT: Final = 512
+LEND_S: Final = 0.005
 # After a policy change, the node checks each sender's permissions again. If a sender is not in the registry yet, its
 # check is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
 UNKNOWN_S: Final = 5.0
@@ -79,8 +87,9 @@ class Mailbox:
     Usually nothing is queued: one coroutine loops over a batch of messages and calls the handler. If a handler
     suspends, that coroutine becomes the handler's task. A new coroutine takes over the rest of the batch.
 
-    Messages wait in the ``Backlog`` if too many handlers are running, or if their link is running out of credit. An
-    agent without a handler takes its messages from the backlog through ``reader``.
+    Messages wait in the ``Backlog`` if too many handlers are running, or if their link is running out of credit. The
+    task of a handler that has returned takes the next waiting message. An agent without a handler takes its messages
+    from the backlog through ``reader``.
     """
 
     def __init__(
@@ -113,6 +122,13 @@ class Mailbox:
         self._tracing = tracing
         self._max_bytes = max_bytes
         self.delivered = 0
+        self.position = 0  # This many messages had arrived before the batch of the handler that was called last.
+        # If set, this replaces the handler while messages wait. It gets a message and the following ones, and takes as
+        # many of those as it handles, from the left, in any thread. Only the last one that it has taken may fail.
+        self.serial_handler: Callable[[ReceivedMessage, deque[ReceivedMessage]], Awaitable[None]] | None = None
+        self._loan: tuple[RunningHandler, deque[ReceivedMessage], int] | None = None
+        self._loan_size = 0
+        self._continued = 0  # Existing tasks have taken this many messages since ``_start_backlog`` ran.
         # If set, this may remove messages from each batch before it is delivered.
         self.filter_batch: Callable[[Batch], None] | None = None
         self._suspended = 0
@@ -184,11 +200,6 @@ class Mailbox:
     def _load(self) -> int:
         return self._suspended + self.backlog.load if self._batches.length else self._suspended
 
-    @property
-    def position(self) -> int:
-        """How many messages had arrived before the batch whose handlers are being called."""
-        return self.delivered if self._starting_batch is None else self._starting_batch.position
-
     def is_starting(self, origin: Origin, number: int) -> bool:
         """Whether a message is in the batch whose handlers are being called."""
         current = self._starting_batch
@@ -210,6 +221,8 @@ class Mailbox:
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
         if self._handler is None or self._batches.length > 0 or self._is_saturated:
+            if self._loan is not None and batch.priority != self._loan[0].batch.priority:
+                self.end_loan()
             in_flight = self.backlog.put(batch)
             self.reader.wake()
         else:
@@ -230,6 +243,7 @@ class Mailbox:
         messages = batch.messages
         count = batch.left
         self._starting_batch = batch
+        self.position = batch.position
         self._handlers.last_started = self
         begin = self._run if batch.reply_to is None else self._answer_job if batch.is_job_work else self._answer
         if self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans):
@@ -443,8 +457,7 @@ class Mailbox:
     async def _run(self, batch: Batch, work: RunningHandler) -> None:
         """Handle the messages of a batch, one after the other.
 
-        If a handler suspends, this coroutine finishes only that handler. ``_start`` sets ``work.task``, and creates a
-        new coroutine for the rest of the batch.
+        If a handler suspends, ``_start`` sets ``work.task``, and creates a new coroutine for the rest of the batch.
         """
         handler = self._handler
         always_awaitable = self._always_awaitable
@@ -463,8 +476,94 @@ class Mailbox:
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
                 self._raised(batch, message, error, work)
             if work.task is not None:
+                if self._batches.length:
+                    batch = await self._continue(handler, batch, work)
                 self._finished(batch, work)
                 return
+
+    async def _continue(self, handler: Handler, batch: Batch, work: RunningHandler) -> Batch:
+        """Handle waiting messages in the task of a handler that has returned. Returns the batch of the last one."""
+        work.batch = batch
+        checked = None
+        while (
+            (waiting := self._batches.uncontested()) is not None
+            and (waiting is checked or self._is_plain(checked := waiting))
+            and self._suspended <= self._concurrency
+            and not (self._held_credit_bytes or self._unmetered_bytes or work.is_given_up)
+            and self._starter.is_reusable(work)
+        ):
+            self._advance(work, waiting)
+            try:
+                result: Any = handler(work.message) if self.serial_handler is None else self._lend(work)
+                if self._always_awaitable or (result is not None and inspect.isawaitable(result)):
+                    result = await result
+                if result is not None and (type(result) is not bytes or work.message.message_type is QUERY):
+                    self._discard(work.message, result)
+            except (asyncio.CancelledError, KeyboardInterrupt, SystemExit, GeneratorExit) as error:
+                self._stopped(work.batch, work.message, error, work)
+            except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
+                self._raised(work.batch, work.message, error, work)
+        return work.batch
+
+    def _is_plain(self, batch: Batch) -> bool:
+        """Whether the messages need no answer, no check of a deadline and no trace."""
+        is_traced = self._tracing.is_on and (batch.trace is not NO_TRACE or self._tracing.has_spans)
+        return batch.reply_to is None and batch.deadline is None and not (batch.is_durable or is_traced)
+
+    def _advance(self, work: RunningHandler, waiting: Batch) -> None:
+        """End the message of a running handler, and give it the next one of ``waiting``, which is the first batch."""
+        batch = work.batch
+        keeps_credit = False
+        if (
+            batch.credit_window is waiting.credit_window
+            and batch.credit_bytes == waiting.credit_bytes
+            and batch.priority == waiting.priority
+            and not (work.key or self._watched.callbacks or self.backlog.on_ready)
+        ):
+            # The new message inherits the slot and the credit of the old one, so its own credit is returned.
+            work.message = next(waiting.messages)
+            self._stalled_since = None
+        else:
+            self._finished(batch, work)
+            work.message = next(waiting.messages)
+            work.batch = waiting.rest()
+            work.key = None
+            work.is_buffered = False
+            keeps_credit = self._hold(work.batch, work) > 0
+        self.position = waiting.position
+        self._continued += 1
+        self.backlog.take_message(waiting, keeps_credit=keeps_credit)
+
+    async def _lend(self, work: RunningHandler) -> None:
+        """Call ``serial_handler``. The lent messages stay in the backlog, and keep their credit, until ``end_loan``."""
+        lent = deque[ReceivedMessage]()
+        if self._batches.uncontested() is not None:
+            for batch in takewhile(self._is_plain, self._batches):
+                if len(lent) >= self._loan_size:
+                    break
+                batch.count_left()
+                lent.extend(islice(copy(batch.messages), self._loan_size - len(lent)))
+        self._loan = work, lent, len(lent)
+        timer = asyncio.get_running_loop().call_later(LEND_S, self.end_loan)
+        try:
+            await self.serial_handler(work.message, lent)  # type: ignore[misc]  # The caller has checked it.
+        finally:
+            timer.cancel()
+            self.end_loan()
+
+    def end_loan(self) -> None:
+        """Stop the thread of ``serial_handler`` after its current message. Call this before changing the backlog."""
+        if self._loan is None:
+            return
+        work, lent, taken = self._loan
+        self._loan = None
+        with suppress(IndexError):  # The thread may take the last message at any moment.
+            while True:
+                lent.pop()
+                taken -= 1
+        self._loan_size = min(MAX_LENT, 2 * taken + 8)
+        for _ in range(taken):
+            self._advance(work, self.backlog.first())
 
     def _discard(self, message: ReceivedMessage, result: object) -> None:
         check_no_answer(message, result)
@@ -559,9 +658,12 @@ class Mailbox:
         tick_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
         # The longer the event loop's last tick took, the more handlers are started now. With a fixed number per tick, a
         # busy event loop would starve this mailbox.
-        max_starts = max(STARTS_PER_TICK, int(tick_s / HANDLER_START_S))
+        max_starts = max(STARTS_PER_TICK, int(tick_s / HANDLER_START_S)) - self._continued
+        self._continued = 0
         self._is_start_scheduled = False
         self._paused_at = None
+        if max_starts <= 0 and self.backlog and not self._is_saturated:
+            self._postpone()
         while (
             self.backlog
             and not (self._is_saturated or self._is_start_scheduled or self.closed)
@@ -731,6 +833,7 @@ class Mailbox:
         """
         if not self._concurrency or self.is_handing_over:
             return
+        self.end_loan()
         for batch in [each for each in self.backlog if each.origin is origin and each.end > first]:
             rest = list(batch.messages)
             batch.messages = iter(rest)
@@ -765,12 +868,14 @@ class Mailbox:
 
     def pause(self) -> None:
         """Stop starting handlers, because the node shuts down or another takes over. Messages wait in the backlog."""
+        self.end_loan()
         self._paused_concurrency = self._concurrency or self._paused_concurrency
         self._concurrency = 0
         self._is_saturated = True
 
     def resume(self, first: list[ReceivedMessage]) -> None:
         """End a pause, if there is one. The messages ``first`` are handled before those in the backlog."""
+        self.end_loan()
         self._concurrency = self._concurrency or self._paused_concurrency
         self._is_saturated = self._suspended >= self._concurrency
         self.backlog.put_back(Batch(iter(first), len(first), UNMETERED, None, 0, None, end=len(first)))
@@ -779,6 +884,7 @@ class Mailbox:
 
     def take_waiting(self) -> list[ReceivedMessage]:
         """Remove the waiting messages that need no answer, for another process. Their senders see them as handled."""
+        self.end_loan()
         batches = [batch for batch in self.backlog if batch.reply_to is None and not batch.is_durable]
         taken = [message for batch in batches for message in self.backlog.take_out(batch, batch.left)]
         for message in taken:
@@ -787,6 +893,7 @@ class Mailbox:
 
     def close(self) -> None:
         """Drop the queued messages, report them as lost, and end every ``async for`` loop over the agent."""
+        self.end_loan()
         self.closed = True
         if self._handlers.last_started is self:
             self._handlers.last_started = None
@@ -1029,10 +1136,11 @@ class RunningHandlers:
 
 
 class InterleavedHandlers(RunningHandler, kw_only=True):
-    """The state that ``Mailbox.run_interleaved`` shares with its caller. ``message`` is the current message."""
+    """The state that ``Mailbox.run_interleaved`` shares with its caller. ``message`` is the current message.
 
-    # This batch contains no messages. It only supplies the ``origin`` and ``credit_window`` of the incoming link.
-    batch: Batch
+    ``batch`` contains no messages. It only supplies the ``origin`` and ``credit_window`` of the incoming link.
+    """
+
     # This is the mailbox that accepted ``message``. If it is None, the caller must deliver the message itself.
     mailbox: Mailbox | None = None
 
@@ -1163,5 +1271,6 @@ class Mailboxes(dict[int, Mailbox]):
 
         self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended), access.explain_ended)
         for mailbox in self.values():
+            mailbox.end_loan()
             mailbox.backlog.refuse(is_allowed)
         return self._recheck_at
