@@ -143,6 +143,7 @@ class EagerStarter:
         self._context = contextvars.copy_context()
         self._context.run(OVERDRAWN.set, 0)
         self._spare: tuple[asyncio.Task[None], _TaskBody, contextvars.Context] | None = None
+        self.current: asyncio.Task[None] | None = None  # This is set during ``step``.
         # A running task has this many references if no handler has kept one. That depends on Python and on the loop.
         self._own_references: int | None = None
         self.call_soon = loop.call_soon
@@ -167,6 +168,7 @@ class EagerStarter:
         else:
             task, body, context = spare
         self._spare = None
+        self.current = task
         enter_task(loop, task)
         try:
             body.yielded = context.run(coroutine.send, None)
@@ -181,6 +183,7 @@ class EagerStarter:
             raise
         finally:
             leave_task(loop, task)
+            self.current = None
         body.coroutine = coroutine
         if body.handoff is not None and not body.handoff.done():
             body.handoff.set_result(None)

@@ -292,9 +292,9 @@ class Mailbox:
         batch = work.batch
         node_id = batch.origin and batch.origin.node_id
         handlers = mailboxes.handlers
+        starter = handlers.starter
         find_mailbox: Callable[[Any], Mailbox | None] = mailboxes.get
         context = copy_context()
-        task = asyncio.current_task()
         for message in messages:
             work.message = message
             mailbox = find_mailbox(message.to_agent)
@@ -325,10 +325,12 @@ class Mailbox:
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
                 mailbox._raised(batch, message, error, work)
             if work.task is not None:
+                if mailbox._batches.length:
+                    batch = await mailbox._continue(handler, batch, work)
                 mailbox._finished(batch, work)
                 return
             mailbox._starting_batch = None
-            if task is None or task.cancelling() or copy_context() != context:
+            if starter.current is None or starter.current.cancelling() or copy_context() != context:
                 # The handler may have cancelled this task or set a context variable. Stop here, so that the change does
                 # not affect the next agent's handler.
                 return
