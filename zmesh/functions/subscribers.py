@@ -82,6 +82,7 @@ class SubscriberServer:
         self._handover = handover
         self._gaps: deque[int] = deque()  # For each gap, this is how many messages had arrived before it.
         self._has_gap = False
+        self._has_started = False
 
     async def start(self, concurrency: int | None, agent_id: int | None, health: HealthCheck | None) -> Agent:
         """Register the agent, and subscribe it."""
@@ -139,9 +140,10 @@ class SubscriberServer:
         topic = message.group
         if topic is None or (handover is not None and (handover.is_repeat(message) or handover.set_aside(message))):
             return
-        while self._node.agent_manager.health.is_starting(self._agent.agent_id):
+        while not self._has_started and self._node.agent_manager.health.is_starting(self._agent.agent_id):
             self._mailbox.record_progress()
             await asyncio.sleep(STARTUP_POLL_S)
+        self._has_started = True
         call = partial(self._function, **{self._parameter: self._argument(message, topic)})
         invocation = None
         if following and not self._gaps and not (handover and handover.kept is not None):

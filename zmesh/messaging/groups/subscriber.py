@@ -975,6 +975,9 @@ class TopicFeed:
 
     def release(self, size: int) -> None:
         """Release the flow control credit for ``size`` bytes of messages that agents have finished with."""
+        if self._full_since == inf:  # No report was held back, so the publisher would learn nothing new.
+            self.subscriber.held_bytes -= size
+            return
         self.subscriber.released(self._clock(), size)
         if not self.subscriber.is_full:
             self._full_since = inf

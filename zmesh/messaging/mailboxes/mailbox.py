@@ -325,7 +325,7 @@ class Mailbox:
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
                 mailbox._raised(batch, message, error, work)
             if work.task is not None:
-                if mailbox._batches.length:
+                if mailbox.backlog:
                     batch = await mailbox._continue(handler, batch, work)
                 mailbox._finished(batch, work)
                 return
