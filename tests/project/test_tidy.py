@@ -60,7 +60,7 @@ AWAITED_TASKS = {
     "zmesh/frontend/authorization.py": 1,
     "zmesh/gateway/websocket/endpoint.py": 1,
     "zmesh/messaging/rpc/failover.py": 1,
-    "zmesh/messaging/mailboxes/handlers.py": 1,
+    "zmesh/messaging/mailboxes/handlers.py": 2,
     "zmesh/messaging/mailboxes/reader.py": 1,
     "zmesh/messaging/routes/router.py": 1,
     "zmesh/node/joining.py": 2,

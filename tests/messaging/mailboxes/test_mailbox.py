@@ -48,6 +48,7 @@ class Bench:
         dispatcher = RecordDispatcher(runtime, mailboxes, OpenRequests(loop, runtime.statistics, self.clock))
         self.sources = [(LocalOutbox(runtime, dispatcher), Keeper()) for _ in range(2)]
         self.buffered_bytes = mailboxes.buffered_bytes
+        self.handlers, self.watched = mailboxes.handlers, runtime.losses.watched
         self.starter = mailboxes.handlers.starter
         self.mailbox = mailboxes.open(AGENT, None if is_read else self.handle, concurrency, limit, overflow)
         self.gates: list[asyncio.Future[None]] = []
@@ -136,6 +137,10 @@ def message(outbox: LocalOutbox, number: int, payload: bytes) -> ReceivedMessage
     made = ReceivedMessage(3, AGENT, payload)
     made._origin, made._number = outbox.origin, number
     return made
+
+
+def number_of(received: ReceivedMessage) -> int:
+    return received._number
 
 
 PAYLOADS = st.lists(st.sampled_from([WAITS, WAITS, RETURNS]), min_size=1, max_size=6)

@@ -9,7 +9,7 @@ import weakref
 
 import pytest
 
-from tests.messaging.mailboxes.test_mailbox import Bench
+from tests.messaging.mailboxes.test_mailbox import Bench, number_of
 from tests.support.real_meshes import until
 from zmesh.base.model import Overflow
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -29,7 +29,7 @@ class Scripted(Bench):
         self.task_names = []
 
     async def handle(self, message):
-        self.numbers.append(message._number)
+        self.numbers.append(number_of(message))
         self.task_names.append(asyncio.current_task().get_name())
         await asyncio.sleep(0)
         self.handled += 1
@@ -42,7 +42,7 @@ class Scripted(Bench):
     def watch(self, number):
         outcomes = []
         origin = self.sources[0][0].origin
-        self.mailbox._watched.add(origin, number, lambda outcome, _: outcomes.append(outcome))
+        self.watched.add(origin, number, lambda outcome, _: outcomes.append(outcome))
         return outcomes
 
 
@@ -133,7 +133,7 @@ class Lending(Scripted):
         await self.handle(message)
         if self.lent is None and len(lent) > 4:
             self.lent = lent
-            self.numbers += [lent.popleft()._number for _ in range(2)]
+            self.numbers += [number_of(lent.popleft()) for _ in range(2)]
             self.handled += 2
             self.gates.append(asyncio.get_running_loop().create_future())
             await self.gates[-1]
@@ -157,12 +157,12 @@ async def test_a_change_of_the_backlog_first_takes_the_lent_messages_back(change
         elif change == "time":
             await until(lambda: not bench.lent, "the loan has ended")
         elif change == "take":
-            assert [each._number for each in mailbox.take_waiting()] == list(range(running + 1, 21))
+            assert [number_of(each) for each in mailbox.take_waiting()] == list(range(running + 1, 21))
         else:
             actions = {"resume": lambda: mailbox.resume([]), "return": lambda: mailbox.return_queued(origin, 1)}
             actions.get(change, getattr(mailbox, change, None))()
         assert not bench.lent
-        assert min(mailbox._handlers.open_among(origin, range(21))) == running
+        assert min(bench.handlers.open_among(origin, range(21))) == running
         await bench.finish(0)
         mailbox.resume([])
         await until(lambda: not (mailbox.queued or mailbox.running), "all messages are handled")
