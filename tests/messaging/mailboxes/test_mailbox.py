@@ -48,7 +48,7 @@ class Bench:
         dispatcher = RecordDispatcher(runtime, mailboxes, OpenRequests(loop, runtime.statistics, self.clock))
         self.sources = [(LocalOutbox(runtime, dispatcher), Keeper()) for _ in range(2)]
         self.buffered_bytes = mailboxes.buffered_bytes
-        self.handlers, self.watched = mailboxes.handlers, runtime.losses.watched
+        self.mailboxes, self.watched = mailboxes, runtime.losses.watched
         self.starter = mailboxes.handlers.starter
         self.mailbox = mailboxes.open(AGENT, None if is_read else self.handle, concurrency, limit, overflow)
         self.gates: list[asyncio.Future[None]] = []

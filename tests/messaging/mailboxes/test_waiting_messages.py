@@ -102,13 +102,15 @@ async def test_each_message_has_its_own_outcome():
 async def test_an_urgent_message_overtakes_and_an_expired_one_is_dropped():
     async with Scripted() as bench:
         bench.actions[b"lingers"] = lambda: setattr(bench, "now", 10.0)
-        await bench.deliver(0, [*FILLERS, *[b""] * 10, b"lingers"])
+        await bench.deliver(0, [*FILLERS, *[b""] * 30, b"lingers"])
         await bench.deliver(0, [b""], ttl=True)
+        for _ in range(10):
+            await asyncio.sleep(0)
         await bench.deliver(0, [b""], priority=2)
         begun = len(bench.numbers)
         await bench.drain()
-        assert bench.numbers.index(16) <= begun
-        assert (15 in bench.numbers, bench.statistics.lost_expired) == (False, 1)
+        assert bench.numbers.index(36) <= begun
+        assert (35 in bench.numbers, bench.statistics.lost_expired) == (False, 1)
 
 
 @on_both_loops
@@ -145,7 +147,7 @@ class Lending(Scripted):
         return self.numbers[-1]
 
 
-@pytest.mark.parametrize("change", ["pause", "resume", "take", "return", "close", "urgent", "time"])
+@pytest.mark.parametrize("change", ["pause", "resume", "take", "return", "close", "policy", "urgent", "time"])
 @on_both_loops
 async def test_a_change_of_the_backlog_first_takes_the_lent_messages_back(change):
     async with Lending() as bench:
@@ -154,6 +156,8 @@ async def test_a_change_of_the_backlog_first_takes_the_lent_messages_back(change
         running = await bench.begin()
         if change == "urgent":
             await bench.deliver(1, [b""], priority=2)
+        elif change == "policy":
+            bench.mailboxes.policy_changed()
         elif change == "time":
             await until(lambda: not bench.lent, "the loan has ended")
         elif change == "take":
@@ -162,7 +166,7 @@ async def test_a_change_of_the_backlog_first_takes_the_lent_messages_back(change
             actions = {"resume": lambda: mailbox.resume([]), "return": lambda: mailbox.return_queued(origin, 1)}
             actions.get(change, getattr(mailbox, change, None))()
         assert not bench.lent
-        assert min(bench.handlers.open_among(origin, range(21))) == running
+        assert min(bench.mailboxes.handlers.open_among(origin, range(21))) == running
         await bench.finish(0)
         mailbox.resume([])
         await until(lambda: not (mailbox.queued or mailbox.running), "all messages are handled")

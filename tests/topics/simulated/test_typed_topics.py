@@ -378,3 +378,21 @@ async def test_node_collects_the_progress_of_its_own_queue_member_while_it_has_a
     await asyncio.sleep(0.01)
     assert len(acks) < 40
     assert outbox.held_bytes == 0
+
+
+@simulated
+async def test_working_through_a_backlog_sends_the_publisher_nothing(mesh):
+    a, b = await mesh.pair()
+    handled = []
+
+    @zmesh.subscriber("numbers")
+    async def count(number: int) -> None:
+        await asyncio.sleep(0.005)
+        handled.append(a.statistics().frames_received)
+
+    await b.serve(count)
+    for number in range(200):
+        await a.topic("numbers", int).publish(number)
+    await asyncio.sleep(2)
+    assert len(handled) == 200
+    assert handled[-1] - handled[20] < 10
