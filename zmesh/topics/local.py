@@ -18,7 +18,7 @@ from zmesh.messaging.durable.groups.table import LOOP_PREFIX
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
 from zmesh.messaging.validation import checked_group_name
-from zmesh.node_interface import NodeParts, NodeReference
+from zmesh.node_interface import SERVING, NodeParts, NodeReference
 from zmesh.security.policy.rules import Act
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
@@ -63,6 +63,10 @@ class LocalTopics:
         self._reference = reference
 
     def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> Awaitable[object]:
+        agent = self._reference.agent
+        # This hot path saves the five calls of ``caller``. The agent checks the thread itself.
+        if options is PLAIN and agent is not None and SERVING.get() is None:
+            return agent.publish(topic, payload, key=key, encoding=_PACKED)
         if options is PLAIN or (options is RETAIN and _retained_of(self._reference.node()).writer.is_retaining(topic)):
             return self._reference.caller().publish(topic, payload, key=key, encoding=_PACKED)
         return self.publish_batch(PublishBatch(topic, [PackedEvent(payload, key)], options))

@@ -396,3 +396,33 @@ async def test_working_through_a_backlog_sends_the_publisher_nothing(mesh):
     await asyncio.sleep(2)
     assert len(handled) == 200
     assert handled[-1] - handled[20] < 10
+
+
+@simulated
+async def test_function_publishes_with_the_rights_of_its_capability(mesh):
+    @zmesh.function(name="measure")
+    async def measure() -> None:
+        await b.topic("level", int).publish(1)
+
+    a, b = await mesh.pair()
+    await b.serve(measure)
+    await a.apply_policy(
+        b'[hub]\nnodes = ["a"]\nmay.do = "everything"\n[workers]\nnodes = ["b"]\nmay.offer = ["measure"]\n'
+        b'[meters]\ncapabilities = ["measure"]\nmay.publish = ["level"]\n'
+    )
+    await asyncio.sleep(5)
+    async with a.topic("level", int).subscribe() as events:
+        with pytest.raises(zmesh.Refused):
+            await b.topic("level", int).publish(0)
+        await a.remote(measure)()
+        assert (await events.receive(5)).value == 1
+
+
+@simulated
+async def test_topic_publishes_only_while_its_network_has_joined(mesh):
+    a = await mesh.node("a")
+    topic = a.topic("level", int)
+    await topic.publish(1)
+    await a.leave_network()
+    with pytest.raises(zmesh.NotJoined):
+        await topic.publish(2)
