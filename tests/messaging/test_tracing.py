@@ -161,3 +161,13 @@ async def test_messages_in_and_outside_of_traces_alternate_on_cached_routes(mesh
             await seven.send(to)
             await seven.request(to)
     assert seen == [(number, str(number or "")) for number in numbers for _ in range(3)]
+
+
+@simulated
+async def test_ready_made_messages_in_and_outside_of_traces_alternate(mesh: SimulatedMesh) -> None:
+    seen = []
+    a, _, _ = await seven_and_nine(mesh, lambda _: seen.append(current_trace()))
+    for number in (0, 1, 0, 2):
+        with a.continue_trace({"traceparent": f"00-{number:032x}-{1:016x}-01"} if number else {}):
+            await (await a.send_message(zmesh.AgentMessage(7, 9))).handled()
+    assert seen == [0, 1, 0, 2]

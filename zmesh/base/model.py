@@ -328,12 +328,25 @@ message_sources: ContextVar[tuple[Callable[[], int], Callable[[], str]]] = Conte
 )
 
 
+# One system call fetches the random bytes of 64 message ids. ``pop`` is atomic, so no two threads get the same id.
+_spare_ids: list[str] = []
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_spare_ids.clear)
+
+
 def _timestamp() -> int:
-    return message_sources.get()[0]()
+    sources = message_sources.get(None)
+    return time.time_ns() // 1_000_000 if sources is None else sources[0]()
 
 
 def _new_message_id() -> str:
-    return message_sources.get()[1]()
+    sources = message_sources.get(None)
+    while sources is None:
+        try:
+            return _spare_ids.pop()
+        except IndexError:
+            _spare_ids.extend(os.urandom(64 * 16).hex(" ", 16).split())
+    return sources[1]()
 
 
 @exported_from("zmesh")

@@ -1178,6 +1178,28 @@ class AgentManager:
         receipt = await self.groups.publish(SYSTEM_AGENT, None, payload, options)
         return await self.pacer.flush(receipt) if is_due else receipt
 
+    def send_at_once(self, message: AgentMessage) -> Receipt | None:
+        """Append a ready-made message of a burst to its cached route. Returns None if it needs ``send_message``."""
+        route = self._labelled.by_agent.get(message.to_agent) if type(message.to_agent) is int else None
+        if route is None or get_ident() != self.pacer.batching_thread or self.tracing.is_on:
+            return None
+        label = checked_label(message)
+        outbox = route.outbox
+        # As in ``Agent.send``, options that are identical to those of the route are known to be valid.
+        if (
+            message.from_agent == route.from_agent
+            and message.priority is route.priority
+            and message.ttl is route.ttl_ms
+            and message.message_type is route.message_type
+            and message.encoding is route.encoding
+            and type(message.payload) is bytes
+            and len(message.payload) <= self._labelled.max_bytes
+            and outbox.budget > 0
+            and route.to_agent not in outbox.full_mailboxes
+        ):
+            return Receipt(outbox, outbox.append_labelled(route, message.payload, label), label[0])
+        return None
+
     def send_message(self, message: AgentMessage) -> Sending:
         """Send a ready-made ``AgentMessage``, keeping its id and timestamp."""
         if self.tracing.has_spans:

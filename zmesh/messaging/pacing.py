@@ -8,6 +8,7 @@ from math import inf
 from typing import Final, TypeVar
 
 from zmesh.base.limits import FRAME_BYTES
+from zmesh.base.process.forks import senders
 from zmesh.base.process.loop import LoopThread, ThreadTimer
 from zmesh.messaging.groups.groups import PAUSE_TICKS
 from zmesh.messaging.groups.publisher import Publisher
@@ -79,6 +80,11 @@ class SendPacer:
         self._connect_by = -inf
         self._timer = ThreadTimer(self._end_batching, "zmesh-pacer")
         runtime.on_close.append(self._timer.close)
+        senders.add(self)
+
+    def forget_routes(self) -> None:
+        """End batching in a forked child, which has its parent's thread id, so that ``take_token`` refuses to send."""
+        self.batching_thread = 0
 
     def take_token(self) -> bool:
         """Return whether to flush the next message at once. Raises ``UsageError`` outside the event loop's thread."""

@@ -382,7 +382,8 @@ class AgentNetwork(RemoteFactory, Messenger):
         """
         if not isinstance(message, AgentMessage):
             raise UsageError(f"send_message takes a zmesh.AgentMessage, not {message!r:.100}")
-        return await self._node_on_loop.agent_manager.send_message(message)
+        receipt = None if self._node is None else self._node.agent_manager.send_at_once(message)
+        return receipt or await self._node_on_loop.agent_manager.send_message(message)
 
     async def broadcast_message(self, payload: bytes, *, encoding: Encoding = Encoding.BYTES) -> Receipt:
         """Send to every agent of the mesh, including those of this node. The sender is agent 0."""

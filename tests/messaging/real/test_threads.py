@@ -99,6 +99,17 @@ async def test_a_call_from_another_thread_is_refused_with_what_to_write(home: Pa
 
 
 @in_loop
+async def test_another_thread_is_refused_after_the_event_loop_has_made_the_same_call(home: Path) -> None:
+    async with zmesh.AgentNetwork(config(home, "a")) as network:
+        await network.register_agent(9, handler=lambda _: None)
+        topic = network.topic("level", int)
+        for call in (lambda: topic.publish(1), lambda: network.send_message(zmesh.AgentMessage(7, 9))):
+            await call()
+            with pytest.raises(zmesh.UsageError, match="was called in thread "):
+                await asyncio.to_thread(asyncio.run, call())
+
+
+@in_loop
 async def test_a_thread_sends_through_the_event_loop_and_reads_what_there_is(home: Path) -> None:
     async with Mesh(home) as mesh:
         seven, nine = await agents(*await mesh.pair())

@@ -145,3 +145,54 @@ async def test_messages_for_a_full_mailbox_wait_and_share_record_groups(mesh: Si
     await receipt.handled()
     assert got == list(range(330))
     assert a.statistics().bytes_sent - before < 180 * 10  # a record group for each would need 18 bytes
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("from_agent", 8),
+        ("priority", HIGH),
+        ("ttl", 60_000),
+        ("message_type", MessageType.HEARTBEAT),
+        ("encoding", zmesh.Encoding.JSON),
+    ],
+)
+@simulated
+async def test_a_ready_made_message_has_its_own_options(mesh: SimulatedMesh, field: str, value: Any) -> None:
+    got: list[AgentMessage] = []
+    a, _, _ = await seven_and_nine(mesh, got.append)
+    sent = [AgentMessage(**{"from_agent": 7, "to_agent": 9, **fields}) for fields in ({}, {field: value}, {})]
+    for message in sent:
+        await a.send_message(message)
+    await asyncio.sleep(1)
+    changed = {one.message_id for one in got if getattr(one, field) != getattr(sent[0], field)}
+    assert changed == {sent[1].message_id}
+
+
+@simulated
+async def test_the_payload_of_a_ready_made_message_is_checked_on_a_cached_route(mesh: SimulatedMesh) -> None:
+    a, _, _ = await seven_and_nine(mesh, lambda _: None, {"max_message_bytes": 2000})
+    await a.send_message(AgentMessage(7, 9))
+    with pytest.raises(zmesh.UsageError, match="must be bytes"):
+        await a.send_message(AgentMessage(7, 9, "text"))  # type: ignore[arg-type]  # the mistake under test
+    with pytest.raises(zmesh.MessageTooLarge):
+        await a.send_message(AgentMessage(7, 9, bytes(2001)))
+
+
+@simulated
+async def test_ready_made_messages_wait_for_credit(mesh: SimulatedMesh) -> None:
+    got: list[AgentMessage] = []
+    a, _, _ = await seven_and_nine(mesh, got.append, {"window_bytes": 64 * 1024})
+    for number in range(400):
+        await a.send_message(AgentMessage(7, 9, bytes(10_000)))
+        assert number - len(got) < 200
+
+
+@simulated
+async def test_ready_made_messages_wait_for_a_full_mailbox(mesh: SimulatedMesh) -> None:
+    a, _, _ = await seven_and_nine(mesh, None, mailbox_limit=10)
+    for _ in range(20):
+        await a.send_message(AgentMessage(7, 9))
+    await asyncio.sleep(1)  # until the sender knows that the mailbox is full
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(a.send_message(AgentMessage(7, 9)), 5)

@@ -21,8 +21,8 @@ import zmq
 
 from perf.harness.servers import node_port
 from tests.node.control.mesh import Mesh
-from tests.support.real_meshes import PATIENCE_S, config, in_loop, until
-from zmesh import AgentNetwork, Capability, PeerLost, Timings, UsageError
+from tests.support.real_meshes import PATIENCE_S, always_batch, config, in_loop, until
+from zmesh import AgentMessage, AgentNetwork, Capability, PeerLost, Timings, UsageError
 from zmesh.base.config import endpoint_of
 from zmesh.transport.zeromq import bind_port_block, connect
 
@@ -169,6 +169,38 @@ async def test_a_child_gets_an_error_if_it_uses_the_network_of_its_parent(home: 
                 reader.close()
                 writer.close()
         await agent.request(7)
+
+
+@in_loop
+async def test_a_child_that_is_forked_during_a_burst_gets_an_error_too(home: Path) -> None:
+    async with AgentNetwork(config(home, "work")) as network:
+        await network.register_agent(7, handler=lambda message: None)
+        for call in (network.topic("level", int).publish, lambda to: network.send_message(AgentMessage(1, to))):
+            await call(7)
+            always_batch(network)
+            reader, writer = FORK.Pipe(duplex=False)
+            with reader, writer:
+                process = FORK.Process(target=_try, args=(call, 7, writer))
+                process.start()
+                assert "join again in this process" in await asyncio.to_thread(reader.recv)
+                await asyncio.to_thread(process.join)
+                process.close()
+
+
+def test_a_child_gives_its_messages_other_ids_than_its_parent() -> None:
+    def new_ids() -> set[str]:
+        return {AgentMessage(1).message_id for _ in range(100)}
+
+    before = new_ids()
+    reader, writer = FORK.Pipe(duplex=False)
+    with reader, writer:
+        process = FORK.Process(target=lambda: writer.send(new_ids()))
+        process.start()
+        ids = before | reader.recv() | new_ids()
+        process.join()
+        process.close()
+    assert len(ids) == 300
+    assert {len(bytes.fromhex(each)) for each in ids} == {16}
 
 
 def _try(
