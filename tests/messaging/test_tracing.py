@@ -164,6 +164,18 @@ async def test_messages_in_and_outside_of_traces_alternate_on_cached_routes(mesh
 
 
 @simulated
+async def test_typed_events_in_and_outside_of_traces_alternate(mesh: SimulatedMesh) -> None:
+    seen = []
+    a, b = await mesh.pair()
+    await (await b.register_agent(handler=lambda _: seen.append(current_trace()))).join_group("level")
+    for number in (0, 1, 0, 2):
+        with a.continue_trace({"traceparent": f"00-{number:032x}-{1:016x}-01"} if number else {}):
+            await a.topic("level", int).publish(number)
+    await asyncio.sleep(1)
+    assert seen == [0, 1, 0, 2]
+
+
+@simulated
 async def test_ready_made_messages_in_and_outside_of_traces_alternate(mesh: SimulatedMesh) -> None:
     seen = []
     a, _, _ = await seven_and_nine(mesh, lambda _: seen.append(current_trace()))

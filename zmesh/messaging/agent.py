@@ -445,6 +445,12 @@ class Agent:
             receipt = await self._manager.publish(self.agent_id, group, payload, options, key or "")
         return await self._pacer.flush(receipt) if is_due else receipt
 
+    def publish_at_once(self, group: str, payload: bytes, encoding: Encoding) -> Receipt | None:
+        """Internal. Publish a message of a burst without a coroutine. Returns None if it needs ``publish``."""
+        if get_ident() != self._pacer.batching_thread or self._mailbox.closed or self._tracing.is_on:
+            return None
+        return self._groups.publish_at_once(self.agent_id, group, payload, encoding)
+
     async def publish_event(
         self,
         group: str,

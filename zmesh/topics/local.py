@@ -47,6 +47,15 @@ NO_JOURNAL_DELAY_S: Final = 0.25
 _PACKED: Final = Encoding.PACKED
 
 
+class _Published:
+    """An awaitable that has already finished. Unlike a coroutine, it costs no Python call."""
+
+    __await__: Any = ().__iter__
+
+
+_PUBLISHED: Final = _Published()
+
+
 def _no_journal() -> JournalError:
     return JournalError.with_ending(NO_JOURNAL, ": start zmesh-node on this machine").with_case("no_journal")
 
@@ -66,6 +75,8 @@ class LocalTopics:
         agent = self._reference.agent
         # This hot path saves the five calls of ``caller``. The agent checks the thread itself.
         if options is PLAIN and agent is not None and SERVING.get() is None:
+            if not key and agent.publish_at_once(topic, payload, _PACKED):
+                return _PUBLISHED
             return agent.publish(topic, payload, key=key, encoding=_PACKED)
         if options is PLAIN or (options is RETAIN and _retained_of(self._reference.node()).writer.is_retaining(topic)):
             return self._reference.caller().publish(topic, payload, key=key, encoding=_PACKED)

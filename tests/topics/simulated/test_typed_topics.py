@@ -419,6 +419,22 @@ async def test_function_publishes_with_the_rights_of_its_capability(mesh):
 
 
 @simulated
+async def test_burst_keeps_its_keys_and_ends_when_its_agent_is_closed(mesh):
+    a = await mesh.node("a")
+    listener = await a.register_agent()
+    await listener.join_group("level")
+    topic = a.topic("level", int)
+    keys = ["", "", "hall", ""]
+    for key in keys:
+        await topic.publish(1, key=key)
+    messages = [await anext(listener) for _ in keys]
+    assert [message.key for message in messages] == keys
+    await a.unregister_agent(messages[0].from_agent)
+    with pytest.raises(zmesh.UnknownAgent, match="is closed"):
+        await topic.publish(2)
+
+
+@simulated
 async def test_topic_publishes_only_while_its_network_has_joined(mesh):
     a = await mesh.node("a")
     topic = a.topic("level", int)
