@@ -692,16 +692,21 @@ class Outbox(SendQueue):
 
         The other messages of its route must have them too.
         """
-        if route.payloads is None:
+        if (payloads := route.payloads) is None:
             self.end_record_group()  # its messages may have no labels, so it must not be continued
-            self.open_record_group(route)
+            payloads = self.open_record_group(route)
             self._ids = self.record_groups[-1].ids = []
             self._timestamps = self.record_groups[-1].timestamps = []
         message_id, timestamp = label
         self._ids.append(message_id)
         self._timestamps.append(timestamp)
-        self.budget -= len(message_id.encode()) + LABEL_OVERHEAD_BYTES
-        return self.append(route, payload)
+        payloads.append(payload)  # The rest inlines ``append``, which saves each message a call.
+        number = self.next_record
+        self.next_record = number + 1
+        self.budget -= len(payload) + RECORD_OVERHEAD_BYTES + len(message_id.encode()) + LABEL_OVERHEAD_BYTES
+        if self.budget_base - self.budget > self.frame_bytes:
+            self.flush()
+        return number
 
     def append_control(self, control: ControlMessage) -> None:
         """Send the other node a control message, even without credit: they are small, and some of them bring credit."""

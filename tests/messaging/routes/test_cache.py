@@ -179,6 +179,15 @@ async def test_the_payload_of_a_ready_made_message_is_checked_on_a_cached_route(
         await a.send_message(AgentMessage(7, 9, bytes(2001)))
 
 
+@pytest.mark.parametrize("message_id", [b"id", "", "x" * 201, "é" * 101, "\ud800"], ids=range(5))
+@simulated
+async def test_an_invalid_message_id_is_refused_on_a_cached_route(mesh: SimulatedMesh, message_id: Any) -> None:
+    a, _, _ = await seven_and_nine(mesh, lambda _: None)
+    await a.send_message(AgentMessage(7, 9, message_id="é" * 100))
+    with pytest.raises(zmesh.UsageError, match="message_id must be"):
+        await a.send_message(AgentMessage(7, 9, message_id=message_id))
+
+
 @simulated
 async def test_ready_made_messages_wait_for_credit(mesh: SimulatedMesh) -> None:
     got: list[AgentMessage] = []
