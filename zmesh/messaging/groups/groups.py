@@ -198,17 +198,20 @@ class Groups:
         topic = self._published.get(group)
         if topic is None or topic.budget <= 0 or type(payload) is not bytes or len(payload) > self._plain_bytes:
             return None
-        if topic.sender != from_agent:
-            has_policy = self._runtime.access.policy is not None
-            awaits_subscribers = group is None and (self._announcement.awaited or not self._has_begun)
-            if has_policy or awaits_subscribers or (group is not None and self._queues.of(group)):
-                return None
         if (
             self._conflating_publisher.buffers
             and self._runtime.clock() >= self._pause_at
             and self._conflating_publisher.is_watched(group)
         ):
             return None
+        if topic.sender != from_agent:
+            has_policy = self._runtime.access.policy is not None
+            model = self._queues.models.get(group)
+            if model and model.from_agent == from_agent and model.options.encoding is encoding and not has_policy:
+                return self._queues.publish_at_once(topic, model, payload)
+            awaits_subscribers = group is None and (self._announcement.awaited or not self._has_begun)
+            if has_policy or awaits_subscribers or (group is not None and self._queues.of(group)):
+                return None
         return topic.append_plain(from_agent, payload, encoding)
 
     async def publish(
@@ -249,7 +252,7 @@ class Groups:
         if group is not None and self._queues.of(group):
             topic.sender = -1  # The next message must not take the fast path, which skips the queue groups.
             if queued := await self._queues.publish(from_agent, group, payload, key, options):
-                receipt = Receipt(QueuedDelivery(topic, queued), number)
+                receipt = Receipt(QueuedDelivery(topic.receipt_prefix, topic, queued), number)
         is_watched = self._conflating_publisher.buffers and self._conflating_publisher.is_watched(group)
         if is_watched or len(payload) > ATTACHMENT_BYTES:
             await self._pause()

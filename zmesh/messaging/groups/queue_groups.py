@@ -7,18 +7,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from math import inf
 from typing import Final
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES
-from zmesh.base.model import MessageType
+from zmesh.base.model import MessagePriority, MessageType
 from zmesh.errors import MessageFailed, NetworkError, PeerLost, UnknownAgent
-from zmesh.messaging.links.receipts import DeliveryProgress, DeliveryStatus, failure_of
+from zmesh.messaging.groups.topics import PublishedTopic
+from zmesh.messaging.links.receipts import DeliveryProgress, DeliveryStatus, Receipt, failure_of
 from zmesh.messaging.losses import HANDLED
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.pending_requests import OpenRequests
@@ -67,9 +69,13 @@ class Queues:
         self._status = status
         # These messages were sent, and are not known to be handled yet. They are keyed by outbox and record number.
         self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}
+        self._runs: dict[Outbox, deque[QueuedRun]] = {}  # Further messages are tracked as runs, oldest first.
+        # For one iteration of the event loop, a topic's plain message is the model for the runs that follow it. Its
+        # envelope lacks the payload, and its destination is set only if there is no other member to choose.
+        self.models: dict[str | None, QueuedMessage] = {}
         # A receiver does not confirm that it has handled a message unless the sender asks. These are the numbers of the
         # messages that this node has yet to ask about.
-        self._unasked: dict[Outbox, list[int]] = {}
+        self._unasked: defaultdict[Outbox, list[int]] = defaultdict(list)
         # Messages are batched only if they share a ``Route`` object. So each destination's latest (topic, route) is
         # kept for reuse, for one iteration of the event loop.
         self._routes: dict[Destination, tuple[str, Route]] = {}
@@ -92,6 +98,35 @@ class Queues:
     def record_version(self, node_id: str) -> int:
         """Return the version of a listed node's record."""
         return self._registry.table.nodes[node_id].record.version
+
+    def publish_at_once(self, topic: PublishedTopic, model: QueuedMessage, payload: bytes) -> Receipt | None:
+        """Publish a message like ``model``, and add it to a run. Returns None if the caller must use ``publish``."""
+        envelope = model.envelope + payload
+        if self._unhandled >= MAX_UNHANDLED or len(envelope) > INLINE_BYTES:
+            return None
+        try:
+            member = model.destination or self._router.choose_member(model.queue, model.from_agent)
+        except UnknownAgent:
+            return None
+        outbox = member.outbox or self._router.outbox_to(member)
+        if outbox.budget <= 0 or member.agent_id in outbox.full_mailboxes:
+            return None
+        record = outbox.next_record
+        run = runs[-1] if (runs := self._runs.get(outbox)) else None
+        if not run or run.model is not model or run.member is not member or run.first + len(run.envelopes) != record:
+            if self._registry.table.is_gone(member.node_id):
+                return None
+            run = QueuedRun(model, member, self._route(model, member, outbox), record, [], {})
+            self._runs.setdefault(outbox, deque()).append(run)
+            model.destination = None if self._router.has_choice(model.queue) else member
+        run.envelopes.append(envelope)
+        self._unasked[outbox].append(record)
+        self._unhandled += 1
+        member.outstanding += 1
+        outbox.append(run.route, envelope)
+        number = topic.append(model.from_agent, payload, encoding=run.route.encoding)
+        topic.sender = -1  # The next message must not take the topic's fast path, which skips the queue groups.
+        return Receipt(QueuedDelivery(topic.receipt_prefix, topic, (), run, record), number)
 
     async def publish(
         self, from_agent: int, group: str, payload: bytes, key: str, options: SendOptions
@@ -118,6 +153,8 @@ class Queues:
                 raise
             if is_sent:
                 queued.append(message)
+                if not (key or trace) and options.priority is MessagePriority.NORMAL and self.of(group) == [queue]:
+                    self.models[group] = replace(message, envelope=group.encode() + b"\0\0", destination=None)
             elif message.tried:
                 error = PeerLost(f"node {message.tried[-1].node_id} was lost, and the buffer for redelivery is full")
                 queued.append(message)
@@ -134,17 +171,17 @@ class Queues:
             await slot
         except asyncio.CancelledError:
             if not slot.cancelled():
-                self._free_slot()
+                self._free_slots(1)
             raise
 
-    def _free_slot(self) -> None:
-        """Let the longest-waiting publisher send a message. If none waits, lower the count of unhandled messages."""
-        while self._waiting:
+    def _free_slots(self, count: int) -> None:
+        """Let the longest-waiting publishers send a message each. Any further slots become free."""
+        while count and self._waiting:
             slot = self._waiting.popleft()
             if not slot.done():
                 slot.set_result(None)
-                return
-        self._unhandled -= 1
+                count -= 1
+        self._unhandled -= count
 
     async def _send(self, message: QueuedMessage) -> bool:
         """Send a message to a queue group member that has not been tried yet. Returns False if there is none."""
@@ -160,7 +197,9 @@ class Queues:
                 outbox = self._router.outbox_to(destination)
                 has_to_wait = not has_room(outbox, destination.agent_id)
             message.tried += (destination,)
-            if (has_to_wait or self._is_crowded(message)) and self._registry.table.is_gone(destination.node_id):
+            # A message stays buffered until a dead node returns. Skip that node if this could block publishers.
+            is_crowded = self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
+            if (has_to_wait or is_crowded) and self._registry.table.is_gone(destination.node_id):
                 continue
             # Schedule a status request, which asks the receiver to report when it has handled the message. The append
             # below schedules a flush. Scheduling the request first lets that flush send both in one frame.
@@ -183,10 +222,7 @@ class Queues:
             message.destination = destination
             message.outbox = outbox
             message.number = number
-            if outbox not in self._unasked:
-                self._unasked[outbox] = []
-                self._sent.setdefault(outbox, {})
-            self._sent[outbox][number] = message
+            self._sent.setdefault(outbox, {})[number] = message
             self._unasked[outbox].append(number)
             return True
 
@@ -213,14 +249,6 @@ class Queues:
                 return await self._requests.unless_dead(route.outbox, self._append(route, message.envelope))
             finally:
                 self._blocked.pop(scope, None)
-
-    def _is_crowded(self, message: QueuedMessage) -> bool:
-        """Whether the message is large, or more than half of ``MAX_UNHANDLED`` messages are unhandled.
-
-        ``_send`` then skips members on dead nodes. The message would stay buffered until such a node returns, which
-        could block publishers.
-        """
-        return self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
 
     def _route(self, message: QueuedMessage, destination: Destination, outbox: Outbox) -> Route:
         """Return a route for a message. The previous route is reused if possible, so that the messages form a batch.
@@ -254,8 +282,8 @@ class Queues:
                 del self._blocked[scope]
                 scope.reschedule(self._runtime.loop.time())
         held: dict[Destination, list[QueuedMessage]] = {}
-        for messages in self._sent.values():
-            for message in messages.values():
+        for outbox in self._sent | self._runs:
+            for message in self._split_runs(outbox).values():
                 held.setdefault(message.tried[-1], []).append(message)
         before = self._oldest or {}
         self._oldest = {member: its_messages[0] for member, its_messages in held.items()}
@@ -293,8 +321,9 @@ class Queues:
 
     def _ask(self) -> None:
         unasked = self._unasked
-        self._unasked = {}
+        self._unasked = defaultdict(list)
         self._routes = {}
+        self.models.clear()
         self._is_ask_due = False
         if self._oldest is None:
             self._oldest = {}
@@ -311,17 +340,35 @@ class Queues:
         The receiver has forgotten the earlier questions, and would now report the messages that it has returned as
         handled. So reclaimed messages are sent again instead.
         """
-        sent = self._sent.get(outbox, {})
+        sent = self._split_runs(outbox)
         for number in [number for number, message in sent.items() if message.is_reclaimed]:
             self.on_outcomes(outbox, range(number, number + 1), LossCause.OVERFLOW, "its member was stalled")
         return sent
 
+    def _split_runs(self, outbox: Outbox) -> dict[int, QueuedMessage]:
+        """Track all messages of an outbox one by one. Returns them in the order in which they were sent."""
+        sent = self._sent.get(outbox, {})
+        for run in self._runs.pop(outbox, ()):
+            sent |= run.split()
+        self._sent[outbox] = dict(sorted(sent.items()))
+        return self._sent[outbox]
+
     def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
         """Complete, redeliver or fail the messages with these record numbers, depending on the reported outcome."""
+        runs = self._runs.get(outbox)
+        while runs and (run := runs[0]).first < numbers.stop:
+            if outcome == HANDLED and run.first >= numbers.start and not run.messages:
+                count = min(len(run.envelopes), numbers.stop - run.first)
+                del run.envelopes[:count]
+                run.first += count
+                run.member.outstanding -= count
+                self._free_slots(count)
+            else:
+                self._sent.setdefault(outbox, {}).update(run.split())
+            if not run.envelopes:
+                runs.popleft()
         sent = self._sent.get(outbox, {})
-        if not sent:
-            return
-        for number in numbers:
+        for number in numbers if len(numbers) <= len(sent) else sorted(each for each in sent if each in numbers):
             if (message := sent.pop(number, None)) is None:
                 continue
             if outcome == HANDLED:
@@ -334,12 +381,13 @@ class Queues:
     def failed(self, outbox: Outbox, error: NetworkError) -> None:
         """Handle the failure of an outbox by sending its unconfirmed messages to other queue members."""
         self._unasked.pop(outbox, None)
+        self._split_runs(outbox)
         for message in self._sent.pop(outbox, {}).values():
             self._redeliver_soon(message, type(error)(*error.args))
 
     def node_died(self, node_id: str) -> None:
         """Redeliver the unconfirmed messages sent to a dead node. If the node returns, they may be handled twice."""
-        for outbox in [outbox for outbox in self._sent if outbox.origin.node_id == node_id]:
+        for outbox in [outbox for outbox in self._sent | self._runs if outbox.origin.node_id == node_id]:
             self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
 
     def _redeliver_soon(self, message: QueuedMessage, error: NetworkError) -> None:
@@ -386,20 +434,39 @@ class Queues:
         message.is_over = True
         message.error = error
         message.envelope = b""
-        self._free_slot()
+        self._free_slots(1)
         if message.changed is not None:
             message.notify_change()
 
     def _close(self) -> None:
         """Stop tracking messages at shutdown. No error is set, because the receivers may still handle the messages."""
-        sent = self._sent
+        sent = [self._split_runs(outbox) for outbox in self._sent | self._runs]
         self._sent = {}
-        self._unasked = {}
+        self._unasked.clear()
         self._has_left = True
-        for messages in sent.values():
+        for messages in sent:
             for message in messages.values():
                 message.is_abandoned = True
                 self._end(message)
+
+
+class QueuedRun(Struct, eq=False):
+    """Consecutive records to one member. Only their bytes are kept, for as long as they are handled in order."""
+
+    model: QueuedMessage
+    member: Destination
+    route: Route
+    first: int  # The run's messages before this record number have been handled.
+    envelopes: list[bytes]
+    messages: dict[int, QueuedMessage]  # These replace the envelopes when the run is split.
+
+    def split(self) -> dict[int, QueuedMessage]:
+        """Give each unhandled message a state of its own, and return the messages by record number."""
+        model = replace(self.model, tried=(self.member,), destination=self.member, outbox=self.route.outbox)
+        for number, envelope in enumerate(self.envelopes, self.first):
+            self.messages[number] = replace(model, envelope=envelope, number=number)
+        self.envelopes = []
+        return self.messages
 
 
 class QueuedMessage(Struct, eq=False):
@@ -467,13 +534,19 @@ class QueuedMessage(Struct, eq=False):
             raise PeerLost("this node left the mesh before the message was confirmed as handled")
 
 
-class QueuedDelivery:
+class QueuedDelivery(Struct, eq=False):
     """Tracks the delivery of a published message to a topic's queue groups, and to the topic's other subscribers."""
 
-    def __init__(self, topic: DeliveryProgress, queued: Sequence[QueuedMessage]) -> None:
-        self.receipt_prefix = topic.receipt_prefix
-        self._topic = topic
-        self._queued = queued
+    receipt_prefix: str
+    _topic: DeliveryProgress
+    _messages: Sequence[QueuedMessage]
+    _run: QueuedRun | None = None  # If this is set, the only message is the run's record with the number ``_record``.
+    _record: int = 0
+
+    @property
+    def _queued(self) -> Sequence[QueuedMessage]:
+        run = self._run
+        return self._messages if run is None or self._record < run.first else (run.split()[self._record],)
 
     def is_sent(self, number: int) -> bool:
         open_ones = (message for message in self._queued if not message.is_over)

@@ -127,9 +127,8 @@ class MessageAccessCheck:
             return self._access.may_send(
                 node_id, record_group.from_agent, record_group.to_agent, max(1, len(record_group.payloads))
             )
-        names = [payload[: payload.find(b"\0") + 1] or payload for payload in record_group.payloads]
-        # Under a policy, each message is checked, since refusals are counted.
-        groups = list(map(_group_of, names if self._access.policy is not None else dict.fromkeys(names)))
+        # Under a policy, each message is checked, since refusals are counted. Without one, only the sender matters.
+        groups = list(map(_group_of, record_group.payloads[: 1 if self._access.policy is None else None]))
         verdicts = [self._access.may_publish(node_id, group, record_group.from_agent) for group in groups]
         if None in verdicts:
             return None

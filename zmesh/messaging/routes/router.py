@@ -204,6 +204,10 @@ class Router:
             self._punctual(pool, left) if self.slow_peers.nodes else left, Choice.LEAST_OUTSTANDING
         )
 
+    def has_choice(self, queue: tuple[str, str]) -> bool:
+        """Whether the last ``choose_member`` had several candidates."""
+        return len(self._pools[queue].candidates or ()) > 1
+
     def _capable(self, capability: str) -> list[tuple[int, str, int]]:
         """The active agents with a capability, on nodes that may offer it."""
         found = self._registry.capable(capability)
