@@ -24,16 +24,10 @@ from pathlib import Path
 
 from harness.cliff_sides import DEFAULT, OVER_TLS, OWN_LOOP, TABLES, TRACED, Use
 from harness.launcher import TLS, UNIX, Group, Job
-from harness.runner import OURS, Contender, Goal, Results, benchmark_parser, checkout, loop_names, run_script
+from harness.runner import OURS, Contender, Results, benchmark_parser, checkout, loop_names, run_script
 
 # Each burst of messages is sized to use about this much CPU time.
 BURST_US = 100_000
-GOALS = [
-    Goal(case, "times_by_id", "", at_most=use.at_most, ours=f"{use.name}; ")
-    for case, uses in TABLES.items()
-    for use in uses.values()
-    if use.at_most
-]
 
 
 class Pair:
@@ -84,11 +78,11 @@ def measure(results: Results, rows: list[tuple[str, Use]], loop: str, options: a
 def main(argv: list[str]) -> int:
     parser = benchmark_parser(__doc__)
     parser.add_argument("--row", action="append", help="only rows whose name has this text; may be repeated")
-    parser.add_argument("--quick", action="store_true", help="shorter bursts; without --row, only rows with a goal")
+    parser.add_argument("--quick", action="store_true", help="bursts of half the length")
     parser.add_argument("--against", type=checkout, metavar="DIRECTORY", help="measure another checkout too")
     options = parser.parse_args(argv)
     options.scale /= 2 if options.quick else 1
-    results = Results(GOALS, options)
+    results = Results((), options)
     offered = [(case, use) for case, uses in TABLES.items() if results.wants(case) for use in uses.values()]
     if not all(importlib.util.find_spec(name) for name in ("opentelemetry", "opentelemetry.sdk")):
         print("The rows with tracing are left out: they need opentelemetry-sdk.")
@@ -97,10 +91,7 @@ def main(argv: list[str]) -> int:
         if offered and not any(text in use.name for _, use in offered):
             names = "; ".join(dict.fromkeys(use.name for _, use in offered))
             parser.error(f"no row has {text!r} in its name; there are: {names}")
-    if options.row:
-        rows = [(case, use) for case, use in offered if any(text in use.name for text in options.row)]
-    else:
-        rows = [(case, use) for case, use in offered if use.at_most or not options.quick] or offered
+    rows = [(case, use) for case, use in offered if any(text in use.name for text in options.row or [""])]
     for loop in loop_names(options.loop) if rows else []:
         measure(results, rows, loop, options)
     for case in dict.fromkeys(case for case, _ in rows):

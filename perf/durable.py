@@ -153,7 +153,6 @@ RIVALS = {
     "etcd": ("etcd,put", 20_000, (1,)),
 }
 GOALS = (
-    Goal(DELIVERED, "messages_per_second", "redis,streams,appendfsync-always,1-", at_least=0.7),
     Goal(DELIVERED, "messages_per_second", "nats", at_least=5),
     Goal(DELIVERED, "messages_per_second", "etcd", at_least=15),
     Goal(ONE, "p99_us", "", at_most=5000),

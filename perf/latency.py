@@ -19,7 +19,7 @@ from functools import partial
 from itertools import product
 
 from harness import mesh, summary, two_machines
-from harness.launcher import CURVE, TRANSPORTS, UNIX, Job, forking, measure_client
+from harness.launcher import CURVE, TLS, TRANSPORTS, UNIX, Job, forking, measure_client
 from harness.runner import Contender, Goal, benchmark_parser, loop_names, paired, run_script
 from harness.summary import Summary, Table, Workload
 from harness.two_machines import RemoteCase
@@ -40,9 +40,9 @@ REMOTE_CASES = (
 )
 GOALS = (
     Goal(ONE_AT_A_TIME, "p50_us", "dealer-router,unix", at_most=0.6),
-    Goal(ONE_AT_A_TIME, "p50_us", "dealer-router,curve", at_most=1.6),
-    Goal(ONE_AT_A_TIME, "p99_us", "dealer-router,curve", at_most=1.7),
-    Goal(ONE_AT_A_TIME, "p50_us", "add-reader,dealer-router,curve", at_most=1.25),
+    Goal(ONE_AT_A_TIME, "p50_us", "dealer-router,curve", at_most=1.6, ours=TLS),
+    Goal(ONE_AT_A_TIME, "p99_us", "dealer-router,curve", at_most=1.7, ours=TLS),
+    Goal(ONE_AT_A_TIME, "p50_us", "add-reader,dealer-router,curve", at_most=1.25, ours=TLS),
     Goal(MANY_IN_FLIGHT, "requests_per_second", "dealer-router,curve,futures", at_least=2.5),
 )
 

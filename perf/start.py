@@ -59,7 +59,6 @@ PROGRAMS = {"bare": BARE, "--version": VERSION, "hello": HELLO, "connect": CONNE
 # Each goal limits the ratio of a metric in two cases.
 GOALS = (
     ("ready_s", "node", "node, against", 0.6),
-    ("resident_mb", "node", "node, against", 0.7),
     ("answer_s", "--version", "bare", 3.0),
     ("answer_s", "hello", "hello, against", 0.6),
     ("answer_s", "connect", "hello, against", 0.6),

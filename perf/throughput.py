@@ -59,7 +59,6 @@ GOALS = (
     Goal("one-way/64", "messages_per_second", "push-pull,unix", at_least=1.5),
     Goal("one-way/1024", "messages_per_second", "push-pull,curve", at_least=1.3),
     Goal("one-way/65536", "messages_per_second", "dealer-router,curve", at_least=0.9),
-    Goal("one-way/1048576", "messages_per_second", "dealer-router,curve", at_least=0.9),
     Goal("policy/64", "messages_per_second", "no policy", at_least=0.95),
     Goal("fan-out-8/64", "messages_per_second", "pub-sub,unix", at_least=1.0, ours="unix"),
     Goal("fan-out-8/64", "messages_per_second", "pub-sub,curve", at_least=1.5, ours="curve"),

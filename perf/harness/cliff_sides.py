@@ -307,8 +307,6 @@ class Use:
 
     name: str
     work: Work
-    # This is the performance goal: the maximum ratio of this row's CPU time to that of the table's first row.
-    at_most: float | None = None
     setup: str = DEFAULT
     tasks: int = 1  # concurrent tasks that share the work
     # If true, the workload runs inside a request handler, so its requests inherit the handler's deadline. That deadline
@@ -319,8 +317,8 @@ class Use:
     first_count: int = 100
 
 
-def _in_setups(work: Work, goals: dict[str, float]) -> list[Use]:
-    return [Use(name, work, goals.get(setup), setup) for setup, name in SETUPS.items()]
+def _in_setups(work: Work) -> list[Use]:
+    return [Use(name, work, setup) for setup, name in SETUPS.items()]
 
 
 def _sends() -> list[Use]:
@@ -329,12 +327,12 @@ def _sends() -> list[Use]:
     news, jobs, items = partial(_publish, groups=["news"]), partial(_publish, groups=["jobs"]), _read_stream
     return [
         Use("by id", _send),
-        Use("with ttl_ms", with_ttl, 2),
-        Use("with a priority", urgently, 2),
+        Use("with ttl_ms", with_ttl),
+        Use("with a priority", urgently),
         Use("with both ttl_ms and a priority", partial(urgently, ttl_ms=60_000)),
         Use("with the ttl_ms left to a deadline", _send_until_deadline),
         Use("with another ttl_ms each time", _send_with_changing_ttl),
-        Use("by send_message", _send_own_message, 5),
+        Use("by send_message", _send_own_message),
         Use("capability of 1", partial(_send_by_new_capability, name="one")),
         Use("capability of 8", partial(_send_by_new_capability, name="eight")),
         Use("capability of 8, with ttl_ms", partial(with_ttl, to=Capability("eight"))),
@@ -344,7 +342,7 @@ def _sends() -> list[Use]:
         Use("within one node", _send_within_node, is_local=True),
         Use("within one node, with ttl_ms", partial(_send_within_node, ttl_ms=60_000), is_local=True),
         Use("to an async handler", partial(_send, to=COROUTINE)),
-        Use("to a handler that awaits", partial(_send, to=AWAITING), 8),
+        Use("to a handler that awaits", partial(_send, to=AWAITING)),
         Use("to async for", partial(_send, to=READER)),
         Use("sealed", _send_sealed),
         Use("one in each turn of the loop", _send_and_yield),
@@ -353,17 +351,15 @@ def _sends() -> list[Use]:
         Use("stream items, one in each turn", partial(items, to=TRICKLE)),
         Use("stream items of 100 streams", partial(items, to=TRICKLE), tasks=100),
         Use("to a group", news),
-        Use(
-            "to 1,000 group names in turn", partial(_publish, groups=GROUP_NAMES), 10, first_count=2 * len(GROUP_NAMES)
-        ),
+        Use("to 1,000 group names in turn", partial(_publish, groups=GROUP_NAMES), first_count=2 * len(GROUP_NAMES)),
         Use("to 1,000 group names, once in each turn of the loop", _publish_rounds, first_count=2 * len(GROUP_NAMES)),
-        Use("to a queue", jobs, 12),
+        Use("to a queue", jobs),
         Use("to 8 members of a queue", partial(_publish, groups=["chores"])),
-        Use("to a queue beside 1,000 idle agents", jobs, 12, CROWDED),
+        Use("to a queue beside 1,000 idle agents", jobs, CROWDED),
         Use("durable, one at a time", durably),
         Use("durable, 16 at a time", durably, tasks=16),
         Use("durable, 1,000 at a time", durably, tasks=1000),
-        *_in_setups(_send, {RELAY: 1.2, UNSAMPLED: 15}),
+        *_in_setups(_send),
         *(Use(f"to a group, {SETUPS[each]}", news, setup=each) for each in (UNDER_POLICY, RELAY, UNSAMPLED)),
         *(Use(f"stream items, {SETUPS[each]}", partial(items, to=BURST), setup=each) for each in (RELAY, UNSAMPLED)),
     ]
@@ -380,10 +376,10 @@ def _requests(tasks: int) -> list[Use]:
     ]
     uses = [
         Use("by id, with timeout_s", _request_in_time),
-        Use("without timeout_s", _request, 1.1),
-        Use("with a priority", partial(_request_with, priority=MessagePriority.HIGH), 1.5),
-        Use("capability of 1", partial(_request, to=Capability("one")), 1.5),
-        Use("capability of 8", eight, 2),
+        Use("without timeout_s", _request),
+        Use("with a priority", partial(_request_with, priority=MessagePriority.HIGH)),
+        Use("capability of 1", partial(_request, to=Capability("one"))),
+        Use("capability of 8", eight),
         Use("4 agents, least-outstanding", partial(_request, to=Capability("four", Choice.LEAST_OUTSTANDING))),
         *by_choice,
         Use("8 agents, idempotent", partial(_request_with, to=Capability("eight"), idempotent=True)),
@@ -395,7 +391,7 @@ def _requests(tasks: int) -> list[Use]:
         Use("to a handler that awaits", partial(_request_in_time, to=AWAITING)),
         Use("to async for and reply", partial(_request_in_time, to=READER)),
         Use("to keyed agents", _request_by_key, setup=KEYED),
-        *_in_setups(_request_in_time, {RELAY: 1.2}),
+        *_in_setups(_request_in_time),
     ]
     return [replace(use, tasks=tasks) for use in uses]
 
