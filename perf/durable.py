@@ -8,8 +8,9 @@ delivered once both nodes have fsynced it.
 - ``one-at-a-time/256``: the latency of one delivery, also relative to appending and fsyncing 4 KiB.
 
 ``--rival`` adds a single Redis (streams, ``appendfsync always``), NATS JetStream or etcd server to ``delivered/256``,
-and downloads it into ``build/rivals``. Their clients write pre-encoded bytes to unencrypted TCP sockets, so only the
-``unix`` transport is compared with them. All data is in temporary directories. Set TMPDIR to measure another disk.
+and downloads it into ``build/rivals``. Their clients write pre-encoded bytes to sockets, except that ``redis-py`` uses
+that library's pipelines. None encrypts, so only the ``unix`` transport is compared with them. Set TMPDIR to choose the
+disk.
 
 ``--soak``, ``--messages`` and ``--queue`` run the crash tests ``durable`` and ``queue`` of ``python -m tests.crashes``.
 """
@@ -33,7 +34,7 @@ from harness.launcher import CURVE, STALL_S, TCP, TRANSPORTS, Channel, Job, meas
 from harness.mesh import LISTENING, Tally, announce, ready_agent, side, timed
 from harness.rivals import etcd_cluster
 from harness.runner import Contender, Goal, Measured, Results, forward, loop_names, paired, run_script
-from harness.servers import JETSTREAM, binary_of, broker, free_port, redis_server
+from harness.servers import JETSTREAM, binary_of, broker, free_port, install, redis_server
 from harness.usage import latency_values, only, profiled, time_awaits, time_calls
 from throughput import run_one_way
 
@@ -149,6 +150,7 @@ DELIVERED, HANDLED, ONE = "delivered/256", "handled/256", "one-at-a-time/256"
 # This maps each rival to its variant, its messages per run, and the numbers of connections to measure.
 RIVALS = {
     "redis": ("redis,streams,appendfsync-always", 160_000, (1, 16)),
+    "redis-py": ("redis-py,streams,appendfsync-always", 40_000, (1,)),
     "nats": ("nats,jetstream,sync-always", 20_000, (1,)),
     "etcd": ("etcd,put", 20_000, (1,)),
 }
@@ -171,14 +173,15 @@ def measure_many(receiver: Job, sender: Job) -> Measured:
 def measure_rival(name: str, job: Job) -> Measured:
     """Measure one run against a new, empty server, whose CPU time is not measured."""
     with ExitStack() as stack:
-        if name == "redis":
+        if name.startswith("redis"):
             port = free_port()
             stack.enter_context(redis_server(port))
         elif name == "nats":
             port = stack.enter_context(broker("nats", JETSTREAM))
         else:
             port, _ = stack.enter_context(etcd_cluster(1))
-        return _throughput(measure_client(replace(job, role=f"rivals.{name}", address=str(port))), 0.0)
+        job = replace(job, role=f"rivals.{name.replace('-', '_')}", address=str(port))
+        return _throughput(measure_client(job), 0.0)
 
 
 def _throughput(sent: Measured, cpu_percent_receiver: float) -> Measured:
@@ -252,7 +255,7 @@ def main(argv: list[str]) -> int:
             print(f"\n{paired(measure_many, '', job, 'profiled_receive', 'send_many').measure()}", file=sys.stderr)
         return 0
     for name in options.rival:
-        binary_of(name)
+        (install if name == "redis-py" else binary_of)(name)
     results = Results(GOALS, options)
     results.measure(DELIVERED, many(options.scale, loops, transports, options.rival, "delivered"))
     results.measure(HANDLED, many(options.scale, loops, transports, [], UNTIL_HANDLED))

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 
 from harness.launcher import START_S, Channel, Job
-from harness.servers import binary_of, etcd_command, free_port, running, temporary_directory
+from harness.servers import binary_of, etcd_command, free_port, library, running, temporary_directory
 from harness.usage import Stopwatch, latency_values, time_calls
 
 # -- enough of HTTP/2 and gRPC for etcd's Put at full speed (RFC 9113, RFC 7541) ---------------------------------------
@@ -223,6 +223,21 @@ def redis(channel: Channel, job: Job) -> None:
         peers = [stack.enter_context(connect(job)) for _ in range(job.subscribers)]
         pipelines = [_Pipeline(peer, one, job.in_flight // job.subscribers, b"\n", 2) for peer in peers]
         _timed(channel, job, lambda count: _send_all(pipelines, count))
+
+
+def redis_py(channel: Channel, job: Job) -> None:
+    """Time ``XADD`` through redis-py, in one pipeline of ``job.in_flight`` messages at a time."""
+    pipeline = library("redis-py", "redis").Redis("127.0.0.1", int(job.address)).pipeline(transaction=False)
+    fields = {b"v": bytes(job.size)}
+
+    def append(count: int) -> int:
+        for _ in range(count):
+            pipeline.xadd("log", fields)
+        return len(pipeline.execute())
+
+    _timed(
+        channel, job, lambda count: sum(append(min(left, job.in_flight)) for left in range(count, 0, -job.in_flight))
+    )
 
 
 def nats(channel: Channel, job: Job) -> None:
