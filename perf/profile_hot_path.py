@@ -1,6 +1,6 @@
-"""Times each stage of sending and receiving a 64 B message, in nanoseconds.
+"""Times the protocol's stages of sending and receiving a 64 B message, in nanoseconds.
 
-Run: ``python perf/profile_hot_path.py``.
+Run: ``python perf/profile_hot_path.py``. ``cliffs.py`` measures the ways to send, and the kinds of handler.
 
 Each stage calls the library's own code in a loop, with one full frame of messages. The rows marked "whole" come from a
 real run of the ``one-way/64`` benchmark. They show the CPU time of each event loop's thread and of each process.
@@ -13,10 +13,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import time
-from collections.abc import Callable, Coroutine, Iterator
-from time import monotonic
-from types import SimpleNamespace
-from typing import Any, cast
+from collections.abc import Callable, Iterator
 
 import zmq
 from harness.baselines import connect, opened
@@ -26,40 +23,13 @@ from harness.usage import time_calls
 from throughput import ONE_WAY, run_one_way
 
 from zmesh.base.limits import FRAME_BYTES, RECORD_OVERHEAD_BYTES, WIRE_VERSION
-from zmesh.base.model import AgentMessage, MessagePriority, MessageType, Overflow, now_ms
-from zmesh.base.process.loop import LoopThread
-from zmesh.base.process.timers import Timers
-from zmesh.base.statistics import Counters
-from zmesh.messaging.agent import Agent
-from zmesh.messaging.losses import Losses
-from zmesh.messaging.mailboxes.backlog import BufferedBytes, MailboxLimits
-from zmesh.messaging.mailboxes.batches import Batch
-from zmesh.messaging.mailboxes.handlers import EagerStarter
-from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox, RunningHandlers
-from zmesh.messaging.outbox import Origin, Outbox, Route, received_messages
+from zmesh.base.model import now_ms
+from zmesh.messaging.outbox import Origin, received_messages
 from zmesh.messaging.protocol.frames import Frame, Kind, RecordGroup, decode_frame, encode
 from zmesh.messaging.protocol.session import ReceiveSession, SendSession
-from zmesh.messaging.tracing import Tracing
 
 # -- the stages --------------------------------------------------------------------------------------------------------
 
-
-class DiscardingOutbox(Outbox):
-    """The real outbox without a connection. Flushing discards the frame."""
-
-    __slots__ = ()
-
-    def flush(self) -> None:
-        self._flush_scheduled = False
-        self.take_record_groups()
-        self.refill(WINDOW_BYTES)
-
-    def release(self, size: int) -> None:
-        """Ignore the credit that a mailbox returns."""
-
-
-# Small one-way messages need none of the other abstract methods.
-DiscardingOutbox.__abstractmethods__ = frozenset()
 
 PAYLOAD = bytes(64)
 BATCH = FRAME_BYTES // (len(PAYLOAD) + RECORD_OVERHEAD_BYTES) + 1  # messages in a full frame
@@ -76,51 +46,11 @@ def new_frame(runs: list[RecordGroup]) -> Frame:
 class HotPath:
     """The zmesh objects whose send and receive steps are timed."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        origin = Origin("peer", "peer:1:me:")
-        self.outbox = DiscardingOutbox(loop, WINDOW_BYTES, origin, "me:1:peer:")  # type: ignore[abstract]  # no other method is called
-        self.starter = EagerStarter(loop)
-        handlers = RunningHandlers(self.starter, {}, monotonic, Timers(loop, monotonic, print))
-        statistics = Counters()
-        losses = Losses("me", statistics, lambda: 0)
-        limits = MailboxLimits(DEFAULT_LIMIT, Overflow.BLOCK, BufferedBytes(4 << 20), BufferedBytes(4 << 20))
-        tracing = Tracing("me")
-
-        def mailbox(agent_id: int, handler: Any, concurrency: int) -> Mailbox:
-            return Mailbox(agent_id, handler, handlers, statistics, losses, concurrency, limits, monotonic, tracing)
-
-        self.received = 0
-        self.plain = mailbox(RECEIVER, self.count, 1024)
-        self.coroutine = mailbox(RECEIVER, self.count_later, 1024)
-        sending: dict[str, Any] = {"groups": None, "thread": LoopThread(loop), "routing": {}, "tracing": tracing}
-        requesting = {"requester_of": lambda _agent: None, "request_timeout_s": 30.0, "max_message_bytes": WINDOW_BYTES}
-        # Make the agent batch its messages, as it does under load.
-        sending["pacer"] = SimpleNamespace(batching_thread=sending["thread"].ident)
-        messenger = cast("Any", SimpleNamespace(durable=None, **sending, **requesting))
-        self.agent = Agent(messenger, mailbox(SENDER, None, 1), (), {})
-        usual = MessageType.COMMAND, MessagePriority.NORMAL, 0
-        self.agent._routes.remember(Route(self.outbox, Kind.MESSAGE, RECEIVER, SENDER, *usual))
+    def __init__(self) -> None:
+        self.origin = Origin("peer", "peer:1:me:")
         self.sending, self.receiving = SendSession(WINDOW_BYTES), ReceiveSession(4 * 1024 * 1024)
         self.run = RecordGroup(Kind.MESSAGE, RECEIVER, SENDER, 1, 1, 0, [PAYLOAD] * BATCH)
         self.data = encode(new_frame([self.run]))
-
-    def count(self, message: AgentMessage) -> None:
-        """Count the message, like the handler of the throughput benchmark."""
-        self.received += 1
-
-    async def count_later(self, message: AgentMessage) -> None:
-        """Count the message in a coroutine that never suspends."""
-        self.received += 1
-
-    def send(self) -> None:
-        """Call ``agent.send`` for each message of a batch."""
-        drive(self._send())
-        self.outbox.flush()
-
-    async def _send(self) -> None:
-        send = self.agent.send
-        for _ in range(BATCH):
-            await send(RECEIVER, PAYLOAD)
 
     def encode(self) -> None:
         encode(new_frame([self.run]))
@@ -143,22 +73,8 @@ class HotPath:
             session.take_ack()
 
     def make_messages(self) -> None:
-        for _ in received_messages(self.run, 1, 0, self.outbox.origin):
+        for _ in received_messages(self.run, 1, 0, self.origin):
             pass
-
-    def deliver(self, mailbox: Mailbox) -> None:
-        """Make the messages and call a handler with each."""
-        messages = received_messages(self.run, 1, 0, self.outbox.origin)
-        mailbox.deliver(Batch(messages, BATCH, self.outbox, None, 80, None))
-
-
-def drive(coroutine: Coroutine[Any, Any, None]) -> None:
-    """Run a coroutine that never waits."""
-    try:
-        coroutine.send(None)
-    except StopIteration:
-        return
-    raise RuntimeError("the hot path waited")
 
 
 def undisturbed(samples_ns: list[int]) -> float:
@@ -204,21 +120,17 @@ def socket_stages(data: bytes, batches: int) -> Iterator[tuple[str, str, float]]
 
 async def measure_stages(batches: int) -> list[tuple[str, str, float]]:
     """Time each stage in isolation."""
-    path = HotPath(asyncio.get_running_loop())
+    path = HotPath()
     stages: tuple[tuple[str, str, Callable[[], object]], ...] = (
-        ("sender", "await agent.send", path.send),
         ("sender", "encode", path.encode),
         ("sender", "session: number, hold, acknowledged", path.commit),
         ("receiver", "decode and check", path.decode),
         ("receiver", "session: number, credit, ack", path.accept),
         ("receiver", "make messages", path.make_messages),
-        ("receiver", "make messages, call plain handler", lambda: path.deliver(path.plain)),
-        ("receiver", "make messages, call coroutine handler", lambda: path.deliver(path.coroutine)),
     )
     gc.collect()
     rows = [(side, name, await measured_in_callback(work, batches)) for side, name, work in stages]
     rows += socket_stages(path.data, batches)
-    await path.starter.close(None)
     return rows
 
 
