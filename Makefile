@@ -286,7 +286,6 @@ bench: $(VENV)/.installed-dev
 	$(BIN)/python perf/start.py --json perf/results/start.json
 	$(BIN)/python perf/idle.py --json perf/results/idle.json
 	$(BIN)/python perf/newest.py --transport unix --transport tls --json perf/results/newest.json
-	$(BIN)/python perf/names.py --json perf/results/names.json
 	$(BIN)/python perf/coordinator.py --runs 1 --json perf/results/coordinator.json
 
 # `make check` fails when these classes are stale.
@@ -314,6 +313,7 @@ site: $(VENV)/.installed-docs
 compare: $(VENV)/.installed-dev
 	mkdir -p perf/results
 	$(BIN)/python perf/compare.py --json perf/results/comparison.json --write perf/results/comparison.md --draw perf/results/comparison
+	$(BIN)/python perf/compare.py --suite cpu --json perf/results/cpu.json
 	$(BIN)/python perf/functions.py --json perf/results/functions.json
 	$(BIN)/python perf/jobs.py --json perf/results/jobs.json
 

@@ -19,59 +19,61 @@ import argparse
 import importlib.util
 import json
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 
-from harness.cliff_sides import DEFAULT, OVER_TLS, OWN_LOOP, TABLES, TRACED, Use
-from harness.launcher import TLS, UNIX, Group, Job
+from harness.cliff_sides import DEFAULT, OVER_CURVE, OVER_TLS, OWN_LOOP, TABLES, TRACED, Use
+from harness.launcher import CURVE, TLS, UNIX, Group, Job
 from harness.runner import OURS, Contender, Results, benchmark_parser, checkout, loop_names, run_script
 
 # Each burst of messages is sized to use about this much CPU time.
 BURST_US = 100_000
+TOTAL = "cpu_us_total"
 
 
 class Pair:
-    """A sender and a receiver in a mesh of their own. Both processes stop when ``stack`` closes."""
+    """A receiver and a sender, whose ``jobs`` come in that order. Both processes stop when ``stack`` closes."""
 
-    def __init__(self, stack: ExitStack, setup: str, loop: str, scale: float, checkout: Path | None = None) -> None:
+    def __init__(self, stack: ExitStack, jobs: list[Job], scale: float, checkout: Path | None = None) -> None:
         group = stack.enter_context(Group())
-        transport, loop = TLS if setup == OVER_TLS else UNIX, "asyncio" if setup == OWN_LOOP else loop
-        job = partial(Job, pattern=setup, transport=transport, loop=loop)
-        inside = ["env", f"PYTHONPATH={checkout}"] if checkout else []
-        group.start(job("cliff_sides.receive"), inside)
-        self._sender = group.start(job("cliff_sides.send"), inside)
+        _, self._sender = (group.start(job, ["env", f"PYTHONPATH={checkout}"] if checkout else []) for job in jobs)
         self._scale = scale
         self._counts: dict[tuple[str, str], int] = {}
 
     def measure(self, case: str, use: Use) -> dict[str, float]:
-        """Run one burst, and return the CPU time per message of the sender and of the receiver."""
+        """Run one burst, and return the CPU time per message of each process, and their total."""
         if (case, use.name) not in self._counts:
             count = use.first_count
             # Calibrate the size of a burst. This also warms up both processes.
             for _ in range(3):
-                count = max(2, int(BURST_US * self._scale / sum(self._burst(case, use, count).values())))
+                count = max(2, int(BURST_US * self._scale / self._burst(case, use, count)[TOTAL]))
             self._counts[case, use.name] = count
         return self._burst(case, use, self._counts[case, use.name])
 
     def _burst(self, case: str, use: Use, count: int) -> dict[str, float]:
-        return self._sender.order(json.dumps([case, use.name, count]))
+        used = self._sender.order(json.dumps([case, use.name, count]))
+        return {TOTAL: sum(used.values()), **used}
+
+
+def nodes(setup: str, loop: str) -> list[Job]:
+    """Return the jobs of a ``Pair`` of nodes."""
+    transport, loop = {OVER_TLS: TLS, OVER_CURVE: CURVE}.get(setup, UNIX), "asyncio" if setup == OWN_LOOP else loop
+    return [Job(f"cliff_sides.{role}", pattern=setup, transport=transport, loop=loop) for role in ("receive", "send")]
 
 
 def measure(results: Results, rows: list[tuple[str, Use]], loop: str, options: argparse.Namespace) -> None:
     """Measure each row of the result tables. Rows with the same ``setup`` share one pair of node processes."""
     with ExitStack() as outer:
-        default = Pair(outer, DEFAULT, loop, options.scale)
+        default = Pair(outer, nodes(DEFAULT, loop), options.scale)
         for setup in dict.fromkeys(use.setup for _, use in rows):
             with ExitStack() as stack:
-                pair = default if setup == DEFAULT else Pair(stack, setup, loop, options.scale)
-                other = Pair(stack, setup, loop, options.scale, options.against) if options.against else None
+                pair = default if setup == DEFAULT else Pair(stack, nodes(setup, loop), options.scale)
+                other = Pair(stack, nodes(setup, loop), options.scale, options.against) if options.against else None
                 for case, use in [row for row in rows if row[1].setup == setup] * options.runs:
-                    by_id_us = sum(default.measure(case, next(iter(TABLES[case].values()))).values())
+                    by_id_us = default.measure(case, next(iter(TABLES[case].values())))[TOTAL]
                     metrics = pair.measure(case, use)
-                    own_us = sum(metrics.values())
-                    metrics["times_by_id"] = own_us / by_id_us
+                    metrics["times_by_id"] = metrics[TOTAL] / by_id_us
                     if other is not None:
-                        metrics["times_the_other"] = own_us / sum(other.measure(case, use).values())
+                        metrics["times_the_other"] = metrics[TOTAL] / other.measure(case, use)[TOTAL]
                     results.add(case, Contender(OURS, f"{use.name}; {loop}", loop=loop), metrics)
 
 

@@ -15,11 +15,14 @@ options. Servers write nothing to disk. Only zmesh has the receiver acknowledge 
 results. ``--write perf/results/comparison.md`` writes the tables, with the API that each library uses.
 ``--draw perf/results/comparison`` draws the chart.
 
-Two other suites have the same setup. For them, ``--json`` writes the rows of one invocation, as other scripts do.
+For the three other suites, ``--json`` writes the rows of one invocation, as other scripts do.
 
 - ``--suite sizes``: one-way messages of seven sizes from 1 KiB to 1 MiB, with the same count for zmesh and Zenoh.
   ``encrypted/SIZE`` compares TLS and CURVE with Zenoh over TLS. ``plain/SIZE`` uses Unix sockets and shared memory.
 - ``--suite transports``: the two transports between machines, TLS and CURVE, for requests and one-way messages.
+- ``--suite cpu``: the CPU time per 64 B message in all processes, for six common kinds of program. zmesh uses CURVE,
+  and nats-py and its server no encryption. The processes stay for all runs, and each run is a burst of 0.5 s of CPU
+  time. nats-py has no plain ``def`` subscribers, so ``typed-def`` is compared with its typed subscriber that awaits.
 """
 
 from __future__ import annotations
@@ -34,18 +37,20 @@ import shlex
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import zmq
+from cliffs import TOTAL, Pair, nodes
 from harness import runner
+from harness.cliff_sides import COMPARED, OVER_CURVE
 from harness.compare_page import CASES, COUNTS, IN_FLIGHT, LARGE_BYTES, SYSTEMS, Case, draw, page, put_into
 from harness.launcher import CURVE, TLS, UNIX, Job, SideFailed, measure_client
 from harness.runner import OURS, Contender, Goal, Measured, Results, Row, loop_names, run_script
-from harness.servers import ServerMissing, install, made_identity, server_of
+from harness.servers import SLOW_CONSUMERS, ServerMissing, broker, install, made_identity, server_of
 from throughput import measure_one_way
 
 import zmesh
@@ -171,7 +176,7 @@ def _measure_once(key: str, job: Job) -> Measured:
     return {**measured, "delivered_percent": 100 - 100 * measured["lost"] / job.count / max(1, job.subscribers)}
 
 
-# -- the suites "sizes" and "transports" ------------------------------------------------------------------------------
+# -- the other suites --------------------------------------------------------------------------------------------------
 
 KIB = 1024
 # 20 KiB is included because zmesh encodes payloads above 16 KiB differently.
@@ -192,6 +197,15 @@ TRANSPORT_CASES = {
     "one-way/1048576": Job("send", 600, 1_048_576),
 }
 WARMUP_SHARE = 0.02
+CPU_GOALS = (
+    Goal("typed-awaits", TOTAL, "tcp,nats-py", at_most=1.2),
+    Goal("typed-def", TOTAL, "tcp,nats-py", at_most=1.5),
+    Goal("bytes-awaits", TOTAL, "tcp,nats-py", at_most=0.55),
+    Goal("queue-group", TOTAL, "tcp,nats-py", at_most=0.8),
+    Goal("send-message", TOTAL, "tcp,nats-py", at_most=0.4),
+    Goal("1000-topics", TOTAL, "tcp,nats-py", at_most=1.2),
+)
+CPU_SCALE = 5  # A burst is this many times as long as one of ``cliffs.py``.
 
 
 def size_contenders(kind: str, size: int, scale: float, loop: str, identity: str) -> Iterator[Contender]:
@@ -212,10 +226,25 @@ def transport_contenders(case: str, scale: float, loop: str) -> Iterator[Contend
         yield Contender(system, f"{transport},{loop}", measure, loop, transport)
 
 
+def measure_cpu(results: Results, scale: float, loop: str) -> None:
+    """Measure the suite "cpu". Its contenders name no transport, because CURVE is compared with no encryption."""
+    install("nats-py")
+    with ExitStack() as stack:
+        port, pid = stack.enter_context(broker("nats", SLOW_CONSUMERS))
+        job = partial(Job, address=str(port), number=pid, loop=loop)
+        theirs = Pair(stack, [job("compare_rivals.count_bursts"), job("compare_rivals.send_bursts")], scale)
+        ours = Pair(stack, nodes(OVER_CURVE, loop), scale)
+        for case, use in COMPARED.items():
+            rival = Contender("nats-py", "tcp,nats-py", partial(theirs.measure, case, use))
+            results.measure(case, [Contender(OURS, "curve,zmesh", partial(ours.measure, case, use)), rival])
+
+
 def run_suite(options: argparse.Namespace) -> int:
-    results = Results(SIZE_GOALS, options)
+    results = Results(SIZE_GOALS + CPU_GOALS, options)
     loops = loop_names(options.loop)
-    if options.suite == "transports":
+    if options.suite == "cpu":
+        measure_cpu(results, CPU_SCALE * options.scale, loops[0])
+    elif options.suite == "transports":
         for case, loop in itertools.product(TRANSPORT_CASES, loops):
             results.measure(case, transport_contenders(case, options.scale, loop))
     else:
@@ -230,7 +259,7 @@ def parse(argv: list[str]) -> argparse.Namespace:
     runner.add_choices(parser, "--rival", [*PACKAGES, "none"], "libraries besides pyzmq (default: all)")
     parser.add_argument("--write", type=Path, metavar="FILE", help="put the tables into the page FILE")
     parser.add_argument("--draw", type=Path, metavar="STEM", help="draw the chart to STEM.svg")
-    parser.add_argument("--suite", choices=["sizes", "transports"], help="run these cases instead of the comparison")
+    parser.add_argument("--suite", choices=["sizes", "transports", "cpu"], help="run these cases instead")
     parser.add_argument("--kind", choices=list(SIZE_KINDS), help="with --suite sizes, run only cases of this kind")
     options = parser.parse_args(argv)
     if options.suite and (options.rival or options.write or options.draw or not options.runs):

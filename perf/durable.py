@@ -177,7 +177,7 @@ def measure_rival(name: str, job: Job) -> Measured:
             port = free_port()
             stack.enter_context(redis_server(port))
         elif name == "nats":
-            port = stack.enter_context(broker("nats", JETSTREAM))
+            port, _ = stack.enter_context(broker("nats", JETSTREAM))
         else:
             port, _ = stack.enter_context(etcd_cluster(1))
         job = replace(job, role=f"rivals.{name.replace('-', '_')}", address=str(port))

@@ -252,7 +252,7 @@ def main(argv: list[str]) -> int:
         late = [(zmesh, ZMESH_LATE_SUBSCRIBER)]
         if options.rival in ("all", "mosquitto"):
             install("paho-mqtt")
-            port = stack.enter_context(broker("mosquitto", MOSQUITTO_SETTINGS))
+            port, _ = stack.enter_context(broker("mosquitto", MOSQUITTO_SETTINGS))
             packages = (SERVERS / "paho-mqtt", programs.MSGSPEC.parent)
             late.append((System("paho-mqtt", zmesh.directory, packages, (str(port),)), MQTT_LATE_SUBSCRIBER))
         for system, program in late * options.runs:

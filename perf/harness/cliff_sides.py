@@ -1,4 +1,4 @@
-"""The workloads of ``cliffs.py``, and the sender and receiver that run them through the public API."""
+"""The workloads of ``cliffs.py`` and ``compare.py --suite cpu``, and the two nodes that run them."""
 
 from __future__ import annotations
 
@@ -13,13 +13,12 @@ from functools import partial
 from typing import Any
 
 import zmesh
+from harness.compare_rivals import GROUP_NAMES, PAYLOAD, READING, Reading
 from harness.launcher import START_S, TLS, Channel, Job
 from harness.mesh import announce, config_of, side_with, timed
 from zmesh import AgentMessage, Capability, Choice, MessagePriority
 
-PAYLOAD = bytes(64)
 TIMEOUT_S = 60.0
-GROUP_NAMES = [f"rooms.{number}.temp" for number in range(1000)]
 KEYS = [f"user-{number}" for number in range(100)]
 POLICY = b"""
 [sides]
@@ -40,7 +39,7 @@ SENDER, NEIGHBOUR, MIDDLE = range(1000, 1003)  # the sender's agent ids
 # These are the node configurations that ``Job.pattern`` can select. Each runs in its own sender and receiver processes,
 # because a running node cannot be reconfigured.
 DEFAULT, CROWDED, KEYED = "default", "crowded", "keyed"
-UNDER_POLICY, OWN_LOOP, OVER_TLS = "policy", "asyncio", "tls"
+UNDER_POLICY, OWN_LOOP, OVER_TLS, OVER_CURVE = "policy", "asyncio", "tls", "curve"
 TRACED = RELAY, UNSAMPLED, SAMPLED = "relay", "unsampled", "sampled"
 SETUPS = {
     UNDER_POLICY: "under a policy",
@@ -118,10 +117,23 @@ def _config(job: Job) -> zmesh.NetworkConfig:
     return config_of(job, "side-0" if job.address else "listening")
 
 
-@side_with(_config)
-async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Run one agent for each kind of handler and subscription."""
-    counting, register = Counting(), network.register_agent
+async def _serve_subscribers(network: zmesh.AgentNetwork, counting: Counting) -> None:
+    @zmesh.subscriber("typed.awaits")
+    async def awaiting(reading: Reading) -> None:
+        await asyncio.sleep(0)
+        counting.handled += 1
+
+    @zmesh.subscriber("typed.def")
+    def plain(reading: Reading) -> None:
+        counting.handled += 1
+
+    await network.serve(awaiting)
+    await network.serve(plain)
+
+
+async def serve_agents(network: zmesh.AgentNetwork, counting: Counting, setup: str) -> None:
+    """Register one agent for each kind of handler and subscription."""
+    register = network.register_agent
 
     class Keyed:
         def __init__(self, _key: str, _state: object) -> None:
@@ -134,22 +146,31 @@ async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> No
     await register(BURST, handler=counting.burst)
     await register(TRICKLE, handler=counting.trickle)
     await register(ONE_ITEM, handler=counting.one_item)
-    reading = asyncio.create_task(counting.read(await register(READER)))
     listener = await register(LISTENER, handler=counting.plain)
     await listener.join_group("news")
     await (await register(WORKER, handler=counting.plain)).join_group("jobs", queue="workers")
     for number in range(8):
         await register(EIGHT + number, ["eight", "four"] if number < 4 else ["eight"], counting.coroutine)
-    if job.pattern == CROWDED:
+    if setup == CROWDED:
         for _ in range(1000):
             await register(handler=counting.plain)
-    elif job.pattern == DEFAULT:
+    elif setup == DEFAULT:
         await listener.join_group("rooms.*.temp")
         for number in range(8):
             await (await register(WORKERS + number, handler=counting.plain)).join_group("chores", queue="workers")
-    elif job.pattern == KEYED:
+    elif setup == OVER_CURVE:
+        await listener.join_group("rooms.*.temp")
+        await _serve_subscribers(network, counting)
+    elif setup == KEYED:
         await network.coordinator.keyed("keyed", Keyed)
-    await register(METER, handler=counting.meter)
+
+
+@side_with(_config)
+async def receive(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
+    counting = Counting()
+    await serve_agents(network, counting, job.pattern)
+    reading = asyncio.create_task(counting.read(await network.register_agent(READER)))
+    await network.register_agent(METER, handler=counting.meter)
     announce(network, channel)
     await channel.until_ended()
     reading.cancel()
@@ -257,6 +278,12 @@ async def _publish_rounds(sender: Sender, count: int) -> None:
         await asyncio.sleep(0)
 
 
+async def _publish_typed(sender: Sender, count: int, name: str) -> None:
+    topic = sender.network.topic(name, Reading)
+    for _ in range(count):
+        await topic.publish(READING)
+
+
 async def _read_stream(sender: Sender, count: int, to: int) -> None:
     async for _ in sender.agent.stream(to, b"%d" % count):
         pass
@@ -350,7 +377,7 @@ def _sends() -> list[Use]:
         Use("stream items, in a burst", partial(items, to=BURST)),
         Use("stream items, one in each turn", partial(items, to=TRICKLE)),
         Use("stream items of 100 streams", partial(items, to=TRICKLE), tasks=100),
-        Use("to a group", news),
+        Use("to a group name", news),
         Use("to 1,000 group names in turn", partial(_publish, groups=GROUP_NAMES), first_count=2 * len(GROUP_NAMES)),
         Use("to 1,000 group names, once in each turn of the loop", _publish_rounds, first_count=2 * len(GROUP_NAMES)),
         Use("to a queue", jobs),
@@ -411,6 +438,18 @@ TABLES = {
         "sends/1048576": _large(1 << 20),
     }.items()
 }
+# These are the cases of ``compare.py --suite cpu``. ``compare_rivals.send_bursts`` has their counterparts.
+COMPARED = {
+    use.name: use
+    for use in (
+        Use("typed-awaits", partial(_publish_typed, name="typed.awaits")),
+        Use("typed-def", partial(_publish_typed, name="typed.def")),
+        Use("bytes-awaits", partial(_send, to=AWAITING)),
+        Use("queue-group", partial(_publish, groups=["jobs"])),
+        Use("send-message", _send_own_message),
+        Use("1000-topics", _publish_rounds, first_count=2 * len(GROUP_NAMES)),
+    )
+}
 
 
 # -- the sender --------------------------------------------------------------------------------------------------------
@@ -418,7 +457,7 @@ TABLES = {
 
 @side_with(_config)
 async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
-    """Run the sender process. For each command from ``cliffs.py``, send a burst and report its CPU cost."""
+    """Run the sender process. For each command from the script, send a burst and report its CPU cost."""
     sender = Sender(network, await network.register_agent(SENDER))
     await _prepare(sender, job.pattern)
     sent = 0
@@ -429,7 +468,7 @@ async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
 
     async def burst(case: str, name: str, count: int) -> None:
         nonlocal sent
-        use = TABLES[case][name]
+        use = TABLES.get(case, COMPARED)[name]
         each = max(1, count // use.tasks)
         before = await used_ns()
         await asyncio.gather(*(use.work(sender, each) for _ in range(use.tasks)))
@@ -447,7 +486,7 @@ async def send(network: zmesh.AgentNetwork, channel: Channel, job: Job) -> None:
     channel.tell(ready=1)
     while order := await channel.next_command():
         case, name, count = json.loads(order)
-        if TABLES[case][name].is_in_handler:
+        if TABLES.get(case, COMPARED)[name].is_in_handler:
             await sender.agent.request(MIDDLE, order.encode(), timeout_s=TIMEOUT_S / 3)
         else:
             await burst(case, name, count)

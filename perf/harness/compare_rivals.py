@@ -22,9 +22,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from harness.launcher import TCP, TLS, UNIX, Channel, Job, Role
+import msgspec
+
+from harness.launcher import RUN_S, TCP, TLS, UNIX, Channel, Job, Role
 from harness.servers import free_port, library
-from harness.usage import Stopwatch, time_awaits
+from harness.usage import Stopwatch, cpu_s, time_awaits
 
 # -- the adapter interface ---------------------------------------------------------------------------------------------
 
@@ -585,3 +587,78 @@ async def request(adapter: Adapter, channel: Channel, job: Job) -> None:
 
     await run(job.warmup)
     channel.tell(**await run(job.count))
+
+
+# -- the suite "cpu": nats-py does the work of ``cliff_sides.COMPARED`` ------------------------------------------------
+
+
+class Reading(msgspec.Struct):
+    sensor: str
+    celsius: float
+
+
+PAYLOAD = bytes(64)
+READING = Reading("s" * 37, 21.5)  # This takes 64 bytes as MessagePack.
+GROUP_NAMES = [f"rooms.{number}.temp" for number in range(1000)]
+
+
+async def count_bursts(channel: Channel, job: Job) -> None:
+    """Count messages, as ``cliff_sides.receive`` does. nats-py accepts no plain ``def`` as a callback."""
+    client = await connect_to_nats(job)
+    decode = msgspec.msgpack.Decoder(Reading).decode
+    handled = 0
+
+    async def plain(_message: Any) -> None:
+        nonlocal handled
+        handled += 1
+
+    async def awaiting(message: Any) -> None:
+        nonlocal handled
+        if message.subject == "typed":
+            decode(message.data)
+        await asyncio.sleep(0)
+        handled += 1
+
+    async def meter(message: Any) -> None:
+        while handled < int(message.data):  # noqa: ASYNC110  # zmesh's receiver polls too.
+            await asyncio.sleep(0.002)
+        await message.respond(b"%d" % time.process_time_ns())
+
+    subscribe = partial(client.subscribe, pending_msgs_limit=UNLIMITED, pending_bytes_limit=UNLIMITED)
+    callbacks = {"typed": awaiting, "bytes-awaits": awaiting, "send-message": plain, "rooms.*.temp": plain}
+    for subject, callback in (callbacks | {"meter": meter}).items():
+        await subscribe(subject, cb=callback)
+    await subscribe("queue-group", "workers", plain)
+    await client.flush()
+    channel.tell(ready=1)
+    await channel.until_ended()
+
+
+async def send_bursts(channel: Channel, job: Job) -> None:
+    """Send bursts and report their CPU time, as ``cliff_sides.send`` does. ``job.number`` is the server's pid."""
+    client = await connect_to_nats(job)
+    publish, encode = client.publish, msgspec.msgpack.Encoder().encode
+    sent = 0
+
+    async def used_us() -> dict[str, float]:
+        answer = await client.request("meter", b"%d" % sent, timeout=RUN_S)
+        own = {"cpu_us_sender": time.process_time() * 1e6, "cpu_us_receiver": int(answer.data) / 1000}
+        return own | {"cpu_us_server": cpu_s(job.number) * 1e6}
+
+    channel.tell(ready=1)
+    while order := await channel.next_command():
+        _, name, count = json.loads(order)
+        before = await used_us()
+        if name.startswith("typed"):
+            for _ in range(count):
+                await publish("typed", encode(READING))
+        elif name == "1000-topics":
+            for left in range(count, 0, -len(GROUP_NAMES)):
+                for subject in GROUP_NAMES[:left]:
+                    await publish(subject, PAYLOAD)
+                await asyncio.sleep(0)
+        else:
+            for _ in range(count):
+                await publish(name, PAYLOAD)
+        sent += count
+        channel.tell(**{metric: (used - before[metric]) / count for metric, used in (await used_us()).items()})

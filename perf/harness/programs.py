@@ -131,7 +131,7 @@ def nats_system(stack: ExitStack) -> System:
     print(install("nats-py"))
     directory = workplace(stack)
     (directory / "msgspec").symlink_to(MSGSPEC)
-    url = f"nats://127.0.0.1:{stack.enter_context(broker('nats', JETSTREAM))}"
+    url = f"nats://127.0.0.1:{stack.enter_context(broker('nats', JETSTREAM))[0]}"
     return System("nats-py", directory, (SERVERS / "nats-py",), (url,))
 
 

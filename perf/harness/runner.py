@@ -90,7 +90,7 @@ UNITS = {
     r"_sizes$": "sizes",
 }
 RATIO_METRICS = ["jobs_per_second", "messages_per_second", "requests_per_second", "p50_us", "p99_us"]
-RATIO_METRICS += ["cpu_us_per_job", "loop_cpu_us"]
+RATIO_METRICS += ["cpu_us_per_job", "cpu_us_total", "loop_cpu_us"]
 
 Measured = Mapping[str, float]
 

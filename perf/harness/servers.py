@@ -186,6 +186,7 @@ def library(name: str, module: str = "") -> Any:
 READY_S = 60.0  # the timeout for a server's start
 STOP_S = 10.0
 JETSTREAM = 'jetstream { store_dir: "jetstream", sync_interval: always }'
+SLOW_CONSUMERS = 'max_pending: 4GB\nwrite_deadline: "60s"'  # This keeps NATS from disconnecting them.
 
 
 @contextmanager
@@ -221,8 +222,8 @@ def running(
 
 
 @contextmanager
-def broker(name: str, settings: str) -> Iterator[int]:
-    """Run "nats" or "mosquitto" with these lines in its configuration file, and yield its port."""
+def broker(name: str, settings: str) -> Iterator[tuple[int, int]]:
+    """Run "nats" or "mosquitto" with these lines in its configuration file, and yield its port and process id."""
     port = free_port()
     listen = f'listen: "127.0.0.1:{port}"' if name == "nats" else f"listener {port} 127.0.0.1"
 
@@ -232,8 +233,8 @@ def broker(name: str, settings: str) -> Iterator[int]:
 
     with temporary_directory() as home:
         (home / "settings.conf").write_text(f"{listen}\n{settings}\n")
-        with running([binary_of(name), "-c", "settings.conf"], home, is_listening):
-            yield port
+        with running([binary_of(name), "-c", "settings.conf"], home, is_listening) as pid:
+            yield port, pid
 
 
 @contextmanager
@@ -277,7 +278,7 @@ def server_of(package: str, identity: str) -> Iterator[str]:
     """
     if package == "nats-py":
         tls = f'tls {{ cert_file: "{identity}", key_file: "{identity}" }}' if identity else ""
-        with broker("nats", f'max_pending: 4GB\nwrite_deadline: "60s"\n{tls}') as port:
+        with broker("nats", f"{SLOW_CONSUMERS}\n{tls}") as (port, _):
             yield str(port)
     elif package == "redis-py":
         port = free_port()

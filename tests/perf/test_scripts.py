@@ -126,6 +126,14 @@ def test_the_comparison_runs_and_writes_its_page(tmp_path, case, metric):
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not (ROOT / "build/rivals/nats-py").exists(), reason="perf/compare.py has not downloaded nats-py")
+def test_cpu_time_of_six_cases_is_compared_with_nats_and_its_server(rows_of: Any) -> None:
+    rows = rows_of("compare.py", "--suite", "cpu", "--scale", 0.01)
+    assert ratios_in(rows, "cpu_us_total") == {"curve,zmesh / tcp,nats-py"}
+    assert len({row["case"] for row in rows if row["metric"] == "cpu_us_server" and row["value"] > 0}) == 6
+
+
+@pytest.mark.slow
 def test_topics_reports_an_event_rate(tmp_path: Path) -> None:
     small = ("--runs", 1, "--scripts", 2, "--events", 100, "--frames", 2, "--retained", 10, "--durable", 20)
     run("topics.py", "--rival", "none", *small, "--json", tmp_path / "values")
