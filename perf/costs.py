@@ -4,7 +4,7 @@ Run: ``python perf/costs.py``, or ``python perf/costs.py --case step --functions
 
 Unlike times, the counts are the same in every run and on every machine, because the nodes run in the simulator:
 
-- ``caller`` starts each operation, except that a ``client`` attached to it publishes the events.
+- ``caller`` starts each operation, except that a ``client`` attached to it publishes each ``event``.
 - ``worker`` serves an agent, a subscriber, a function, an actor and jobs.
 - ``store`` runs the Raft replica.
 
@@ -13,13 +13,15 @@ which acknowledges it. Neither asks for a reply.
 
 Each operation is counted in a burst of 50, and at 20 per second, where every one wakes the timer checks anew. The
 calls of the same simulation without those operations are subtracted. A call is the start of a Python function, or the
-resumption of a coroutine or generator, in zmesh or in a library that zmesh has called.
+resumption of a coroutine or generator, in zmesh or in a library that zmesh has called. The six cases of
+``compare.py --suite cpu`` are counted only in a burst of 4,000, so that messages wait for their handlers. A task costs
+much time but few calls, so the rows ``tasks`` count the tasks per message of the handlers that await.
 
 The steps of one job, and the calls of one actor, each wait for their own commit, even in a burst. ``--parallel 50``
 runs 50 jobs or actors at once. These share their commits, as those of a busy worker do.
 
 The simulator replaces the event loop, sockets, SQLite and threads, so their code is not counted, and neither is the
-control plane. It also batches all sends, so ``SendPacer`` costs nothing here.
+control plane. It batches all sends, so ``SendPacer`` costs nothing here. Nor do system calls and thread switches.
 
 A test fails if a total exceeds its budget in perf/cost_budgets.json by 5 %. ``--record`` writes new budgets.
 """
@@ -45,6 +47,8 @@ from types import CodeType, FrameType
 from typing import Any, cast
 from unittest.mock import patch
 
+from harness.cliff_sides import COMPARED, OVER_CURVE, SENDER, Counting, Sender, serve_agents
+from harness.compare_rivals import PAYLOAD, Reading
 from harness.runner import at_least, run_script, script_parser
 
 import zmesh
@@ -69,6 +73,7 @@ BUDGETS = Path(__file__).with_name("cost_budgets.json")
 TOLERANCE = 1.05
 COUNT = 50
 WARM_UP_COUNT = 10
+LONG_BURST = 4000  # the count for the cases of ``COMPARED``
 PACES = {"burst": 0.0, "20 per second": 0.05}  # the time between two operations
 WINDOW_S = 3.0  # the duration of each count, and of the pause before it
 START_S = 5.0  # for the nodes to find each other
@@ -76,7 +81,7 @@ PROCESSES = ("client", "caller", "worker", "store")
 # With random delays, an unrelated change that draws one more number would change the size of batches.
 NETWORK = Conditions(Delay.fixed(0.0002))
 PRODUCT = str(Path(zmesh.__file__).parent)
-NOT_COUNTED = (str(Path(PRODUCT, "testing")), __file__)
+NOT_COUNTED = (str(Path(PRODUCT, "testing")), str(Path(__file__).parent))
 
 Calls = Counter[tuple[str, CodeType]]  # by process and function
 Operation = Callable[[], Awaitable[object]]
@@ -88,10 +93,12 @@ class CallCounter:
     def __init__(self) -> None:
         self.processes: dict[asyncio.AbstractEventLoop | None, str] = {}
         self._calls: Calls = Counter()
+        self.tasks: Calls = Counter()
 
     async def count(self, work: Awaitable[object], window_s: float) -> Calls:
         """Count for ``window_s``. Garbage collection is off, because finalizers would run at arbitrary times."""
         self._calls = Counter()
+        self.tasks = Counter()
         gc.disable()
         sys.setprofile(self._on_event)
         try:
@@ -110,6 +117,8 @@ class CallCounter:
         process = self.processes.get(asyncio._get_running_loop())
         if process is None:
             return
+        if called.f_code.co_name == "create_task":
+            self.tasks[process, called.f_code] += 1
         origin: FrameType | None = called
         while origin is not None and is_counted(origin.f_code.co_filename) is None:
             origin = origin.f_back
@@ -129,13 +138,6 @@ def is_counted(filename: str) -> bool | None:
 
 AGENT_ID = 7
 ZEROMQ_AGENT_ID = 8
-PAYLOAD = bytes(64)
-
-
-@dataclass
-class Reading:
-    sensor: str
-    celsius: float
 
 
 @zmesh.function
@@ -261,7 +263,7 @@ class SimulatedZeromqClient:
 # -- the operations ----------------------------------------------------------------------------------------------------
 
 OPERATIONS: tuple[str, ...] = ("send", "request", "event", "function call", "actor call", "strong write", "job", "step")
-OPERATIONS += ("zeromq send", "zeromq forward")
+OPERATIONS += ("zeromq send", "zeromq forward", *COMPARED)
 
 
 class CountedMesh:
@@ -273,7 +275,7 @@ class CountedMesh:
         self._parallel = parallel
         self._operation = operation
         self._counter = CallCounter()
-        self._received = 0  # messages and events, for which the sender gets no reply
+        self._counting = Counting()  # messages and events, for which the sender gets no reply
 
     async def run_process(self, place: Place, own_socket: socket.socket) -> None:
         self._counter.processes[asyncio.get_running_loop()] = place.name.rstrip("0123456789")
@@ -283,25 +285,31 @@ class CountedMesh:
         settings: dict[str, Any] = {"mesh": "simulated", "home": "/simulated", "voter": place.name.startswith("store")}
         network = zmesh.AgentNetwork(zmesh.NetworkConfig(**PLAIN_SETTINGS | settings), place.planes)
         await network.join_network()
-        if place.name == "worker":
+        if place.name == "worker" and self._operation in COMPARED:
+            await serve_agents(network, self._counting, OVER_CURVE)
+        elif place.name == "worker":
             await self._serve(network)
         elif place.name == "caller" and self._operation == "event":
             connection = ClientConnection(ClientServer(network, is_ready=True))
             await SimulatedPipe(place, "client", own_socket).serve(connection)
         elif place.name == "caller" and self._operation.startswith("zeromq"):
             await self._run_zeromq_client(network)
+        elif place.name == "caller" and self._operation in COMPARED:
+            await asyncio.sleep(START_S)
+            sender = Sender(network, await network.register_agent(SENDER))
+            await self._count(lambda count, _: COMPARED[self._operation].work(sender, count))
         elif place.name == "caller":
             await self._run_caller(network)
         await asyncio.Event().wait()
 
     async def _serve(self, network: zmesh.AgentNetwork) -> None:
         def handle(message: zmesh.AgentMessage) -> bytes | None:
-            self._received += 1
+            self._counting.handled += 1
             return message.payload if self._operation == "request" else None
 
         @zmesh.subscriber("readings")
         async def record(reading: Reading) -> None:
-            self._received += 1
+            self._counting.handled += 1
 
         await network.register_agent(AGENT_ID, handler=handle)
         for served in (record, add, Tally, take_steps):
@@ -362,20 +370,22 @@ class CountedMesh:
         async def load_all(count: int, pause_s: float) -> None:
             await asyncio.gather(*(load(count, pause_s) for _ in range(self._parallel)))
 
-        for pause_s in PACES.values():
-            await load_all(WARM_UP_COUNT, pause_s)
+        is_long = self._operation in COMPARED
+        paces = {"burst": 0.0} if is_long else PACES
+        for pause_s in paces.values():
+            await load_all(COMPARED[self._operation].first_count if is_long else WARM_UP_COUNT, pause_s)
         window_s = 2 * WINDOW_S if self._operation == "step" else WINDOW_S  # a step waits for the commit of the last
         if self._parallel > 1:
             window_s *= 4  # many jobs take longer than one, also in simulated time
         calls = {}
-        for pace, pause_s in PACES.items():
+        for pace, pause_s in paces.items():
             await asyncio.sleep(WINDOW_S)
-            self._received = 0
+            self._counting.handled = 0
             calls[pace] = await self._counter.count(load_all(self._operations, pause_s), window_s)
             sent = self._operations * self._parallel
-            if self._operation in ("send", "event", "zeromq send") and self._received != sent:
-                raise RuntimeError(f"the worker received {self._received} of {sent} messages")
-        self.calls = calls
+            if self._operation in ("send", "event", "zeromq send", *COMPARED) and self._counting.handled != sent:
+                raise RuntimeError(f"the worker received {self._counting.handled} of {sent} messages")
+        self.calls = calls | ({"tasks": self._counter.tasks} if self._operation.endswith("awaits") else {})
 
 
 async def in_sequence(operation: Operation, count: int, pause_s: float) -> None:
@@ -393,9 +403,9 @@ async def concurrently(operation: Operation, count: int, pause_s: float) -> None
     await asyncio.gather(*(start_after(number * pause_s) for number in range(count)))
 
 
-def count_calls(operation: str, stores: int, parallel: int) -> dict[str, Calls]:
-    """Return the calls that ``parallel`` times ``COUNT`` operations add, at each pace."""
-    calls = simulate(operation, stores, COUNT, parallel)
+def count_calls(operation: str, stores: int, count: int, parallel: int) -> dict[str, Calls]:
+    """Return the calls that ``parallel`` times ``count`` operations add, at each pace."""
+    calls = simulate(operation, stores, count, parallel)
     for pace, idle in simulate(operation, stores, 0, parallel).items():
         calls[pace].subtract(idle)
     return calls
@@ -443,9 +453,10 @@ def main(argv: list[str]) -> int:
         parser.error(f"cannot read the budgets in {options.budgets}: {error}")
     print(f"{'Python calls per operation':30}", *(f"{name:>8}" for name in (*PROCESSES, "total", "budget")))
     exceeded = []
-    count = COUNT * options.parallel
     for operation in options.case or OPERATIONS:
-        for pace, calls in count_calls(operation, options.stores, options.parallel).items():
+        each = LONG_BURST if operation in COMPARED else COUNT
+        count = each * options.parallel
+        for pace, calls in count_calls(operation, options.stores, each, options.parallel).items():
             case = f"{operation}, {pace}"
             shares = [sum(n for (name, _), n in calls.items() if name == process) / count for process in PROCESSES]
             total = round(sum(shares), 1)
