@@ -7,6 +7,7 @@ import contextvars
 import inspect
 import weakref
 
+import numpy as np
 import pytest
 
 from tests.messaging.mailboxes.test_mailbox import Bench, number_of
@@ -85,6 +86,16 @@ async def test_a_task_that_a_handler_has_kept_or_changed_gets_no_other_message(t
         await bench.drain()
         before, keeping, after, last = bench.task_names[-4:]
         assert before == keeping != after == last
+
+
+@on_both_loops
+async def test_a_variable_whose_values_cannot_be_compared_stops_no_handler():
+    USER.set(np.zeros(2))
+    async with Scripted() as bench:
+        bench.actions[b"sets"] = lambda: USER.set(np.ones(2))
+        await bench.deliver(0, [b"sets"] * 6)
+        await bench.drain()
+        assert len(set(bench.task_names)) == 6
 
 
 @on_both_loops

@@ -18,10 +18,9 @@ from zmesh.gateway.services.subscriptions import ClientSubscriptions
 from zmesh.gateway.zeromq.messages import SendPart, message_fields
 
 if TYPE_CHECKING:
-    from zmesh import Agent
+    from zmesh import Agent, AgentNetwork
     from zmesh.base.process.tasks import Tasks
     from zmesh.frontend.authorization import Caller
-    from zmesh.registry.registry import Registry
 
 HEARTBEAT_S: Final = 1.0  # ZeroMQ hides a lost connection, so a client can detect it only by the silence.
 BATCH_BYTES: Final = 16 * 1024  # Messages are passed to ZeroMQ together, so that they share its system calls.
@@ -41,12 +40,12 @@ class ZeromqAgent:
     """An ordinary agent whose handler passes each message to the client, and lasts until the client's ``zmesh.ack``."""
 
     def __init__(
-        self, agent: Agent, buffer: EventBuffer, offers: ClientSubscriptions, registry: Registry, *, is_raw: bool
+        self, agent: Agent, buffer: EventBuffer, offers: ClientSubscriptions, network: AgentNetwork, *, is_raw: bool
     ) -> None:
         self.agent = agent
         self.buffer = buffer
         self._offers = offers
-        self._registry = registry
+        self._network = network
         self._is_raw = is_raw
 
     @classmethod
@@ -58,7 +57,7 @@ class ZeromqAgent:
         )
         agent.on_missed(lambda missed: buffer.miss(missed.count))
         offers = ClientSubscriptions(caller, agent, tasks, lambda _: None)
-        return cls(agent, buffer, offers, caller.network.registry, is_raw=given.raw)
+        return cls(agent, buffer, offers, caller.network, is_raw=given.raw)
 
     async def deliver(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
         """Send the agent's messages to the client, until the request is cancelled."""
@@ -102,7 +101,7 @@ class ZeromqAgent:
 
     def must_end(self) -> bool:
         """Whether another agent has taken the id while the client was unreachable."""
-        registry = self._registry
+        registry = self._network.registry
         agent_id = self.agent.agent_id
         homes = filter(registry.table.is_present, registry.table.index.homes_of(agent_id))
         are_marked = [UNREACHABLE in registry.agents_of(home)[agent_id].metadata for home in homes]

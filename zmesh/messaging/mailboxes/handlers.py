@@ -125,6 +125,14 @@ def describe_expected(error: BaseException) -> tuple[str, str, bytes] | None:
     return None
 
 
+def is_unchanged(context: contextvars.Context, original: contextvars.Context) -> bool:
+    """Whether a copy of a context still has the same values. While no variable is set, that compares two pointers."""
+    try:
+        return context == original
+    except Exception:  # noqa: BLE001  # A new value may refuse to be compared, as a NumPy array does.
+        return False
+
+
 class EagerStarter:
     """Starts the handlers of a node at once, and makes tasks only for those that wait.
 
@@ -173,7 +181,7 @@ class EagerStarter:
         try:
             body.yielded = context.run(coroutine.send, None)
         except StopIteration:
-            if task.cancelling() or context != self._context:  # while no variable is set, that compares two pointers
+            if task.cancelling() or not is_unchanged(context, self._context):
                 task.cancel()  # the coroutine cancelled it, or set variables: the next handler needs another one
             else:
                 self._spare = task, body, context
@@ -201,7 +209,7 @@ class EagerStarter:
         return (
             count_references(work.task) <= self._own_references
             and not work.task.cancelling()  # type: ignore[union-attr]  # The caller runs in this task.
-            and contextvars.copy_context() == self._context
+            and is_unchanged(contextvars.copy_context(), self._context)
         )
 
     async def _count_own_references(self, work: RunningHandler) -> None:

@@ -45,6 +45,7 @@ from zmesh.messaging.mailboxes.handlers import (
     handler_name,
     is_coroutine_function,
     is_streamed,
+    is_unchanged,
     joined_items,
 )
 from zmesh.messaging.mailboxes.reader import BacklogReader
@@ -330,7 +331,7 @@ class Mailbox:
                 mailbox._finished(batch, work)
                 return
             mailbox._starting_batch = None
-            if starter.current is None or starter.current.cancelling() or copy_context() != context:
+            if starter.current is None or starter.current.cancelling() or not is_unchanged(copy_context(), context):
                 # The handler may have cancelled this task or set a context variable. Stop here, so that the change does
                 # not affect the next agent's handler.
                 return
