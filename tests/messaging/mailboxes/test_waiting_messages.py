@@ -70,6 +70,20 @@ async def test_few_tasks_handle_the_messages_of_all_senders_in_order(concurrency
         assert len(set(bench.task_names)) <= most_tasks
 
 
+@on_both_loops
+async def test_the_tasks_that_one_long_tick_has_added_end_again():
+    async with Scripted(10_000) as bench:
+        await bench.deliver(0, [b""] * 3000)
+        bench.now += 0.01
+        running = []
+        while bench.mailbox.queued:
+            await asyncio.sleep(0)
+            running.append(bench.mailbox.running)
+        assert max(running) > 400
+        assert running[-5] < 100
+        await bench.drain()
+
+
 @pytest.mark.parametrize("trace", ["reference", "weak reference", "callback", "variable", "cancellation"])
 @on_both_loops
 async def test_a_task_that_a_handler_has_kept_or_changed_gets_no_other_message(trace):

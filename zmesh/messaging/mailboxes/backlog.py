@@ -153,8 +153,10 @@ class Backlog:
         batch.left -= 1
         if not batch.left:
             self.remove(batch)
-        if not keeps_credit:
-            self._buffered_bytes.release(batch, batch.credit_bytes)
+        if batch.is_buffered and not keeps_credit:
+            self._buffered_bytes.free(batch.credit_window, batch.credit_bytes)
+        elif not keeps_credit:
+            batch.credit_window.release(batch.credit_bytes)
         if updates := self._pressure.departed(1, batch.credit_bytes, batch.priority):
             self._notify_senders(updates)
 

@@ -129,6 +129,7 @@ class Mailbox:
         self.serial_handler: Callable[[ReceivedMessage, deque[ReceivedMessage]], Awaitable[None]] | None = None
         self._loan: tuple[RunningHandler, deque[ReceivedMessage], int] | None = None
         self._loan_size = 0
+        self._max_starts = STARTS_PER_TICK
         self._continued = 0  # Existing tasks have taken this many messages since ``_start_backlog`` ran.
         # If set, this may remove messages from each batch before it is delivered.
         self.filter_batch: Callable[[Batch], None] | None = None
@@ -492,6 +493,7 @@ class Mailbox:
             (waiting := self._batches.uncontested()) is not None
             and (waiting is checked or self._is_plain(checked := waiting))
             and self._suspended <= self._concurrency
+            and (self._suspended <= STARTS_PER_TICK or self._continued < self._max_starts)  # Surplus tasks end.
             and not (self._held_credit_bytes or self._unmetered_bytes or work.is_given_up)
             and self._starter.is_reusable(work)
         ):
@@ -661,7 +663,8 @@ class Mailbox:
         tick_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
         # The longer the event loop's last tick took, the more handlers are started now. With a fixed number per tick, a
         # busy event loop would starve this mailbox.
-        max_starts = max(STARTS_PER_TICK, int(tick_s / HANDLER_START_S)) - self._continued
+        self._max_starts = max(STARTS_PER_TICK, int(tick_s / HANDLER_START_S))
+        max_starts = self._max_starts - self._continued
         self._continued = 0
         self._is_start_scheduled = False
         self._paused_at = None

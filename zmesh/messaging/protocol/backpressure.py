@@ -258,6 +258,7 @@ class MailboxBackpressure(Generic[S]):
         self.queued_bytes = 0
         self._urgent = self._urgent_bytes = 0  # the part with a priority above NORMAL
         self._size = 1  # average size of the messages that waited when the last one came
+        self._allot_at = limit // 2  # While more messages wait than this, ``allot_room`` has nothing to do.
         # the senders that have been told to wait; others may read it, only this class changes it
         self.held: dict[S, _HeldSource] = {}
 
@@ -282,6 +283,7 @@ class MailboxBackpressure(Generic[S]):
             self._urgent_bytes += size
         if source is None:
             return []
+        self._allot_at = self._limit // 2
         held = self.held.get(source)
         if held is not None:
             held.granted = max(0, held.granted - count)
@@ -306,7 +308,7 @@ class MailboxBackpressure(Generic[S]):
             check(False, "flow control released more messages than were received")
         if not self.held:
             return []
-        if self.queued > self._limit // 2 or self.queued_bytes > self._limit_bytes // 2:
+        if self.queued > self._allot_at or self.queued_bytes > self._limit_bytes // 2:
             return []
         return self.allot_room()
 
@@ -322,6 +324,7 @@ class MailboxBackpressure(Generic[S]):
 
     def forget(self, source: S) -> None:
         self.held.pop(source, None)
+        self._allot_at = self._limit // 2
 
     @property
     def _is_full_of_urgent(self) -> bool:
@@ -341,4 +344,6 @@ class MailboxBackpressure(Generic[S]):
                 held.granted = held.granted + more
                 held.level = NORMAL
                 updates.append(SenderAllowance(source, NORMAL, more))
+        least = min((held.granted for held in self.held.values()), default=0)
+        self._allot_at = max(0, min(self._limit // 2, self._limit - 2 * least * len(self.held)))
         return updates

@@ -248,3 +248,21 @@ def test_who_is_held_is_told_more_where_its_messages_do_not_wait() -> None:
             left = 1000 if update.allowance is None else left + update.allowance
     assert pressure.passed("b", 1) == []
     assert pressure.queued == 0
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_no_departure_leaves_room_unallotted(seed: int) -> None:
+    rng = random.Random(seed)
+    pressure = MailboxBackpressure(40, 4000)
+    for _ in range(3000):
+        if not pressure.queued or rng.random() < 0.04:
+            count = rng.randrange(1, 45)
+            pressure.arrived(rng.choice("abc"), count, count)
+        elif rng.random() < 0.02:
+            pressure.forget(rng.choice("abc"))
+        else:
+            pressure.departed(1, 1)
+            if pressure.held and 0 < pressure.queued <= 20:
+                assert all(
+                    2 * held.granted > (40 - pressure.queued) // len(pressure.held) for held in pressure.held.values()
+                )
