@@ -25,6 +25,7 @@ _STATE_KEY_BYTES = 500  # the Raft store allows 512, and zmesh puts a prefix bef
 RESERVED_KEYS = "~"  # the prefix of zmesh's own keys in the shared state
 STORE_NODE = "store"  # MACHINE/store runs no user code, so the machine's other nodes leave the Raft replica to it
 DESCRIPTION_HASH_KEY = "function"  # in the metadata of a function's agent: the hash of its description
+UNREACHABLE_KEY = "zmesh.unreachable"  # This metadata key marks an agent whose client has lost its link.
 ECHO = "echo"  # the capability of the built-in agent of ``zmesh-node``
 
 

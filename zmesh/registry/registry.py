@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, check_timeout
+from zmesh.base.model import UNREACHABLE_KEY, AgentNode, NodeInfo, NodeStatus, check_timeout
 from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord, NodeRecord
 from zmesh.errors import PeerLost, UnknownAgent, UsageError
@@ -242,7 +242,7 @@ class Registry:
     def capable(self, capability: str) -> list[tuple[int, str, int]]:
         """Internal. Return the active agents that have a capability, as sorted (agent id, node id, weight) tuples.
 
-        Raises ``UnknownAgent`` if there are none.
+        Agents of unreachable clients are returned only if there are no others. Raises ``UnknownAgent``.
         """
         try:
             found = self.table.index.capable(capability, self._why_idle)
@@ -250,7 +250,8 @@ class Registry:
             if why := self.table.why_missing():
                 error.args = (f"{error}; {why}",)
             raise
-        return [entry for entry in found if self.home_of(entry[0]) == entry[1]] or found
+        found = [entry for entry in found if self.home_of(entry[0]) == entry[1]] or found
+        return [entry for entry in found if UNREACHABLE_KEY not in self.agents_of(entry[1])[entry[0]].metadata] or found
 
     def is_offered(self, name: str | tuple[str, str]) -> bool:
         """Internal. Whether any agent offers ``name``, which is either a capability or a (topic, queue name) pair."""

@@ -13,7 +13,7 @@ import zmq
 from tests.gateway.zeromq.test_agents import ProgramAgent, registered
 from tests.gateway.zeromq.test_frontend import with_frontend
 from tests.support.real_meshes import Mesh, until
-from zmesh import Capability
+from zmesh import Capability, Choice
 from zmesh.base.process.portability import tcp_counters
 
 SO_ATTACH_FILTER = 26
@@ -55,7 +55,7 @@ async def subscribed(front, topic, **options):
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports unanswered packets")
 @with_frontend
-async def test_an_unreachable_program_gets_no_work_until_it_returns_and_a_busy_one_stays(front):
+async def test_an_unreachable_program_is_chosen_last_until_it_returns_and_a_busy_one_stays(front):
     """The cases share one outage, because it takes 14 s."""
     registry = front.network.registry
     python = await front.network.register_agent(1)
@@ -64,7 +64,8 @@ async def test_an_unreachable_program_gets_no_work_until_it_returns_and_a_busy_o
     for _ in range(20):
         await python.send(2, bytes(10_000))
     replaced = [await registered(front, agent_id) for agent_id in (3, 4)]
-    returning = await registered(front, 5, capabilities=["clean"])
+    returning = await registered(front, 5, capabilities=["clean", "sort"])
+    await front.network.register_agent(6, ["sort"], lambda _: b"sorted")
     holder = await subscribed(front, "orders", queue="packers", ack=True)
     plain_holder = await subscribed(front, "tools", queue="packers", ack=True)
     idle = await subscribed(front, "parts", queue="packers")
@@ -81,13 +82,20 @@ async def test_an_unreachable_program_gets_no_work_until_it_returns_and_a_busy_o
     lost = [*replaced, returning, holder, plain_holder, idle, last, listener]
     links = [await Link.of(program) for program in (worker, *(each.program for each in lost))]
 
+    # The router caches its candidates, which the outage must invalidate.
+    for _ in range(2):
+        await python.send(Capability("sort", Choice.ROUND_ROBIN))
+    assert await returning.call("ack", id=(await returning.item())["id"]) is True
     for link in links:
         link.cut()
     await python.publish("news", b"2")
     await python.publish("bills", b"3")
     receipts = [await python.send(5, b"during the outage") for _ in range(2)]
     await until(lambda: all("zmesh.unreachable" in registry.agent(n).metadata for n in (3, 4, 5)), "it is noticed")
-    await until(lambda: not (registry.agents("weigh") or registry.agents("clean")), "nothing is offered")
+    await until(lambda: "zmesh.unreachable" in registry.agents("weigh")[0].metadata, "the worker is marked")
+    for _ in range(4):
+        assert (await python.request(Capability("sort"))).payload == b"sorted"
+    receipts.append(await python.send(Capability("clean"), b"to the only provider"))
     for topic in ("parts", "tools"):
         await until(lambda topic=topic: len(registry.members((topic, "packers"))) == 1, "the other member is preferred")
     receipts.append(await python.send(5, b"after it was noticed"))
@@ -106,13 +114,13 @@ async def test_an_unreachable_program_gets_no_work_until_it_returns_and_a_busy_o
     for receipt in receipts:
         assert await returning.call("ack", id=(await returning.item())["id"]) is True
         await receipt.handled()
-    assert (registry.agent(5).capabilities, list(registry.agent(5).metadata)) == (["clean"], ["token"])
+    assert list(registry.agent(5).metadata) == ["token"]
     assert await plain_holder.call("ack", id=tool["id"]) is True
     await tool_receipt.handled()
     assert len(registry.members(("tools", "packers"))) == 2
     assert await idle.item() == {"subscribed": "parts"}
     assert [(await each.item())["topic"] for each in (listener, last)] == ["news", "bills"]
-    await registry.wait_for_capability("weigh")
+    await until(lambda: "zmesh.unreachable" not in registry.agents("weigh")[0].metadata, "the worker has returned")
     assert (await busy.item())["kind"] == "message"
     calling.cancel()
     await asyncio.wait([calling])

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from zmesh.base.model import (
+    UNREACHABLE_KEY,
     AgentMessage,
     Capability,
     Choice,
@@ -15,7 +17,7 @@ from zmesh.base.model import (
     NodeStatus,
     destination,
 )
-from zmesh.errors import AgentExists, UsageError
+from zmesh.errors import AgentExists, NetworkError, UsageError
 from zmesh.gateway.services.functions import ASK, capability_destination
 from zmesh.gateway.services.payloads import for_message
 from zmesh.gateway.services.subscriptions import OFFER
@@ -28,7 +30,6 @@ if TYPE_CHECKING:
 SEND: Final = "send to"
 EVERYONE: Final = "everyone"  # A broadcast needs the permission to send to this party.
 KEYED: Final = "keyed"  # Policies take the value of this metadata key for a capability of the agent.
-UNREACHABLE: Final = "zmesh.unreachable"  # This metadata key marks an agent whose client has lost its power or link.
 
 
 async def register_agent(
@@ -44,7 +45,7 @@ async def register_agent(
 
     Whoever has an id gets its messages, including the durable ones that wait for it. So choosing an id needs the
     permission to offer it, and the id must be free in the whole mesh, and not only on this node. Only the agent of
-    an ``UNREACHABLE`` client gives way.
+    an unreachable client gives way.
     """
     claimed = [metadata[KEYED]] if KEYED in metadata else []
     for capability in (*capabilities, *claimed):
@@ -53,7 +54,7 @@ async def register_agent(
         agent_id = parse_agent_id(agent_id)
         rights.check(OFFER, str(agent_id))
         holder = rights.network.registry.agent(agent_id)
-        if holder is not None and UNREACHABLE in holder.metadata:
+        if holder is not None and UNREACHABLE_KEY in holder.metadata:
             if holder.node_id == rights.network.node_id:  # Another node closes its own when it sees the new agent.
                 await rights.network.unregister_agent(agent_id)
         elif holder is not None and holder.status is not NodeStatus.DISCONNECTED:
@@ -63,6 +64,16 @@ async def register_agent(
             )
     metadata = {**metadata, "token": rights.name}
     return await rights.network.register_agent(agent_id, capabilities, handler, metadata, concurrency=concurrency)
+
+
+def mark_unreachable(agent: Agent, *, is_unreachable: bool) -> None:
+    """Tell callers whether to prefer the other agents with the same capability."""
+    if is_unreachable != (UNREACHABLE_KEY in agent.metadata):
+        with suppress(NetworkError):  # The client's own metadata may leave no room.
+            if is_unreachable:
+                agent.metadata[UNREACHABLE_KEY] = "true"
+            else:
+                del agent.metadata[UNREACHABLE_KEY]
 
 
 def parse_agent_id(given: int | str) -> int:

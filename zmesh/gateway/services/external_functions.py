@@ -88,10 +88,10 @@ class ExternalFunction:
             metadata[CONCURRENCY_KEY] = str(declared.concurrency)
         handlers = node.config.handler_concurrency + (declared.concurrency or 0)
         handler: Any = self._handle
-        self._agent = node.agent_manager.register(None, [name], handler, metadata, None, 1, concurrency=handlers)
-        node.agent_manager.slot_server.add(self._agent.agent_id, self._slots)
+        self.agent = node.agent_manager.register(None, [name], handler, metadata, None, 1, concurrency=handlers)
+        node.agent_manager.slot_server.add(self.agent.agent_id, self._slots)
         self._history = node.plane.runtime.history.series(name, "calls")
-        self._offer = ClientSubscriptions(rights, self._agent, tasks, on_pause)
+        self._offer = ClientSubscriptions(rights, self.agent, tasks, on_pause)
 
     @property
     def has_waiting_calls(self) -> bool:
@@ -106,7 +106,7 @@ class ExternalFunction:
         """Stop serving. This does not end the calls in progress: the owner of this object must make them fail."""
         self.set_away(is_away=True)
         self._offer.close()
-        self._tasks.spawn(self._agent.close())
+        self._tasks.spawn(self.agent.close())
 
     async def _handle(self, message: ReceivedMessage) -> bytes | AsyncGenerator[bytes] | None:
         if message.to_agent is None:  # A broadcast is not a call.
@@ -134,7 +134,7 @@ class ExternalFunction:
         try:
             arguments = self._checked_arguments(message)
             await self._slots.enter(message)
-            if not self._agent.capabilities:
+            if not self.agent.capabilities:
                 self._slots.leave()
                 raise ExternalWorkerLost
             async with aclosing(self._invoke(message, arguments, self._slots.leave)) as results:

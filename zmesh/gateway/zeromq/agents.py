@@ -11,8 +11,9 @@ import msgspec
 from msgspec import Meta, Struct
 
 from zmesh import Encoding, MessageType, NetworkError, Overflow
+from zmesh.base.model import UNREACHABLE_KEY
 from zmesh.frontend.events import BufferedMessage, EventBuffer
-from zmesh.gateway.services.agents import UNREACHABLE, message_details, register_agent
+from zmesh.gateway.services.agents import mark_unreachable, message_details, register_agent
 from zmesh.gateway.services.external_functions import MAX_CONCURRENCY
 from zmesh.gateway.services.subscriptions import ClientSubscriptions
 from zmesh.gateway.zeromq.messages import SendPart, message_fields
@@ -90,22 +91,17 @@ class ZeromqAgent:
         return {"kind": kind, "id": entry.number, **fields, "timeout_s": message.remaining_s}
 
     def set_away(self, *, is_away: bool) -> None:
-        """While its client is unreachable, the agent offers nothing. Its messages wait, unless another takes its id."""
-        if not self.must_end() and is_away != (UNREACHABLE in self.agent.metadata):
-            with suppress(NetworkError):  # The client's own metadata may leave no room.
-                self._offers.set_away(is_away=is_away)
-                if is_away:
-                    self.agent.metadata[UNREACHABLE] = "true"
-                else:
-                    del self.agent.metadata[UNREACHABLE]
+        """While its client is unreachable, other agents are preferred. Its messages wait, unless one takes its id."""
+        if not self.must_end():
+            mark_unreachable(self.agent, is_unreachable=is_away)
 
     def must_end(self) -> bool:
         """Whether another agent has taken the id while the client was unreachable."""
         registry = self._network.registry
         agent_id = self.agent.agent_id
         homes = filter(registry.table.is_present, registry.table.index.homes_of(agent_id))
-        are_marked = [UNREACHABLE in registry.agents_of(home)[agent_id].metadata for home in homes]
-        return UNREACHABLE in self.agent.metadata and not (are_marked and all(are_marked))
+        are_marked = [UNREACHABLE_KEY in registry.agents_of(home)[agent_id].metadata for home in homes]
+        return UNREACHABLE_KEY in self.agent.metadata and not (are_marked and all(are_marked))
 
     def withdraw(self) -> None:
         """Stop offering the capabilities. The agent can still send."""

@@ -79,7 +79,7 @@ class MajordomoSession:
             self._loop.call_later(REVOCATION_GRACE_S, self._connection.cut)
 
     def set_reachable(self, *, is_reachable: bool) -> None:
-        """Give the client no work while it is unreachable."""
+        """While the client is unreachable, give it only the work that no other can take."""
         if not (is_reachable and self._is_reachable):
             self._is_reachable = is_reachable
             self._worker.set_away(is_away=not is_reachable)
