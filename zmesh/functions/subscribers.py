@@ -108,7 +108,7 @@ class SubscriberServer:
         )
         self._mailbox = self._node.plane.mailboxes[self._agent.agent_id]
         if self._is_plain and concurrency == 1 and self._context is None and self._middleware is None:
-            self._mailbox.serial_handler = self._handle
+            self._mailbox.batch_handler = self._handle
         report_stalls(self._node, self._mailbox, f"the subscriber {self.name}() of {subscription.topic!r}")
         self._agent.on_missed(self._report_gap)
         try:

@@ -148,34 +148,34 @@ async def test_a_paused_mailbox_begins_no_message():
         bench.check()
 
 
-class Lending(Scripted):
-    """Its serial handler takes two more messages once it is offered enough, and then waits within the second."""
+class Prefetching(Scripted):
+    """Its batch handler takes two more messages once it is offered enough, and then waits within the second."""
 
     def __init__(self):
         super().__init__()
-        self.mailbox.serial_handler = self.handle_serially
-        self.lent = None
+        self.mailbox.batch_handler = self.handle_batch
+        self.prefetched = None
 
-    async def handle_serially(self, message, lent):
+    async def handle_batch(self, message, prefetched):
         await self.handle(message)
-        if self.lent is None and len(lent) > 4:
-            self.lent = lent
-            self.numbers += [number_of(lent.popleft()) for _ in range(2)]
+        if self.prefetched is None and len(prefetched) > 4:
+            self.prefetched = prefetched
+            self.numbers += [number_of(prefetched.popleft()) for _ in range(2)]
             self.handled += 2
             self.gates.append(asyncio.get_running_loop().create_future())
             await self.gates[-1]
 
     async def begin(self):
         await self.deliver(0, [b""] * 20)
-        while self.lent is None:  # noqa: ASYNC110 - The test must continue before the loan's timer ends it.
+        while self.prefetched is None:  # noqa: ASYNC110 - The test must continue before the prefetch times out.
             await asyncio.sleep(0)
         return self.numbers[-1]
 
 
 @pytest.mark.parametrize("change", ["pause", "resume", "take", "return", "close", "policy", "urgent", "time"])
 @on_both_loops
-async def test_a_change_of_the_backlog_first_takes_the_lent_messages_back(change):
-    async with Lending() as bench:
+async def test_a_change_of_the_backlog_first_takes_the_prefetched_messages_back(change):
+    async with Prefetching() as bench:
         mailbox = bench.mailbox
         origin = bench.sources[0][0].origin
         running = await bench.begin()
@@ -184,13 +184,13 @@ async def test_a_change_of_the_backlog_first_takes_the_lent_messages_back(change
         elif change == "policy":
             bench.mailboxes.policy_changed()
         elif change == "time":
-            await until(lambda: not bench.lent, "the loan has ended")
+            await until(lambda: not bench.prefetched, "the prefetch has ended")
         elif change == "take":
             assert [number_of(each) for each in mailbox.take_waiting()] == list(range(running + 1, 21))
         else:
             actions = {"resume": lambda: mailbox.resume([]), "return": lambda: mailbox.return_queued(origin, 1)}
             actions.get(change, getattr(mailbox, change, None))()
-        assert not bench.lent
+        assert not bench.prefetched
         assert min(bench.mailboxes.handlers.open_among(origin, range(21))) == running
         await bench.finish(0)
         mailbox.resume([])

@@ -13,11 +13,9 @@ import logging
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
-from contextlib import suppress
 from contextvars import copy_context
-from copy import copy
 from functools import partial
-from itertools import islice, takewhile
+from itertools import takewhile
 from math import inf
 from typing import Any, Final
 
@@ -48,6 +46,7 @@ from zmesh.messaging.mailboxes.handlers import (
     is_unchanged,
     joined_items,
 )
+from zmesh.messaging.mailboxes.prefetch import PREFETCH_S, Prefetch
 from zmesh.messaging.mailboxes.reader import BacklogReader
 from zmesh.messaging.outbox import Origin, Outbox, ReceivedMessage, StreamState
 from zmesh.messaging.pending_requests import DEADLINE
@@ -69,10 +68,6 @@ DEFAULT_LIMIT: Final = 10_000
 # per handler.
 STARTS_PER_TICK: Final = 48
 HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
-# A handler's thread may take up to this many waiting messages in a row. After this long, the event loop takes the rest
-# back, and reports those that were handled.
-MAX_LENT: Final = 512
-LEND_S: Final = 0.005
 # After a policy change, the node checks each sender's permissions again. If a sender is not in the registry yet, its
 # check is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
 UNKNOWN_S: Final = 5.0
@@ -126,9 +121,9 @@ class Mailbox:
         self.position = 0  # This many messages had arrived before the batch of the handler that was called last.
         # If set, this replaces the handler while messages wait. It gets a message and the following ones, and takes as
         # many of those as it handles, from the left, in any thread. Only the last one that it has taken may fail.
-        self.serial_handler: Callable[[ReceivedMessage, deque[ReceivedMessage]], Awaitable[None]] | None = None
-        self._loan: tuple[RunningHandler, deque[ReceivedMessage], int] | None = None
-        self._loan_size = 0
+        self.batch_handler: Callable[[ReceivedMessage, deque[ReceivedMessage]], Awaitable[None]] | None = None
+        self._prefetch: Prefetch | None = None
+        self._last_prefetched = 0
         self._max_starts = STARTS_PER_TICK
         self._continued = 0  # Existing tasks have taken this many messages since ``_start_backlog`` ran.
         # If set, this may remove messages from each batch before it is delivered.
@@ -223,8 +218,8 @@ class Mailbox:
         self.delivered += batch.left
         self._statistics.messages_delivered += batch.left
         if self._handler is None or self._batches.length > 0 or self._is_saturated:
-            if self._loan is not None and batch.priority != self._loan[0].batch.priority:
-                self.end_loan()
+            if self._prefetch is not None and batch.priority != self._prefetch.work.batch.priority:
+                self.end_prefetch()
             in_flight = self.backlog.put(batch)
             self.reader.wake()
         else:
@@ -490,7 +485,7 @@ class Mailbox:
         work.batch = batch
         checked = None
         while (
-            (waiting := self._batches.uncontested()) is not None
+            (waiting := self._batches.peek_if_uniform()) is not None
             and (waiting is checked or self._is_plain(checked := waiting))
             and self._suspended <= self._concurrency
             and (self._suspended <= STARTS_PER_TICK or self._continued < self._max_starts)  # Surplus tasks end.
@@ -499,7 +494,7 @@ class Mailbox:
         ):
             self._advance(work, waiting)
             try:
-                result: Any = handler(work.message) if self.serial_handler is None else self._lend(work)
+                result: Any = handler(work.message) if self.batch_handler is None else self._run_prefetching(work)
                 if self._always_awaitable or (result is not None and inspect.isawaitable(result)):
                     result = await result
                 if result is not None and (type(result) is not bytes or work.message.message_type is QUERY):
@@ -539,36 +534,23 @@ class Mailbox:
         self._continued += 1
         self.backlog.take_message(waiting, keeps_credit=keeps_credit)
 
-    async def _lend(self, work: RunningHandler) -> None:
-        """Call ``serial_handler``. The lent messages stay in the backlog, and keep their credit, until ``end_loan``."""
-        lent = deque[ReceivedMessage]()
-        if self._batches.uncontested() is not None:
-            for batch in takewhile(self._is_plain, self._batches):
-                if len(lent) >= self._loan_size:
-                    break
-                batch.count_left()
-                lent.extend(islice(copy(batch.messages), self._loan_size - len(lent)))
-        self._loan = work, lent, len(lent)
-        timer = asyncio.get_running_loop().call_later(LEND_S, self.end_loan)
+    async def _run_prefetching(self, work: RunningHandler) -> None:
+        batches = () if self._batches.peek_if_uniform() is None else takewhile(self._is_plain, self._batches)
+        prefetch = self._prefetch = Prefetch(work, batches, self._last_prefetched)
+        timer = asyncio.get_running_loop().call_later(PREFETCH_S, self.end_prefetch)
         try:
-            await self.serial_handler(work.message, lent)  # type: ignore[misc]  # The caller has checked it.
+            await self.batch_handler(work.message, prefetch.messages)  # type: ignore[misc]  # The caller checked it.
         finally:
             timer.cancel()
-            self.end_loan()
+            self.end_prefetch()
 
-    def end_loan(self) -> None:
-        """Stop the thread of ``serial_handler`` after its current message. Call this before changing the backlog."""
-        if self._loan is None:
-            return
-        work, lent, taken = self._loan
-        self._loan = None
-        with suppress(IndexError):  # The thread may take the last message at any moment.
-            while True:
-                lent.pop()
-                taken -= 1
-        self._loan_size = min(MAX_LENT, 2 * taken + 8)
-        for _ in range(taken):
-            self._advance(work, self.backlog.first())
+    def end_prefetch(self) -> None:
+        """Stop the thread of ``batch_handler`` after its current message. Call this before changing the backlog."""
+        if (prefetch := self._prefetch) is not None:
+            self._prefetch = None
+            self._last_prefetched = prefetch.withdraw()
+            for _ in range(self._last_prefetched):
+                self._advance(prefetch.work, self.backlog.first())
 
     def _discard(self, message: ReceivedMessage, result: object) -> None:
         check_no_answer(message, result)
@@ -839,7 +821,7 @@ class Mailbox:
         """
         if not self._concurrency or self.is_handing_over:
             return
-        self.end_loan()
+        self.end_prefetch()
         for batch in [each for each in self.backlog if each.origin is origin and each.end > first]:
             rest = list(batch.messages)
             batch.messages = iter(rest)
@@ -874,14 +856,14 @@ class Mailbox:
 
     def pause(self) -> None:
         """Stop starting handlers, because the node shuts down or another takes over. Messages wait in the backlog."""
-        self.end_loan()
+        self.end_prefetch()
         self._paused_concurrency = self._concurrency or self._paused_concurrency
         self._concurrency = 0
         self._is_saturated = True
 
     def resume(self, first: list[ReceivedMessage]) -> None:
         """End a pause, if there is one. The messages ``first`` are handled before those in the backlog."""
-        self.end_loan()
+        self.end_prefetch()
         self._concurrency = self._concurrency or self._paused_concurrency
         self._is_saturated = self._suspended >= self._concurrency
         self.backlog.put_back(Batch(iter(first), len(first), UNMETERED, None, 0, None, end=len(first)))
@@ -890,7 +872,7 @@ class Mailbox:
 
     def take_waiting(self) -> list[ReceivedMessage]:
         """Remove the waiting messages that need no answer, for another process. Their senders see them as handled."""
-        self.end_loan()
+        self.end_prefetch()
         batches = [batch for batch in self.backlog if batch.reply_to is None and not batch.is_durable]
         taken = [message for batch in batches for message in self.backlog.take_out(batch, batch.left)]
         for message in taken:
@@ -899,7 +881,7 @@ class Mailbox:
 
     def close(self) -> None:
         """Drop the queued messages, report them as lost, and end every ``async for`` loop over the agent."""
-        self.end_loan()
+        self.end_prefetch()
         self.closed = True
         if self._handlers.last_started is self:
             self._handlers.last_started = None
@@ -1277,6 +1259,6 @@ class Mailboxes(dict[int, Mailbox]):
 
         self.handlers.refuse(partial(is_allowed, if_unknown=not is_last or access.is_suspended), access.explain_ended)
         for mailbox in self.values():
-            mailbox.end_loan()
+            mailbox.end_prefetch()
             mailbox.backlog.refuse(is_allowed)
         return self._recheck_at

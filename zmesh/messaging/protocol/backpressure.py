@@ -78,7 +78,7 @@ class PriorityQueue(Generic[T]):
         queue = self._queues[priority]
         return queue[0] if queue else None
 
-    def uncontested(self) -> T | None:
+    def peek_if_uniform(self) -> T | None:
         """The item to serve now, if all items have the priority that ``choose`` last found alone."""
         queue = self._queues[self._last]
         return queue[0] if queue and len(queue) == self.length else None
