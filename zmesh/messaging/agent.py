@@ -22,7 +22,14 @@ from typing import Any, Final, Self, Unpack
 
 from msgspec.structs import replace
 
-from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES, LAST_CHUNK_BYTES, RECORD_OVERHEAD_BYTES
+from zmesh.base.limits import (
+    ATTACHMENT_BYTES,
+    INLINE_BYTES,
+    LAST_CHUNK_BYTES,
+    MAX_NUMBER,
+    MESSAGE_ID_BYTES,
+    RECORD_OVERHEAD_BYTES,
+)
 from zmesh.base.model import (
     AgentMessage,
     Capability,
@@ -60,7 +67,7 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joined_items
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
-from zmesh.messaging.outbox import Label, Outbox, ReceivedMessage, Route, message_route
+from zmesh.messaging.outbox import LABEL_OVERHEAD_BYTES, Label, Outbox, ReceivedMessage, Route, message_route
 from zmesh.messaging.pacing import SendPacer
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.frames import Kind
@@ -1186,26 +1193,41 @@ class AgentManager:
         return await self.pacer.flush(receipt) if is_due else receipt
 
     def send_at_once(self, message: AgentMessage) -> Receipt | None:
-        """Append a ready-made message of a burst to its cached route. Returns None if it needs ``send_message``."""
+        """Append a ready-made message of a burst to the open record group. Returns None if it needs ``send_message``.
+
+        This hot path inlines ``Outbox.append_labelled``, and accepts only values that are valid at a glance.
+        """
         route = self._labelled.by_agent.get(message.to_agent) if type(message.to_agent) is int else None
-        if route is None or get_ident() != self.pacer.batching_thread or self.tracing.is_on:
+        if route is None or route.payloads is None or get_ident() != self.pacer.batching_thread or self.tracing.is_on:
             return None
-        label = checked_label(message)
         outbox = route.outbox
-        # As in ``Agent.send``, options that are identical to those of the route are known to be valid.
-        if (
-            message.from_agent == route.from_agent
+        payload = message.payload
+        message_id = message.message_id
+        if not (
+            type(message.from_agent) is int
+            and message.from_agent == route.from_agent
             and message.priority is route.priority
             and message.ttl is route.ttl_ms
             and message.message_type is route.message_type
             and message.encoding is route.encoding
-            and type(message.payload) is bytes
-            and len(message.payload) <= self._labelled.max_bytes
+            and type(payload) is bytes
+            and len(payload) <= self._labelled.max_bytes
+            and type(message_id) is str
+            and message_id.isascii()
+            and 0 < len(message_id) <= MESSAGE_ID_BYTES
+            and type(message.timestamp) is int
+            and 0 <= message.timestamp <= MAX_NUMBER
             and outbox.budget > 0
             and route.to_agent not in outbox.full_mailboxes
         ):
-            return Receipt(outbox, outbox.append_labelled(route, message.payload, label), label[0])
-        return None
+            return None
+        route.payloads.append(payload)
+        outbox.ids.append(message_id)
+        outbox.timestamps.append(message.timestamp)
+        outbox.budget -= len(payload) + len(message_id) + RECORD_OVERHEAD_BYTES + LABEL_OVERHEAD_BYTES
+        number = outbox.next_record
+        outbox.next_record = number + 1
+        return Receipt(outbox, number, message_id)
 
     def send_message(self, message: AgentMessage) -> Sending:
         """Send a ready-made ``AgentMessage``, keeping its id and timestamp."""

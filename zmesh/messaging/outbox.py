@@ -329,15 +329,14 @@ class Outbox(SendQueue):
         "_gathered",
         "_gathered_from",
         "_gathering",
-        "_ids",
         "_interleaved",
         "_lone_request",
         "_open_route",
-        "_timestamps",
         "_unaddressed",
         "correlations",
         "earliest_deadline",
         "full_mailboxes",
+        "ids",
         "loads",
         "next_record",
         "origin",
@@ -348,6 +347,7 @@ class Outbox(SendQueue):
         "takes_interleaved",
         "thread",
         "times_forgotten",
+        "timestamps",
     )
 
     def __init__(self, loop: asyncio.AbstractEventLoop, room: int, origin: Origin, receipt_prefix: str) -> None:
@@ -365,9 +365,9 @@ class Outbox(SendQueue):
         self._about: Route | None = None  # the route that ``append_about`` used last
         self.record_groups: list[RecordGroup] = []
         self.correlations: list[int] = []
-        # With ``_timestamps``: the columns of the last record group whose messages have labels.
-        self._ids: list[str] = []
-        self._timestamps: list[int] = []
+        # With ``timestamps``: the columns of the last record group whose messages have labels.
+        self.ids: list[str] = []
+        self.timestamps: list[int] = []
         self.next_record = 1
         self.takes_interleaved = False  # the other side has announced that it does
         # Of the last INTERLEAVED record group: its payloads, its routes, and the first record without its own address.
@@ -692,21 +692,16 @@ class Outbox(SendQueue):
 
         The other messages of its route must have them too.
         """
-        if (payloads := route.payloads) is None:
+        if route.payloads is None:
             self.end_record_group()  # its messages may have no labels, so it must not be continued
-            payloads = self.open_record_group(route)
-            self._ids = self.record_groups[-1].ids = []
-            self._timestamps = self.record_groups[-1].timestamps = []
+            self.open_record_group(route)
+            self.ids = self.record_groups[-1].ids = []
+            self.timestamps = self.record_groups[-1].timestamps = []
         message_id, timestamp = label
-        self._ids.append(message_id)
-        self._timestamps.append(timestamp)
-        payloads.append(payload)  # The rest inlines ``append``, which saves each message a call.
-        number = self.next_record
-        self.next_record = number + 1
-        self.budget -= len(payload) + RECORD_OVERHEAD_BYTES + len(message_id.encode()) + LABEL_OVERHEAD_BYTES
-        if self.budget_base - self.budget > self.frame_bytes:
-            self.flush()
-        return number
+        self.ids.append(message_id)
+        self.timestamps.append(timestamp)
+        self.budget -= len(message_id.encode()) + LABEL_OVERHEAD_BYTES
+        return self.append(route, payload)
 
     def append_control(self, control: ControlMessage) -> None:
         """Send the other node a control message, even without credit: they are small, and some of them bring credit."""

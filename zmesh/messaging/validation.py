@@ -160,11 +160,10 @@ def checked_label(message: AgentMessage) -> tuple[str, int]:
     from_agent = message.from_agent
     message_id = message.message_id
     timestamp = message.timestamp
-    # Each id is first tested with a shortcut for the usual values, which saves a call.
+    # The first test is a shortcut for the usual ids, which saves each message a call.
     if not ((type(from_agent) is int and 0 <= from_agent <= MAX_NUMBER) or is_agent_id(from_agent)):
         raise UsageError(f"from_agent={from_agent!r} must be an integer from 0 to 2**64 - 1")
-    is_usual = type(message_id) is str and message_id.isascii() and 0 < len(message_id) <= MESSAGE_ID_BYTES
-    if not (is_usual or is_text(message_id, MESSAGE_ID_BYTES)):
+    if not is_text(message_id, MESSAGE_ID_BYTES):
         raise UsageError(f"message_id must be a string of 1 to {MESSAGE_ID_BYTES} bytes, not {message_id!r:.100}")
     if type(timestamp) is not int or not -MAX_NUMBER - 1 <= timestamp <= MAX_NUMBER:
         raise UsageError(f"timestamp={timestamp!r} must be a 64-bit integer")

@@ -11,6 +11,7 @@ import pytest
 import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from zmesh import AgentMessage, Capability, MessagePriority, MessageType
+from zmesh.base.limits import MESSAGE_ID_BYTES
 
 HIGH, NORMAL = MessagePriority.HIGH, MessagePriority.NORMAL
 DESTINATIONS = pytest.mark.parametrize("to", [9, Capability("work")])
@@ -186,6 +187,34 @@ async def test_an_invalid_message_id_is_refused_on_a_cached_route(mesh: Simulate
     await a.send_message(AgentMessage(7, 9, message_id="é" * 100))
     with pytest.raises(zmesh.UsageError, match="message_id must be"):
         await a.send_message(AgentMessage(7, 9, message_id=message_id))
+
+
+@pytest.mark.parametrize(
+    ("field", "value"),
+    [
+        ("from_agent", 7.0),
+        ("message_id", b"id"),
+        ("message_id", ""),
+        ("message_id", "x" * (MESSAGE_ID_BYTES + 1)),
+        ("message_id", "é" * MESSAGE_ID_BYTES),
+        ("timestamp", 1.0),
+        ("timestamp", 2**64),
+        ("timestamp", -(2**64)),
+    ],
+    ids=range(8),
+)
+@simulated
+async def test_an_invalid_label_does_not_spoil_its_burst(mesh: SimulatedMesh, field: str, value: Any) -> None:
+    got: list[AgentMessage] = []
+    a, _, _ = await seven_and_nine(mesh, got.append)
+    labels = [(f"id {number}", number) for number in range(4)]
+    for message_id, timestamp in labels:
+        receipt = await a.send_message(AgentMessage(7, 9, message_id=message_id, timestamp=timestamp))
+        with pytest.raises(zmesh.UsageError, match=field):
+            await a.send_message(AgentMessage(**{"from_agent": 7, "to_agent": 9, field: value}))
+    await receipt.handled()
+    assert receipt.message_id == "id 3"
+    assert [(one.message_id, one.timestamp) for one in got] == labels
 
 
 @simulated
