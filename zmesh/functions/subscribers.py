@@ -144,20 +144,22 @@ class SubscriberServer:
             self._mailbox.record_progress()
             await asyncio.sleep(STARTUP_POLL_S)
         self._has_started = True
-        call = partial(self._function, **{self._parameter: self._argument(message, topic)})
+        arguments = {self._parameter: self._argument(message, topic)}
+        function = self._function
         invocation = None
-        if following and not self._gaps and not (handover and handover.kept is not None):
-            call = partial(self._call_each, call, following)
-        elif self._context is not None:
+        if self._context is not None:
             invocation = PlainCall(message, self._threads, self._threads, ())
             invocation.use_middleware(self._middleware, self.name)
-            call = partial(call, self._context(invocation))
+            function = partial(function, self._context(invocation))
         try:
             if self._middleware is not None:
                 info = CallInfo(kind="event", function=self.name, caller=message.sender_node or "")
-                await self._middleware.run(info, call, self._threads.call if self._is_plain else None)
+                in_thread = self._threads.call if self._is_plain else None
+                await self._middleware.run(info, partial(function, **arguments), in_thread)
+            elif following and not self._gaps and not (handover and handover.kept is not None):
+                await self._threads.call(partial(self._call_each, partial(function, **arguments), following))
             else:
-                await (self._threads.call(call) if self._is_plain else call())
+                await (self._threads.call(partial(function, **arguments)) if self._is_plain else function(**arguments))
         except BaseException as error:
             if invocation is not None:
                 invocation.stop()
