@@ -73,8 +73,8 @@ async def test_few_tasks_handle_the_messages_of_all_senders_in_order(concurrency
 @on_both_loops
 async def test_the_tasks_that_one_long_tick_has_added_end_again():
     async with Scripted(10_000) as bench:
-        await bench.deliver(0, [b""] * 3000)
-        bench.now += 0.01
+        await bench.deliver(0, [b""] * 6000)
+        bench.now += 0.08
         running = []
         while bench.mailbox.queued:
             await asyncio.sleep(0)
@@ -82,6 +82,15 @@ async def test_the_tasks_that_one_long_tick_has_added_end_again():
         assert max(running) > 400
         assert running[-5] < 100
         await bench.drain()
+
+
+@on_both_loops
+async def test_a_brief_stall_adds_no_tasks():
+    async with Scripted(10_000) as bench:
+        await bench.deliver(0, [b""] * 1000)
+        bench.now += 0.006
+        await bench.drain()
+        assert len(set(bench.task_names)) <= 200
 
 
 @pytest.mark.parametrize("trace", ["reference", "weak reference", "callback", "variable", "cancellation"])

@@ -68,6 +68,7 @@ DEFAULT_LIMIT: Final = 10_000
 # per handler.
 STARTS_PER_TICK: Final = 48
 HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
+AVERAGED_TICKS: Final = 8
 # After a policy change, the node checks each sender's permissions again. If a sender is not in the registry yet, its
 # check is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
 UNKNOWN_S: Final = 5.0
@@ -125,6 +126,7 @@ class Mailbox:
         self._prefetch: Prefetch | None = None
         self._last_prefetched = 0
         self._max_starts = STARTS_PER_TICK
+        self._mean_tick_s = 0.0
         self._continued = 0  # Existing tasks have taken this many messages since ``_start_backlog`` ran.
         # If set, this may remove messages from each batch before it is delivered.
         self.filter_batch: Callable[[Batch], None] | None = None
@@ -643,9 +645,10 @@ class Mailbox:
 
     def _start_backlog(self) -> None:
         tick_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
-        # The longer the event loop's last tick took, the more handlers are started now. With a fixed number per tick, a
-        # busy event loop would starve this mailbox.
-        self._max_starts = max(STARTS_PER_TICK, int(tick_s / HANDLER_START_S))
+        # The longer the event loop's ticks take, the more handlers are started now. With a fixed number per tick, a
+        # busy event loop would starve this mailbox. The average keeps a brief stall from creating hundreds of tasks.
+        self._mean_tick_s += (tick_s - self._mean_tick_s) / AVERAGED_TICKS
+        self._max_starts = max(STARTS_PER_TICK, int(self._mean_tick_s / HANDLER_START_S))
         max_starts = self._max_starts - self._continued
         self._continued = 0
         self._is_start_scheduled = False
