@@ -346,7 +346,7 @@ def _new_message_id() -> str:
         try:
             return _spare_ids.pop()
         except IndexError:
-            _spare_ids.extend(os.urandom(64 * 16).hex(" ", 16).split())
+            _spare_ids.extend(os.urandom(64 * 16).hex(" ", 16).split(" "))
     return sources[1]()
 
 

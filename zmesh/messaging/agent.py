@@ -73,7 +73,7 @@ from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.progress import OnProgress
-from zmesh.messaging.routes.cache import MessageRoutes
+from zmesh.messaging.routes.cache import MessageRoutes, take_room
 from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
 from zmesh.messaging.routes.router import COUNTED, RouteInfo, Router, has_room
 from zmesh.messaging.rpc.requester import Requester, RequestOptions, RequestSettings, settings_of
@@ -240,7 +240,7 @@ class Agent:
                 and (budget := (outbox := route.outbox).budget) > 0
                 and type(payload) is bytes
             ):
-                if (size := len(payload)) <= self._inline_bytes:
+                if (size := len(payload)) <= self._inline_bytes and (not outbox.full_mailboxes or take_room(route)):
                     # This hot path inlines ``Outbox.append``, because a call would double the cost. Assign
                     # ``outbox.budget`` first, because ``open_record_group`` may reduce it further.
                     outbox.budget = budget - (size + RECORD_OVERHEAD_BYTES)
@@ -248,7 +248,8 @@ class Agent:
                     number = outbox.next_record
                     outbox.next_record = number + 1
                     return await self._pacer.flush(Receipt(outbox, number)) if is_due else Receipt(outbox, number)
-                if size <= self._max_bytes and (number := outbox.add_to_bundle(route, payload)):
+                may_bundle = size <= self._max_bytes and to not in outbox.full_mailboxes
+                if may_bundle and (number := outbox.add_to_bundle(route, payload)):
                     return await self._pacer.flush(Receipt(outbox, number)) if is_due else Receipt(outbox, number)
             found = self._by_capability.get(to)
         options = self._options
@@ -613,10 +614,6 @@ class Agent:
         self._routes.clear()
         self._requester.routes.clear()
 
-    def forget_route(self, to: int) -> None:
-        """Internal. Discard the cached route to agent ``to``. All cached routes to capabilities are discarded too."""
-        self._routes.forget(to)
-
     def __repr__(self) -> str:
         return f"Agent({self.agent_id}, capabilities={list(self.capabilities)})"
 
@@ -734,7 +731,6 @@ class AgentManager:
         self._handler_concurrency = handler_concurrency
         self._agents_changed = agents_changed
         self._left = False
-        self._full_mailboxes.on_full.append(self._on_mailbox_full)
         runtime.access.on_sender.append(self._remember_sender)
 
     # -- agents --------------------------------------------------------------------------------------------------------
@@ -947,11 +943,6 @@ class AgentManager:
         self.groups.policy_changed()
         self._mailboxes.policy_changed()
         self.denials.reconcile()
-
-    def _on_mailbox_full(self, agent_id: int) -> None:
-        """Drop the cached routes to an agent whose mailbox is full, so that senders take the slow path and wait."""
-        for agent in self.routing:
-            agent.forget_route(agent_id)
 
     # -- the slow paths ------------------------------------------------------------------------------------------------
 
@@ -1218,7 +1209,7 @@ class AgentManager:
             and type(message.timestamp) is int
             and 0 <= message.timestamp <= MAX_NUMBER
             and outbox.budget > 0
-            and route.to_agent not in outbox.full_mailboxes
+            and (not outbox.full_mailboxes or take_room(route))
         ):
             return None
         route.payloads.append(payload)

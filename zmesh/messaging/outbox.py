@@ -792,10 +792,6 @@ MAX_FULL_MAILBOXES: Final = 10_000  # agents of one node: as many as it may have
 class FullMailboxes:
     """Holds back messages for full mailboxes on other nodes, so that messages for other agents can pass them."""
 
-    def __init__(self) -> None:
-        # Called with an agent whose mailbox is full: its messages must go through ``enter``.
-        self.on_full: list[Callable[[int], None]] = []
-
     def receive_control(self, outbox: Outbox, control: AllowanceUpdate) -> None:
         """Handle a receiver's update: a mailbox is full, has room for some more messages, or is no longer full."""
         full_mailbox = outbox.full_mailboxes.get(control.agent)
@@ -809,8 +805,6 @@ class FullMailboxes:
                 return
             full_mailbox = outbox.full_mailboxes[control.agent] = FullMailbox()
             outbox.end_record_group()
-            for callback in self.on_full:
-                callback(control.agent)
         if control.priority > full_mailbox.level:
             for waiter in outbox.take_waiting(control.agent, full_mailbox.level):
                 _hold(full_mailbox, waiter)  # else they would use up the credit that senders to other agents wait for

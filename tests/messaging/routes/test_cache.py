@@ -234,3 +234,46 @@ async def test_ready_made_messages_wait_for_a_full_mailbox(mesh: SimulatedMesh) 
     await asyncio.sleep(1)  # until the sender knows that the mailbox is full
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(a.send_message(AgentMessage(7, 9)), 5)
+
+
+@pytest.mark.parametrize(("is_ready_made", "size"), [(True, 1), (False, 1), (False, 20_000)])
+@simulated
+async def test_a_burst_stays_within_the_room_of_a_full_mailbox(
+    mesh: SimulatedMesh, is_ready_made: bool, size: int
+) -> None:
+    turns = asyncio.Semaphore(0)
+
+    async def handle(_: AgentMessage) -> None:
+        await turns.acquire()
+
+    a, _, seven = await seven_and_nine(mesh, handle, mailbox_limit=10, concurrency=1)
+    sent = 0
+
+    async def send(count: int) -> None:
+        nonlocal sent
+        for _ in range(count):
+            await (a.send_message(AgentMessage(7, 9, bytes(size))) if is_ready_made else seven.send(9, bytes(size)))
+            sent += 1
+
+    await send(12)
+    await asyncio.sleep(1)  # until the sender knows that the mailbox is full
+    for _ in range(8):
+        turns.release()
+    await asyncio.sleep(1)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(send(100), 5)
+    assert 15 <= sent <= 19
+
+
+@simulated
+async def test_a_burst_of_ready_made_messages_needs_no_more_frames_than_a_plain_one(mesh: SimulatedMesh) -> None:
+    a, _, seven = await seven_and_nine(mesh, lambda _: None)
+    await (await seven.send(9, bytes(8_000_000))).handled()  # This opens the congestion window.
+    frames = []
+    for send in (lambda: seven.send(9, bytes(64)), lambda: a.send_message(AgentMessage(7, 9, bytes(64)))):
+        before = a.statistics().frames_sent
+        for _ in range(20_000):
+            receipt = await send()
+        await receipt.handled()
+        frames.append(a.statistics().frames_sent - before)
+    assert frames[1] <= frames[0]

@@ -71,6 +71,8 @@ NO_RECORD: Final = 0
 # A busy link switches to larger frames only if its average record exceeds this size. With smaller records, a large
 # frame would contain enough messages to block the receiver's event loop.
 BURST_RECORD_BYTES: Final = 512
+# An id and a timestamp make an empty record four times as large, so such a frame has about as many as a plain one.
+LABELLED_FRAME_BYTES: Final = 4 * FRAME_BYTES
 # This limits how many bundles the handlers can keep in memory before the peer is told to stop bundling. A bundle is one
 # buffer with several payloads. A memoryview of a single payload keeps the whole buffer alive.
 MAX_PINNED_BUNDLES: Final = 3
@@ -254,6 +256,8 @@ class Link(FrameOutbox):
                 and not REQUEST <= record_groups[0].kind <= FAILURE
             ):
                 self.frame_bytes = min(BURST_FRAME_BYTES, self._congestion.chunk_bytes)
+            elif self.budget <= 0 and record_groups[0].ids is not None:
+                self.frame_bytes = min(LABELLED_FRAME_BYTES, self._congestion.chunk_bytes)
             else:
                 self.frame_bytes = self._normal_frame_bytes
             self.commit_frame(count, len(data), (data,))

@@ -181,7 +181,7 @@ class FullMailbox(Generic[Waiter]):
         """Whether a message may be sent at once. If so, it counts against the allowance."""
         if priority > self.level:
             return True
-        if self._waiting or not self._left:
+        if self._waiting.length or not self._left:
             return False
         self._left -= 1
         return True

@@ -30,13 +30,13 @@ UNLIMITED_STREAK: Final = 1 << 30  # the length of a streak if the routing key a
 class MessageRoutes:
     """The cached routes of one agent, or of ``AgentNetwork.send_message``. They are valid until the mesh changes."""
 
-    __slots__ = ("_traced_or_full", "by_agent", "by_capability", "max_bytes", "sealed")
+    __slots__ = ("_traced", "by_agent", "by_capability", "max_bytes", "sealed")
 
     def __init__(self, max_message_bytes: int) -> None:
         self.max_bytes = min(max_message_bytes, INLINE_BYTES)  # Larger messages take the slow path.
-        # ``Agent.send`` uses these routes unchecked, so none of them may have a trace or lead to a full mailbox.
+        # ``Agent.send`` uses these routes unchecked, so none of them may have a trace.
         self.by_agent: dict[object, Route] = {}
-        self._traced_or_full: dict[object, Route] = {}
+        self._traced: dict[object, Route] = {}
         self.by_capability: dict[object, CapabilityRoute] = {}
         # This holds the route and the session key of the last sealed message to each agent.
         self.sealed: dict[int, tuple[Route, SessionKey]] = {}
@@ -58,7 +58,7 @@ class MessageRoutes:
             check_destination(to)
             found = self.by_capability.get(to)
             return None if found is None else found.send(payload, options, trace)
-        route = (self.by_agent.get(to) if trace is None else None) or self._traced_or_full.get(to)
+        route = (self.by_agent.get(to) if trace is None else None) or self._traced.get(to)
         if route is None or type(payload) is not bytes or len(payload) > self.max_bytes:
             return None
         outbox = route.outbox
@@ -66,7 +66,7 @@ class MessageRoutes:
             route = message_route(outbox, from_agent, to, options, trace)
         if (outbox.budget <= 0 or outbox.full_mailboxes) and not take_room(route):
             return None
-        (self.by_agent if trace is None and to not in outbox.full_mailboxes else self._traced_or_full)[to] = route
+        (self.by_agent if trace is None else self._traced)[to] = route
         if label is None:
             return Receipt(outbox, outbox.append(route, payload))
         return Receipt(outbox, outbox.append_labelled(route, payload, label), label[0])
@@ -85,8 +85,7 @@ class MessageRoutes:
 
     def remember(self, route: Route) -> None:
         """Cache the route of a message that is addressed to an agent id."""
-        is_plain = route.trace is None and route.to_agent not in route.outbox.full_mailboxes
-        (self.by_agent if is_plain else self._traced_or_full)[route.to_agent] = route
+        (self.by_agent if route.trace is None else self._traced)[route.to_agent] = route
 
     def remember_capability(self, router: Router, from_agent: int, to: Capability) -> None:
         """Create the cached route to a capability, unless it exists."""
@@ -95,15 +94,9 @@ class MessageRoutes:
                 self.by_capability.clear()  # Most entries probably have per-session keys.
             self.by_capability[to] = CapabilityRoute(router, from_agent, to, self.max_bytes)
 
-    def forget(self, to: int) -> None:
-        """Discard the route to an agent, and those of all capabilities."""
-        self.by_agent.pop(to, None)
-        self._traced_or_full.pop(to, None)
-        self.by_capability.clear()
-
     def clear(self) -> None:
         self.by_agent.clear()
-        self._traced_or_full.clear()
+        self._traced.clear()
         self.sealed.clear()
         self.by_capability.clear()
 
