@@ -1098,7 +1098,9 @@ COMMON_SETTINGS = (
     ),
     Setting("json", "print one JSON object per line", ValueKind.SWITCH),
     Setting(
-        "log_level", "the lowest level to log (default: warning for zmesh-node, error for zmesh)", choices=LOG_LEVELS
+        "log_level",
+        "the lowest level to log (default: warning and its own events for zmesh-node, error for zmesh)",
+        choices=LOG_LEVELS,
     ),
     _FILE,
 )
