@@ -147,7 +147,7 @@ def test_a_lock_has_one_holder_at_a_time() -> None:
     assert first < second
 
 
-def answer_alone(self: PendingRequests, readable: Callable[[bool], None]) -> None:
+def answer_alone(self: PendingRequests, readable: Callable[[bool], None], *, is_urgent: bool = True) -> None:
     """Without asking the voters whether this node still leads."""
     asyncio.get_running_loop().call_soon(readable, True)
 

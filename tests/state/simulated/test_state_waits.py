@@ -156,7 +156,8 @@ async def test_without_checking_which_nodes_are_up_it_does(
     mesh: SimulatedMesh, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ShardMap, "is_up", lambda shard_map, node_id: True)
-    assert await read_as_a_client(mesh) > 0, "the client waits until the shards have moved"
+    with pytest.raises(MinorityPartition, match="no replica of this key responded"):
+        await read_as_a_client(mesh)
 
 
 @simulated
