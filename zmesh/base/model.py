@@ -12,6 +12,7 @@ import time
 import zlib
 from collections.abc import Callable
 from contextvars import ContextVar
+from datetime import UTC, datetime, timedelta
 from numbers import Real
 
 import msgspec
@@ -22,11 +23,22 @@ from zmesh.errors import UsageError
 _MAX_U64 = (1 << 64) - 1
 _MAX_ID_DIGITS = len(str(_MAX_U64))
 _STATE_KEY_BYTES = 500  # the Raft store allows 512, and zmesh puts a prefix before some keys
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 RESERVED_KEYS = "~"  # the prefix of zmesh's own keys in the shared state
 STORE_NODE = "store"  # MACHINE/store runs no user code, so the machine's other nodes leave the Raft replica to it
 DESCRIPTION_HASH_KEY = "function"  # in the metadata of a function's agent: the hash of its description
 UNREACHABLE_KEY = "zmesh.unreachable"  # This metadata key marks an agent whose client has lost its link.
 ECHO = "echo"  # the capability of the built-in agent of ``zmesh-node``
+
+
+def in_utc(name: str, moment: object) -> datetime:
+    """A plain ``datetime``, since subclasses such as those of pandas cannot be serialized. Raises ``UsageError``."""
+    if not isinstance(moment, datetime) or moment.utcoffset() is None:
+        raise UsageError(f"{name}={moment!r:.100} must be a datetime with a time zone, such as datetime.now(UTC)")
+    try:
+        return _EPOCH + timedelta(seconds=moment.timestamp())
+    except OverflowError:  # ``datetime.min`` or ``datetime.max``
+        return (datetime.min if moment < _EPOCH else datetime.max).replace(tzinfo=UTC)
 
 
 def now_ms() -> int:

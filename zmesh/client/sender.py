@@ -13,13 +13,12 @@ from collections.abc import AsyncGenerator, Coroutine, Generator
 from math import inf
 from typing import Any, Protocol, TypeVar
 
-from zmesh.base.model import Capability, Choice, MessagePriority
+from zmesh.base.model import Capability, Choice, MessagePriority, in_utc
 from zmesh.base.process.tracebacks import own_lines
 from zmesh.client.attachment import Attachment, PendingRequest
 from zmesh.client.connection import MustResend, TimeLimits
 from zmesh.errors import InternalError, NetworkError, UsageError
 from zmesh.messaging.protocol.progress import OnProgress
-from zmesh.messaging.validation import in_utc
 from zmesh.node.clients.messages import Options, Request
 
 T = TypeVar("T")

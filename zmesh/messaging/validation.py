@@ -9,7 +9,6 @@ Attached clients import this module, so it must stay free of asyncio and of the 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from datetime import UTC, datetime, timedelta
 from inspect import iscoroutinefunction
 from math import inf
 from typing import Annotated, Final
@@ -30,7 +29,6 @@ from zmesh.base.model import (
 from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import ConfigurationError, MessageTooLarge, UnknownAgent, UsageError
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 MAX_CONCURRENCY: Final = 10_000  # a plain function needs a thread for each call
 MAX_AHEAD: Final = 1_000_000  # items of a stream that may wait to be taken
 
@@ -265,13 +263,3 @@ def check_served_concurrency(concurrency: object) -> None:
     """Raises ``UsageError``."""
     if concurrency is not None and (type(concurrency) is not int or not 1 <= concurrency <= MAX_CONCURRENCY):
         raise UsageError(f"concurrency={concurrency!r:.100} must be an integer from 1 to {MAX_CONCURRENCY:,}")
-
-
-def in_utc(name: str, moment: object) -> datetime:
-    """A plain ``datetime``, since subclasses such as those of pandas cannot be serialized. Raises ``UsageError``."""
-    if not isinstance(moment, datetime) or moment.utcoffset() is None:
-        raise UsageError(f"{name}={moment!r:.100} must be a datetime with a time zone, such as datetime.now(UTC)")
-    try:
-        return _EPOCH + timedelta(seconds=moment.timestamp())
-    except OverflowError:  # ``datetime.min`` or ``datetime.max``
-        return (datetime.min if moment < _EPOCH else datetime.max).replace(tzinfo=UTC)

@@ -191,7 +191,7 @@ class WorkQueue:
                 node_id = self._locator.home_of(agent_id) or self._spans.stored[span].node
                 questions.setdefault(node_id, {})[span.sequence] = span.last
         self._slow = {key: number for key, number in self._slow.items() if key[0] in self._backlog.unfinished}
-        self._reclaimed = {key for key in self._reclaimed if key[0] in self._backlog.unfinished}
+        self._reclaimed = {key for key in sorted(self._reclaimed) if key[0] in self._backlog.unfinished}
         for node_id, lasts in questions.items():
             if self._locator.is_up(node_id):
                 self._reclaimed.update(lasts)

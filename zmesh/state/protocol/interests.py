@@ -99,7 +99,7 @@ class ShardObservers:
         if node not in self._interests or self._interests[node] != interests:
             self._unindex(node)
             self._interests[node] = interests
-            for interest in _EVERYTHING if interests is None else interests:
+            for interest in _EVERYTHING if interests is None else sorted(interests):
                 self._nodes.setdefault(interest, {})[node] = None
 
     def gets_everything(self, node: str) -> bool:
@@ -111,7 +111,7 @@ class ShardObservers:
 
     def _unindex(self, node: str) -> None:
         interests = self._interests.pop(node, ())
-        for interest in _EVERYTHING if interests is None else interests:
+        for interest in _EVERYTHING if interests is None else sorted(interests):
             del self._nodes[interest][node]
             if not self._nodes[interest]:
                 del self._nodes[interest]

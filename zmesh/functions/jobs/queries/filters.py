@@ -9,10 +9,10 @@ from collections.abc import Collection
 from datetime import datetime
 from typing import NamedTuple
 
+from zmesh.base.model import in_utc
 from zmesh.errors import UsageError
 from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.jobs.status import JobState
-from zmesh.messaging.validation import in_utc
 
 
 class JobFilter(NamedTuple):

@@ -342,7 +342,7 @@ class Forwarder:
         asked = (each for each in self._undelivered.values() if each.ticket in self._asked_back)
         uncertain = *self._unconfirmed.values(), *asked
         recalls |= {(each.ticket, 0): each.ticket for each in uncertain}
-        staying = {each for each in held if each.is_unreported}  # They may have been delivered long ago.
+        staying = {each: None for each in held if each.is_unreported}  # They may have been delivered long ago.
         for each in reversed((*self._undelivered.values(), *self._unconfirmed.values())):
             if not (each.is_in_journal or each in staying):
                 self._queue_again(each)

@@ -130,7 +130,7 @@ class Shipper:
     def mesh_changed(self) -> None:
         """Find agents that are on other nodes now, and connections that are lost."""
         self.machine.forget_idle()
-        self._waited_for = {pair for pair in self._waited_for if self._locator.is_up(pair[0])}
+        self._waited_for = {pair for pair in sorted(self._waited_for) if self._locator.is_up(pair[0])}
         for agent_id in list(self.machine.agents):
             self.locate(agent_id)
         self.check_links()
