@@ -87,6 +87,8 @@ class DispatcherElection:
             while self._elected != self._name:
                 self._changed.clear()
                 await race(self._changed.wait(), self._follow())
+            # ``_follow`` may already have sent this worker a demand, which was dropped for lack of a dispatcher.
+            self._client.connect("")
             self.dispatcher = self._new_dispatcher()
             await race(self.dispatcher.run(), self._use_own_dispatcher())
             self.dispatcher = None
