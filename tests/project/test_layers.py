@@ -45,7 +45,7 @@ OUTSIDE: dict[str, frozenset[str]] = {
     "base/http": frozenset({"*", "aiohttp", "msgspec"}),
     "base/incidents.py": PURE | {"msgspec"},
     "base/limits.py": PURE,
-    "base/model.py": PURE | {"base64", "contextvars", "msgspec", "os", "time", "zlib"},  # for now_ms and ids
+    "base/model.py": PURE | {"base64", "contextvars", "datetime", "msgspec", "os", "time", "zlib"},  # for times and ids
     "base/process": frozenset({"*", "uvloop"}),
     "base/records.py": PROTOCOL,
     "base/sqlite": frozenset({"*", "msgspec", "sqlcipher3"}),
