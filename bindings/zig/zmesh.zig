@@ -192,7 +192,7 @@ pub const AgentNetwork = struct {
     /// `metadata` is a struct of strings.
     pub fn registerAgent(self: *AgentNetwork, id: u64, capabilities: []const []const u8, metadata: anytype) Error!u64 {
         const about = if (@TypeOf(metadata) == @TypeOf(.{})) @as(?u8, null) else metadata;
-        const given = .{ .id = nonZero(id), .capabilities = capabilities, .metadata = about, .concurrency = self.config.concurrency };
+        const given = .{ .id = nonZero(id), .capabilities = capabilities, .metadata = about, .concurrency = self.config.concurrency, .replaceable = true };
         return self.open("zmesh.register", given);
     }
 

@@ -41,6 +41,7 @@ impl AgentNetworkManager {
         let metadata: BTreeMap<_, _> = metadata.iter().copied().collect();
         let mut arguments = json!({"id": (id != 0).then_some(id), "capabilities": capabilities, "metadata": metadata});
         arguments["concurrency"] = self.config.concurrency.into();
+        arguments["replaceable"] = true.into();
         self.open("zmesh.register", arguments, AgentMessage::read).await
     }
 

@@ -60,10 +60,11 @@ async def test_an_unreachable_program_is_chosen_last_until_it_returns_and_a_busy
     registry = front.network.registry
     python = await front.network.register_agent(1)
     busy = ProgramAgent(front, front.keys() | {zmq.RCVHWM: 1, zmq.RCVBUF: 4096})
-    await busy.register(id=2, concurrency=20)
+    await busy.register(id=2, concurrency=20, replaceable=True)
     for _ in range(20):
         await python.send(2, bytes(10_000))
-    replaced = [await registered(front, agent_id) for agent_id in (3, 4)]
+    replaced = [await registered(front, agent_id, replaceable=True) for agent_id in (3, 4)]
+    duplicated = await registered(front, 7)
     returning = await registered(front, 5, capabilities=["clean", "sort"])
     await front.network.register_agent(6, ["sort"], lambda _: b"sorted")
     holder = await subscribed(front, "orders", queue="packers", ack=True)
@@ -79,7 +80,7 @@ async def test_an_unreachable_program_is_chosen_last_until_it_returns_and_a_busy
     tool_receipt = await python.publish("tools", b"1")
     order, tool = await holder.item(), await plain_holder.item()
     others = [await subscribed(front, topic, queue="packers", ack=True) for topic in ("orders", "parts", "tools")]
-    lost = [*replaced, returning, holder, plain_holder, idle, last, listener]
+    lost = [*replaced, duplicated, returning, holder, plain_holder, idle, last, listener]
     links = [await Link.of(program) for program in (worker, *(each.program for each in lost))]
 
     # The router caches its candidates, which the outage must invalidate.
@@ -88,10 +89,11 @@ async def test_an_unreachable_program_is_chosen_last_until_it_returns_and_a_busy
     assert await returning.call("ack", id=(await returning.item())["id"]) is True
     for link in links:
         link.cut()
+    kept_receipt = await python.send(7)
     await python.publish("news", b"2")
     await python.publish("bills", b"3")
     receipts = [await python.send(5, b"during the outage") for _ in range(2)]
-    await until(lambda: all("zmesh.unreachable" in registry.agent(n).metadata for n in (3, 4, 5)), "it is noticed")
+    await until(lambda: all("zmesh.unreachable" in registry.agent(n).metadata for n in (3, 4, 5, 7)), "it is noticed")
     await until(lambda: "zmesh.unreachable" in registry.agents("weigh")[0].metadata, "the worker is marked")
     for _ in range(4):
         assert (await python.request(Capability("sort"))).payload == b"sorted"
@@ -100,10 +102,12 @@ async def test_an_unreachable_program_is_chosen_last_until_it_returns_and_a_busy
         await until(lambda topic=topic: len(registry.members((topic, "packers"))) == 1, "the other member is preferred")
     receipts.append(await python.send(5, b"after it was noticed"))
     assert (await others[0].item())["message_id"] == order["message_id"]
-    assert (await ProgramAgent(front).register(id=2)).startswith("AgentExists")
+    for agent_id in (2, 5):
+        assert (await ProgramAgent(front).register(id=agent_id, replaceable=True)).startswith("AgentExists")
     await registered(front, 3)
     async with Mesh(front.network.config.home) as mesh:
         spare = await mesh.node("spare", by=front.network)
+        await spare.register_agent(7)
         await spare.register_agent(4)
         await until(lambda: registry.home_of(4) == "spare", "the id has moved to the other node")
 
@@ -111,6 +115,8 @@ async def test_an_unreachable_program_is_chosen_last_until_it_returns_and_a_busy
             link.restore()
         for each in replaced:
             assert (await each.item()).startswith("AgentExists")
+    assert await duplicated.call("ack", id=(await duplicated.item())["id"]) is True
+    await kept_receipt.handled()
     for receipt in receipts:
         assert await returning.call("ack", id=(await returning.item())["id"]) is True
         await receipt.handled()

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
 SEND: Final = "send to"
 EVERYONE: Final = "everyone"  # A broadcast needs the permission to send to this party.
 KEYED: Final = "keyed"  # Policies take the value of this metadata key for a capability of the agent.
+REPLACEABLE: Final = "replaceable"  # With this value of ``UNREACHABLE_KEY``, another client may take the agent's id.
 
 
 async def register_agent(
@@ -44,8 +45,8 @@ async def register_agent(
     """Create a client's own agent. Raises ``Refused``, ``AgentExists`` or ``UsageError``.
 
     Whoever has an id gets its messages, including the durable ones that wait for it. So choosing an id needs the
-    permission to offer it, and the id must be free in the whole mesh, and not only on this node. Only the agent of
-    an unreachable client gives way.
+    permission to offer it, and the id must be free in the whole mesh, and not only on this node. Only a replaceable
+    agent gives way, while its client is unreachable.
     """
     claimed = [metadata[KEYED]] if KEYED in metadata else []
     for capability in (*capabilities, *claimed):
@@ -54,7 +55,7 @@ async def register_agent(
         agent_id = parse_agent_id(agent_id)
         rights.check(OFFER, str(agent_id))
         holder = rights.network.registry.agent(agent_id)
-        if holder is not None and UNREACHABLE_KEY in holder.metadata:
+        if holder is not None and holder.metadata.get(UNREACHABLE_KEY) == REPLACEABLE:
             if holder.node_id == rights.network.node_id:  # Another node closes its own when it sees the new agent.
                 await rights.network.unregister_agent(agent_id)
         elif holder is not None and holder.status is not NodeStatus.DISCONNECTED:
@@ -66,12 +67,12 @@ async def register_agent(
     return await rights.network.register_agent(agent_id, capabilities, handler, metadata, concurrency=concurrency)
 
 
-def mark_unreachable(agent: Agent, *, is_unreachable: bool) -> None:
-    """Tell callers whether to prefer the other agents with the same capability."""
+def mark_unreachable(agent: Agent, *, is_unreachable: bool, is_replaceable: bool = False) -> None:
+    """Tell callers whether to prefer the other agents with the same capability, and whether the id is free."""
     if is_unreachable != (UNREACHABLE_KEY in agent.metadata):
         with suppress(NetworkError):  # The client's own metadata may leave no room.
             if is_unreachable:
-                agent.metadata[UNREACHABLE_KEY] = "true"
+                agent.metadata[UNREACHABLE_KEY] = REPLACEABLE if is_replaceable else "true"
             else:
                 del agent.metadata[UNREACHABLE_KEY]
 

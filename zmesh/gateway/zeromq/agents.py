@@ -13,7 +13,7 @@ from msgspec import Meta, Struct
 from zmesh import Encoding, MessageType, NetworkError, Overflow
 from zmesh.base.model import UNREACHABLE_KEY
 from zmesh.frontend.events import BufferedMessage, EventBuffer
-from zmesh.gateway.services.agents import mark_unreachable, message_details, register_agent
+from zmesh.gateway.services.agents import REPLACEABLE, mark_unreachable, message_details, register_agent
 from zmesh.gateway.services.external_functions import MAX_CONCURRENCY
 from zmesh.gateway.services.subscriptions import ClientSubscriptions
 from zmesh.gateway.zeromq.messages import SendPart, message_fields
@@ -35,19 +35,26 @@ class RegisterArguments(Struct, forbid_unknown_fields=True):
     # message that crashes the program uses up only its own attempts.
     concurrency: Annotated[int, Meta(ge=1, le=MAX_CONCURRENCY)] = 1
     raw: bool = False
+    replaceable: bool = False
 
 
 class ZeromqAgent:
     """An ordinary agent whose handler passes each message to the client, and lasts until the client's ``zmesh.ack``."""
 
     def __init__(
-        self, agent: Agent, buffer: EventBuffer, offers: ClientSubscriptions, network: AgentNetwork, *, is_raw: bool
+        self,
+        agent: Agent,
+        buffer: EventBuffer,
+        offers: ClientSubscriptions,
+        network: AgentNetwork,
+        given: RegisterArguments,
     ) -> None:
         self.agent = agent
         self.buffer = buffer
         self._offers = offers
         self._network = network
-        self._is_raw = is_raw
+        self._is_raw = given.raw
+        self._is_replaceable = given.replaceable
 
     @classmethod
     async def register(cls, caller: Caller, given: RegisterArguments, numbers: Iterator[int], tasks: Tasks) -> Self:
@@ -58,7 +65,7 @@ class ZeromqAgent:
         )
         agent.on_missed(lambda missed: buffer.miss(missed.count))
         offers = ClientSubscriptions(caller, agent, tasks, lambda _: None)
-        return cls(agent, buffer, offers, caller.network, is_raw=given.raw)
+        return cls(agent, buffer, offers, caller.network, given)
 
     async def deliver(self, encoding: Encoding, send_part: SendPart) -> NoReturn:
         """Send the agent's messages to the client, until the request is cancelled."""
@@ -93,15 +100,15 @@ class ZeromqAgent:
     def set_away(self, *, is_away: bool) -> None:
         """While its client is unreachable, other agents are preferred. Its messages wait, unless one takes its id."""
         if not self.must_end():
-            mark_unreachable(self.agent, is_unreachable=is_away)
+            mark_unreachable(self.agent, is_unreachable=is_away, is_replaceable=self._is_replaceable)
 
     def must_end(self) -> bool:
-        """Whether another agent has taken the id while the client was unreachable."""
+        """Whether another agent has taken the id of this replaceable one while the client was unreachable."""
         registry = self._network.registry
         agent_id = self.agent.agent_id
         homes = filter(registry.table.is_present, registry.table.index.homes_of(agent_id))
         are_marked = [UNREACHABLE_KEY in registry.agents_of(home)[agent_id].metadata for home in homes]
-        return UNREACHABLE_KEY in self.agent.metadata and not (are_marked and all(are_marked))
+        return self.agent.metadata.get(UNREACHABLE_KEY) == REPLACEABLE and not (are_marked and all(are_marked))
 
     def withdraw(self) -> None:
         """Stop offering the capabilities. The agent can still send."""
