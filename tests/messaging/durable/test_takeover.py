@@ -96,8 +96,25 @@ async def test_messages_for_an_id_that_nobody_has_are_a_problem_at_their_sender(
     receipt = await (await Sender.on(a)).send(9)
     await mesh.until(lambda: waiting(a), WAITING_S + 5.0)
     assert receipt.message_id in waiting(a)[0]
+    assert waiting(a)[0].endswith("start an agent with the id 9")
     await a.agent(9, handler=Worker())
     await mesh.until(lambda: not waiting(a), 3.0)
+
+
+@pytest.mark.slow
+@directed
+async def test_received_messages_for_an_id_that_has_moved_are_a_problem_that_names_the_node(mesh):
+    a, b = await mesh.node("a"), await mesh.node("b")
+    await b.agent(9, handler=(worker := Worker(stuck_at=b"0")))
+    await give(await Sender.on(a), 9, numbers(1))
+    await mesh.until(lambda: worker.begun, 1.0)
+    await b.start()
+    moved = await a.agent(9, handler=Worker())
+    await mesh.until(lambda: waiting(b), WAITING_S + 5.0)
+    assert "start an agent with the id 9, on this node" in waiting(b)[0]
+    await a.call(moved.close)
+    await b.agent(9, handler=(worker := Worker()))
+    await mesh.until(lambda: worker.done == numbers(1) and not waiting(b), 5.0)
 
 
 @pytest.mark.slow

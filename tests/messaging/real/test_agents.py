@@ -137,6 +137,23 @@ def test_an_agent_that_moves_at_once_is_not_said_to_share_its_id() -> None:
     simulate(new_home, old=old_home)
 
 
+@pytest.mark.parametrize(("mark", "incidents"), [("replaceable", 0), ("true", 1)])
+def test_an_agent_that_is_being_replaced_is_not_said_to_share_its_id(mark: str, incidents: int) -> None:
+    async def old_home(place: Place) -> None:
+        async with place.network as network:
+            await network.register_agent(8, metadata={"zmesh.unreachable": mark})
+            await asyncio.Event().wait()
+
+    async def new_home(place: Place) -> None:
+        async with place.network as network:
+            await network.registry.wait_for_agent(8)
+            await network.register_agent(8)
+            await asyncio.sleep(2.0)
+            assert len(inspect_node(network).incidents_of("shared_agent_id")) == incidents
+
+    simulate(new_home, old=old_home)
+
+
 @in_loop
 async def test_a_thousand_agents_are_told_together(home: Path) -> None:
     """What the mesh is told names all agents of a node, so told one by one they would take longer and longer."""

@@ -7,6 +7,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from zmesh.base.model import (
+    REPLACEABLE,
     UNREACHABLE_KEY,
     AgentMessage,
     Capability,
@@ -30,7 +31,6 @@ if TYPE_CHECKING:
 SEND: Final = "send to"
 EVERYONE: Final = "everyone"  # A broadcast needs the permission to send to this party.
 KEYED: Final = "keyed"  # Policies take the value of this metadata key for a capability of the agent.
-REPLACEABLE: Final = "replaceable"  # With this value of ``UNREACHABLE_KEY``, another client may take the agent's id.
 
 
 async def register_agent(

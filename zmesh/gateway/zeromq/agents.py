@@ -11,9 +11,9 @@ import msgspec
 from msgspec import Meta, Struct
 
 from zmesh import Encoding, MessageType, NetworkError, Overflow
-from zmesh.base.model import UNREACHABLE_KEY
+from zmesh.base.model import REPLACEABLE, UNREACHABLE_KEY
 from zmesh.frontend.events import BufferedMessage, EventBuffer
-from zmesh.gateway.services.agents import REPLACEABLE, mark_unreachable, message_details, register_agent
+from zmesh.gateway.services.agents import mark_unreachable, message_details, register_agent
 from zmesh.gateway.services.external_functions import MAX_CONCURRENCY
 from zmesh.gateway.services.subscriptions import ClientSubscriptions
 from zmesh.gateway.zeromq.messages import SendPart, message_fields

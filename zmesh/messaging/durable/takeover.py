@@ -225,6 +225,8 @@ class WaitingMessages:
             has_foreign_work = any((span.from_node and span.target) or span.origin for span in spans)
             if self._access.policy is not None and has_foreign_work:
                 reason += ", on this node (unless the policy allows this node to forward such messages)"
+            elif agent in of_inbox and not all(span.target for span in spans):
+                reason += ", on this node (messages that it has received for an id do not move to another node)"
             self._incidents.begin(IncidentKind.MESSAGES_WAITING, source=sources[agent], reason=reason)
         self._check_stuck(now)
         return self._check_at if self._since or self._inbox.has_unfinished else inf
