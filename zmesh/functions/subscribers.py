@@ -8,11 +8,11 @@ import logging
 import sys
 import typing
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextvars import copy_context
 from functools import partial
 from pathlib import Path
-from types import MethodType
+from types import FunctionType, MethodType
 from typing import Any, Final
 
 from zmesh.base.model import MissedMessages
@@ -78,6 +78,7 @@ class SubscriberServer:
         self._network = network
         self._context = partial(signature.context_class, network) if signature.takes_context else None
         self._middleware = MiddlewareChain.of(middleware)
+        self._is_direct = not self._is_plain and self._middleware is None and _takes_by_position(function, signature)
         self._node = node
         self._handover = handover
         self._gaps: deque[int] = deque()  # For each gap, this is how many messages had arrived before it.
@@ -144,7 +145,7 @@ class SubscriberServer:
             self._mailbox.record_progress()
             await asyncio.sleep(STARTUP_POLL_S)
         self._has_started = True
-        arguments = {self._parameter: self._argument(message, topic)}
+        argument = self._argument(message, topic)
         function = self._function
         invocation = None
         if self._context is not None:
@@ -152,14 +153,10 @@ class SubscriberServer:
             invocation.use_middleware(self._middleware, self.name)
             function = partial(function, self._context(invocation))
         try:
-            if self._middleware is not None:
-                info = CallInfo(kind="event", function=self.name, caller=message.sender_node or "")
-                in_thread = self._threads.call if self._is_plain else None
-                await self._middleware.run(info, partial(function, **arguments), in_thread)
-            elif following and not self._gaps and not (handover and handover.kept is not None):
-                await self._threads.call(partial(self._call_each, partial(function, **arguments), following))
+            if self._is_direct:
+                await function(argument)
             else:
-                await (self._threads.call(partial(function, **arguments)) if self._is_plain else function(**arguments))
+                await self._call(partial(function, **{self._parameter: argument}), message, following)
         except BaseException as error:
             if invocation is not None:
                 invocation.stop()
@@ -167,6 +164,16 @@ class SubscriberServer:
             raise
         if handover is not None and handover.handled is not None:
             handover.record_handled(message)
+
+    def _call(
+        self, call: Callable[[], Any], message: ReceivedMessage, following: deque[ReceivedMessage] | None
+    ) -> Awaitable[object]:
+        if self._middleware is not None:
+            info = CallInfo(kind="event", function=self.name, caller=message.sender_node or "")
+            return self._middleware.run(info, call, self._threads.call if self._is_plain else None)
+        if following and not self._gaps and not (self._handover and self._handover.kept is not None):
+            call = partial(self._call_each, call, following)
+        return self._threads.call(call) if self._is_plain else call()
 
     def _call_each(self, first: Callable[[], object], following: deque[ReceivedMessage]) -> object:
         """In a thread, call a plain function for one event after the other, until it raises or returns an awaitable."""
@@ -195,6 +202,15 @@ class SubscriberServer:
         event = Event(topic, value, message.key, message.retained, durable_id, self._has_gap, *source)
         self._has_gap = False
         return event
+
+
+def _takes_by_position(function: Callable[..., Any], signature: Signature) -> bool:
+    """Whether the event can be passed without its keyword, which is faster. A wrapper may depend on the keyword."""
+    unbound = function.__func__ if isinstance(function, MethodType) else function
+    if not isinstance(unbound, FunctionType):
+        return False
+    code = unbound.__code__
+    return code.co_varnames[(unbound is not function) + signature.takes_context : code.co_argcount] == signature.names
 
 
 async def serve_subscribers_of_actor(cls: Any, network: Any) -> list[Agent]:

@@ -12,7 +12,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import combinations
 from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar, overload
 
@@ -190,6 +190,10 @@ class Writer:
         types = graph.all_types(kind)
         records = [each for each in types if isinstance(each, Record) and each.flavor is not Flavor.TYPED_DICT]
         self._classes = [graph.generic_origin(each.cls) for each in records]
+        # A subclass can be defined at any time, so each value needs this check. For one class, it is a single C call.
+        self._find_subclass: Callable[[], object] = lambda: any(map(type.__subclasses__, self._classes))
+        if len(self._classes) == 1:
+            self._find_subclass = partial(type.__subclasses__, self._classes[0])
         self._has_typed_dicts = any(
             isinstance(each, Record) and each.flavor is Flavor.TYPED_DICT and each.cls is not dict for each in types
         )
@@ -227,10 +231,10 @@ class Writer:
 
     def may_name_classes(self) -> bool:
         """Whether an instance might arrive as another class unless its class is named."""
-        return bool(self._classes) and (self._has_overlaps or any(map(type.__subclasses__, self._classes)))
+        return bool(self._classes) and (self._has_overlaps or bool(self._find_subclass()))
 
     def _with_names(self, value: object) -> bytes:
-        if not (self._has_overlaps or any(map(type.__subclasses__, self._classes))):
+        if not (self._has_overlaps or self._find_subclass()):
             data = self._encode(value)
             if not self._has_typed_dicts or declared.is_as_declared(self._type, value):
                 return data

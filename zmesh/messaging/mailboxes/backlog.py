@@ -148,7 +148,7 @@ class Backlog:
         """Remove an empty batch, which is the first of its priority."""
         self._waiting.remove(self._queue.take_from(batch.priority))
 
-    def take_message(self, batch: Batch, *, keeps_credit: bool) -> None:
+    def take_message(self, batch: Batch, keeps_credit: bool = False) -> None:
         """Account for one message that was taken from the first batch. This is ``release``, inlined for speed."""
         batch.left -= 1
         if not batch.left:

@@ -68,7 +68,7 @@ DEFAULT_LIMIT: Final = 10_000
 # per handler.
 STARTS_PER_TICK: Final = 48
 HANDLER_START_S: Final = 20e-6  # Starting one handler takes about this long.
-AVERAGED_TICKS: Final = 8
+AVERAGED_TICKS: Final = 8  # Averaging the ticks' duration keeps a brief stall from creating hundreds of tasks.
 # After a policy change, the node checks each sender's permissions again. If a sender is not in the registry yet, its
 # check is retried for this long. The registry normally learns of an agent within 1 s, or 3 s in a large mesh.
 UNKNOWN_S: Final = 5.0
@@ -485,16 +485,26 @@ class Mailbox:
     async def _continue(self, handler: Handler, batch: Batch, work: RunningHandler) -> Batch:
         """Handle waiting messages in the task of a handler that has returned. Returns the batch of the last one."""
         work.batch = batch
-        checked = None
+        backlog = self.backlog
+        previous = None
         while (
             (waiting := self._batches.peek_if_uniform()) is not None
-            and (waiting is checked or self._is_plain(checked := waiting))
+            and (waiting is previous or self._is_plain(waiting))
             and self._suspended <= self._concurrency
             and (self._suspended <= STARTS_PER_TICK or self._continued < self._max_starts)  # Surplus tasks end.
             and not (self._held_credit_bytes or self._unmetered_bytes or work.is_given_up)
             and self._starter.is_reusable(work)
         ):
-            self._advance(work, waiting)
+            if waiting is previous and not (work.key or self._watched.callbacks or backlog.on_ready):
+                # This hot path inlines ``_advance`` for two messages of the same batch.
+                work.message = next(waiting.messages)
+                self._stalled_since = None
+                self.position = waiting.position
+                self._continued += 1
+                backlog.take_message(waiting)
+            else:
+                self._advance(work, waiting)
+                previous = waiting
             try:
                 result: Any = handler(work.message) if self.batch_handler is None else self._run_prefetching(work)
                 if self._always_awaitable or (result is not None and inspect.isawaitable(result)):
@@ -646,7 +656,7 @@ class Mailbox:
     def _start_backlog(self) -> None:
         tick_s = 0.0 if self._paused_at is None else self.clock() - self._paused_at
         # The longer the event loop's ticks take, the more handlers are started now. With a fixed number per tick, a
-        # busy event loop would starve this mailbox. The average keeps a brief stall from creating hundreds of tasks.
+        # busy event loop would starve this mailbox.
         self._mean_tick_s += (tick_s - self._mean_tick_s) / AVERAGED_TICKS
         self._max_starts = max(STARTS_PER_TICK, int(self._mean_tick_s / HANDLER_START_S))
         max_starts = self._max_starts - self._continued

@@ -304,11 +304,11 @@ class MailboxBackpressure(Generic[S]):
         if priority > NORMAL:
             self._urgent -= count
             self._urgent_bytes -= size
+        if self.queued > self._allot_at:
+            return []
         if self.queued < 0 or self.queued_bytes < 0:
             check(False, "flow control released more messages than were received")
-        if not self.held:
-            return []
-        if self.queued > self._allot_at or self.queued_bytes > self._limit_bytes // 2:
+        if not self.held or self.queued_bytes > self._limit_bytes // 2:
             return []
         return self.allot_room()
 
