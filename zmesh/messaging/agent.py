@@ -241,7 +241,7 @@ class Agent:
                 and type(payload) is bytes
             ):
                 if (size := len(payload)) <= self._inline_bytes and (
-                    not (full := outbox.full_mailboxes) or to not in full or full[to].may_send(priority)
+                    to not in outbox.full_mailboxes or outbox.full_mailboxes[to].may_send(priority)
                 ):
                     # This hot path inlines ``Outbox.append``, because a call would double the cost. Assign
                     # ``outbox.budget`` first, because ``open_record_group`` may reduce it further.
@@ -1194,15 +1194,12 @@ class AgentManager:
 
         This hot path inlines ``Outbox.append_labelled``, and accepts only values that pass cheap checks.
         """
-        to = message.to_agent
-        routes = self._labelled
-        route = routes.by_agent.get(to) if type(to) is int else None
+        route = self._labelled.by_agent.get(message.to_agent) if type(message.to_agent) is int else None
         if route is None or route.payloads is None or get_ident() != self.pacer.batching_thread or self.tracing.is_on:
             return None
         outbox = route.outbox
         payload = message.payload
         message_id = message.message_id
-        timestamp = message.timestamp
         if not (
             type(message.from_agent) is int
             and message.from_agent == route.from_agent
@@ -1211,20 +1208,20 @@ class AgentManager:
             and message.message_type is route.message_type
             and message.encoding is route.encoding
             and type(payload) is bytes
-            and (size := len(payload)) <= routes.max_bytes
+            and len(payload) <= self._labelled.max_bytes
             and type(message_id) is str
             and message_id.isascii()
-            and 0 < (id_size := len(message_id)) <= MESSAGE_ID_BYTES
-            and type(timestamp) is int
-            and 0 <= timestamp <= MAX_NUMBER
+            and 0 < len(message_id) <= MESSAGE_ID_BYTES
+            and type(message.timestamp) is int
+            and 0 <= message.timestamp <= MAX_NUMBER
             and outbox.budget > 0
-            and (to not in outbox.full_mailboxes or take_room(route))
+            and (route.to_agent not in outbox.full_mailboxes or take_room(route))
         ):
             return None
         route.payloads.append(payload)
         outbox.ids.append(message_id)
-        outbox.timestamps.append(timestamp)
-        outbox.budget -= size + id_size + RECORD_OVERHEAD_BYTES + LABEL_OVERHEAD_BYTES
+        outbox.timestamps.append(message.timestamp)
+        outbox.budget -= len(payload) + len(message_id) + RECORD_OVERHEAD_BYTES + LABEL_OVERHEAD_BYTES
         number = outbox.next_record
         outbox.next_record = number + 1
         return Receipt(outbox, number, message_id)

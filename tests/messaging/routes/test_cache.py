@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import sys
 from itertools import product
 from typing import Any
 
@@ -263,6 +265,33 @@ async def test_a_burst_stays_within_the_room_of_a_full_mailbox(
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(send(100), 5)
     assert 15 <= sent <= 19
+
+
+@pytest.mark.parametrize("is_ready_made", [True, False])
+@simulated
+async def test_a_full_mailbox_does_not_slow_the_sends_to_another_agent(mesh, is_ready_made):
+    a, b, seven = await seven_and_nine(mesh, None, mailbox_limit=10)
+    await b.register_agent(8, handler=lambda _: None)
+    await a.registry.wait_for_agent(8, 5)
+
+    async def calls_of_a_send():
+        events = []
+        gc.collect()  # A later collection could call finalizers during the send.
+        for profile in (None, None, lambda _frame, event, _argument: events.append(event)):
+            sys.setprofile(profile)
+            try:
+                await (a.send_message(AgentMessage(7, 8)) if is_ready_made else seven.send(8))
+            finally:
+                sys.setprofile(None)
+        return events.count("call")
+
+    before = await calls_of_a_send()
+    for _ in range(12):
+        await seven.send(9)
+    await asyncio.sleep(1)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(seven.send(9), 1)
+    assert await calls_of_a_send() == before
 
 
 @simulated
