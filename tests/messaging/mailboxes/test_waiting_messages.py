@@ -10,7 +10,7 @@ import weakref
 import numpy as np
 import pytest
 
-from tests.messaging.mailboxes.test_mailbox import Bench, number_of
+from tests.messaging.mailboxes.test_mailbox import WAITS, Bench, number_of
 from tests.support.real_meshes import until
 from zmesh.base.model import Overflow
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -155,6 +155,65 @@ async def test_a_paused_mailbox_begins_no_message():
         await until(lambda: bench.handled >= 5 and not bench.mailbox.running, "the handler has returned")
         assert (bench.numbers[-1], bench.mailbox.queued) == (5, 2)
         bench.check()
+
+
+class Gated(Bench):
+    """The tasks are in the middle of a long batch, and each handler waits until the test releases it."""
+
+    def __init__(self, concurrency=1):
+        super().__init__(Overflow.BLOCK, is_read=False, limit=1000, concurrency=concurrency)
+
+    async def __aenter__(self):
+        await self.deliver(0, [WAITS] * 20)
+        for _ in range(10):
+            await self.finish(0)
+        return self
+
+
+@on_both_loops
+async def test_each_handled_message_counts_as_progress():
+    async with Gated() as bench:
+        bench.mailbox.sweep(0.0)
+        assert bench.mailbox.sweep(20.0) == 20.0
+        await bench.finish(0)
+        assert bench.mailbox.sweep(40.0) == 0.0
+
+
+@on_both_loops
+async def test_each_handled_message_gives_durable_messages_a_turn():
+    turns = []
+    async with Gated() as bench:
+        bench.mailbox.backlog.call_when_ready(lambda: turns.append(bench.handled))
+        await bench.finish(0)
+        assert turns == [11]
+
+
+@on_both_loops
+async def test_a_handler_is_found_only_by_its_current_message():
+    async with Gated() as bench:
+        origin = bench.sources[0][0].origin
+        for current in (11, 12):
+            assert [number for number in range(21) if bench.mailboxes.handlers.find(origin, number)] == [current]
+            await bench.finish(0)
+
+
+@on_both_loops
+async def test_a_running_message_is_charged_to_its_own_sender():
+    async with Gated() as bench:
+        await bench.deliver(1, [WAITS])
+        for _ in range(10):
+            await bench.finish(0)
+        buffered = bench.buffered_bytes.by_window
+        assert [credit.held + buffered.get(credit, 0) for _, credit in bench.sources] == [0, 100]
+
+
+@on_both_loops
+async def test_the_position_returns_to_a_batch_that_an_urgent_message_has_overtaken():
+    async with Gated(concurrency=2) as bench:
+        await bench.deliver(0, [WAITS], priority=2)
+        for position in (20, 0):
+            await bench.finish(0)
+            assert bench.mailbox.position == position
 
 
 class Prefetching(Scripted):
