@@ -27,8 +27,7 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 RESERVED_KEYS = "~"  # the prefix of zmesh's own keys in the shared state
 STORE_NODE = "store"  # MACHINE/store runs no user code, so the machine's other nodes leave the Raft replica to it
 DESCRIPTION_HASH_KEY = "function"  # in the metadata of a function's agent: the hash of its description
-UNREACHABLE_KEY = "zmesh.unreachable"  # This metadata key marks an agent whose client has lost its link.
-REPLACEABLE = "replaceable"  # If that key has this value, another agent may take the id.
+UNREACHABLE_KEY = "zmesh.unreachable"  # This metadata key marks a replaceable agent that has lost its link.
 ECHO = "echo"  # the capability of the built-in agent of ``zmesh-node``
 
 

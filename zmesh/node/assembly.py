@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from zmesh.base.config import PORTS_PER_NODE, NetworkConfig, nearest, parse_address, parse_peer_address
 from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
-from zmesh.base.model import REPLACEABLE, UNREACHABLE_KEY
+from zmesh.base.model import UNREACHABLE_KEY
 from zmesh.base.process.logs import escape_logs
 from zmesh.base.process.loop import LoopThread, do_all, is_terminating
 from zmesh.base.process.tasks import Tasks
@@ -772,7 +772,7 @@ class Node:
         # Wait before reporting, because an agent that moves is briefly listed on both nodes.
         await asyncio.sleep(self._settling_s)
         both = [self.registry.agents_of(node).get(agent_id) for node in (self.record.node_id, other)]
-        if any(each is None or each.metadata.get(UNREACHABLE_KEY) == REPLACEABLE for each in both):
+        if any(each is None or UNREACHABLE_KEY in each.metadata for each in both):
             return
         is_ours = self.registry.home_of(agent_id) == self.record.node_id
         owner = "this node" if is_ours else f"node {other}"

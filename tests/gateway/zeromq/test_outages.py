@@ -1,6 +1,5 @@
 """A ZeroMQ program whose device loses its link, or whose node restarts."""
 
-import asyncio
 import ctypes
 import os
 import socket
@@ -53,9 +52,15 @@ async def subscribed(front, topic, **options):
     return member
 
 
+async def acknowledge(agent, receipts):
+    for receipt in receipts:
+        assert await agent.call("ack", id=(await agent.item())["id"]) is True
+        await receipt.handled()
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports unanswered packets")
 @with_frontend
-async def test_an_unreachable_program_is_chosen_last_until_it_returns_and_a_busy_one_stays(front):
+async def test_only_a_replaceable_agent_gives_way_and_only_while_it_is_unreachable(front):
     """The cases share one outage, because it takes 14 s."""
     registry = front.network.registry
     python = await front.network.register_agent(1)
@@ -64,24 +69,23 @@ async def test_an_unreachable_program_is_chosen_last_until_it_returns_and_a_busy
     for _ in range(20):
         await python.send(2, bytes(10_000))
     replaced = [await registered(front, agent_id, replaceable=True) for agent_id in (3, 4)]
-    duplicated = await registered(front, 7)
-    returning = await registered(front, 5, capabilities=["clean", "sort"])
-    await front.network.register_agent(6, ["sort"], lambda _: b"sorted")
+    duplicated = await registered(front, 7, capabilities=["chat"])
+    session = Capability("chat", Choice.STICKY, key="user-7")
+    await python.send(session)
+    assert await duplicated.call("ack", id=(await duplicated.item())["id"]) is True
+    returning = await registered(front, 5, capabilities=["clean", "sort"], replaceable=True)
+    await front.network.register_agent(6, ["sort", "chat"], lambda _: b"sorted")
     holder = await subscribed(front, "orders", queue="packers", ack=True)
     plain_holder = await subscribed(front, "tools", queue="packers", ack=True)
     idle = await subscribed(front, "parts", queue="packers")
     last = await subscribed(front, "bills", queue="clerks", ack=True)
     listener = await subscribed(front, "news")
-    worker = await front.program().serve("weigh")
-    await registry.wait_for_capability("weigh")
-    calling = asyncio.ensure_future(python.request(Capability("weigh"), b"{}", timeout_s=3600))
-    await worker.receive()
     await python.publish("orders", b"1", durable=True)
     tool_receipt = await python.publish("tools", b"1")
     order, tool = await holder.item(), await plain_holder.item()
     others = [await subscribed(front, topic, queue="packers", ack=True) for topic in ("orders", "parts", "tools")]
     lost = [*replaced, duplicated, returning, holder, plain_holder, idle, last, listener]
-    links = [await Link.of(program) for program in (worker, *(each.program for each in lost))]
+    links = [await Link.of(each.program) for each in lost]
 
     # The router caches its candidates, which the outage must invalidate.
     for _ in range(2):
@@ -89,12 +93,11 @@ async def test_an_unreachable_program_is_chosen_last_until_it_returns_and_a_busy
     assert await returning.call("ack", id=(await returning.item())["id"]) is True
     for link in links:
         link.cut()
-    kept_receipt = await python.send(7)
+    kept_receipts = [await python.send(7)]
     await python.publish("news", b"2")
     await python.publish("bills", b"3")
     receipts = [await python.send(5, b"during the outage") for _ in range(2)]
-    await until(lambda: all("zmesh.unreachable" in registry.agent(n).metadata for n in (3, 4, 5, 7)), "it is noticed")
-    await until(lambda: "zmesh.unreachable" in registry.agents("weigh")[0].metadata, "the worker is marked")
+    await until(lambda: all("zmesh.unreachable" in registry.agent(n).metadata for n in (3, 4, 5)), "it is noticed")
     for _ in range(4):
         assert (await python.request(Capability("sort"))).payload == b"sorted"
     receipts.append(await python.send(Capability("clean"), b"to the only provider"))
@@ -102,7 +105,8 @@ async def test_an_unreachable_program_is_chosen_last_until_it_returns_and_a_busy
         await until(lambda topic=topic: len(registry.members((topic, "packers"))) == 1, "the other member is preferred")
     receipts.append(await python.send(5, b"after it was noticed"))
     assert (await others[0].item())["message_id"] == order["message_id"]
-    for agent_id in (2, 5):
+    kept_receipts.append(await python.send(session))
+    for agent_id in (2, 7):
         assert (await ProgramAgent(front).register(id=agent_id, replaceable=True)).startswith("AgentExists")
     await registered(front, 3)
     async with Mesh(front.network.config.home) as mesh:
@@ -115,21 +119,15 @@ async def test_an_unreachable_program_is_chosen_last_until_it_returns_and_a_busy
             link.restore()
         for each in replaced:
             assert (await each.item()).startswith("AgentExists")
-    assert await duplicated.call("ack", id=(await duplicated.item())["id"]) is True
-    await kept_receipt.handled()
-    for receipt in receipts:
-        assert await returning.call("ack", id=(await returning.item())["id"]) is True
-        await receipt.handled()
+    await acknowledge(duplicated, kept_receipts)
+    await acknowledge(returning, receipts)
     assert list(registry.agent(5).metadata) == ["token"]
     assert await plain_holder.call("ack", id=tool["id"]) is True
     await tool_receipt.handled()
     assert len(registry.members(("tools", "packers"))) == 2
     assert await idle.item() == {"subscribed": "parts"}
     assert [(await each.item())["topic"] for each in (listener, last)] == ["news", "bills"]
-    await until(lambda: "zmesh.unreachable" not in registry.agents("weigh")[0].metadata, "the worker has returned")
     assert (await busy.item())["kind"] == "message"
-    calling.cancel()
-    await asyncio.wait([calling])
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the structure is that of Linux")

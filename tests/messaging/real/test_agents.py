@@ -137,11 +137,11 @@ def test_an_agent_that_moves_at_once_is_not_said_to_share_its_id() -> None:
     simulate(new_home, old=old_home)
 
 
-@pytest.mark.parametrize(("mark", "incidents"), [("replaceable", 0), ("true", 1)])
+@pytest.mark.parametrize(("mark", "incidents"), [("zmesh.unreachable", 0), ("other", 1)])
 def test_an_agent_that_is_being_replaced_is_not_said_to_share_its_id(mark: str, incidents: int) -> None:
     async def old_home(place: Place) -> None:
         async with place.network as network:
-            await network.register_agent(8, metadata={"zmesh.unreachable": mark})
+            await network.register_agent(8, metadata={mark: "true"})
             await asyncio.Event().wait()
 
     async def new_home(place: Place) -> None:

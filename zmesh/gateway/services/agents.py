@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 from zmesh.base.model import (
-    REPLACEABLE,
     UNREACHABLE_KEY,
     AgentMessage,
     Capability,
@@ -55,7 +54,7 @@ async def register_agent(
         agent_id = parse_agent_id(agent_id)
         rights.check(OFFER, str(agent_id))
         holder = rights.network.registry.agent(agent_id)
-        if holder is not None and holder.metadata.get(UNREACHABLE_KEY) == REPLACEABLE:
+        if holder is not None and UNREACHABLE_KEY in holder.metadata:
             if holder.node_id == rights.network.node_id:  # Another node closes its own when it sees the new agent.
                 await rights.network.unregister_agent(agent_id)
         elif holder is not None and holder.status is not NodeStatus.DISCONNECTED:
@@ -67,12 +66,12 @@ async def register_agent(
     return await rights.network.register_agent(agent_id, capabilities, handler, metadata, concurrency=concurrency)
 
 
-def mark_unreachable(agent: Agent, *, is_unreachable: bool, is_replaceable: bool = False) -> None:
-    """Tell callers whether to prefer the other agents with the same capability, and whether the id is free."""
+def mark_unreachable(agent: Agent, *, is_unreachable: bool) -> None:
+    """Tell callers whether to prefer the other agents with the same capability."""
     if is_unreachable != (UNREACHABLE_KEY in agent.metadata):
         with suppress(NetworkError):  # The client's own metadata may leave no room.
             if is_unreachable:
-                agent.metadata[UNREACHABLE_KEY] = REPLACEABLE if is_replaceable else "true"
+                agent.metadata[UNREACHABLE_KEY] = "true"
             else:
                 del agent.metadata[UNREACHABLE_KEY]
 

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from zmesh import Encoding, MessageType, NetworkError, Overflow
-from zmesh.base.model import REPLACEABLE, UNREACHABLE_KEY
+from zmesh.base.model import UNREACHABLE_KEY
 from zmesh.frontend.events import BufferedMessage, EventBuffer
 from zmesh.gateway.services.agents import mark_unreachable, message_details, register_agent
 from zmesh.gateway.services.external_functions import MAX_CONCURRENCY
@@ -98,9 +98,9 @@ class ZeromqAgent:
         return {"kind": kind, "id": entry.number, **fields, "timeout_s": message.remaining_s}
 
     def set_away(self, *, is_away: bool) -> None:
-        """While its client is unreachable, other agents are preferred. Its messages wait, unless one takes its id."""
-        if not self.must_end():
-            mark_unreachable(self.agent, is_unreachable=is_away, is_replaceable=self._is_replaceable)
+        """While the client of a replaceable agent is unreachable, other agents are preferred, and may take its id."""
+        if self._is_replaceable and not self.must_end():
+            mark_unreachable(self.agent, is_unreachable=is_away)
 
     def must_end(self) -> bool:
         """Whether another agent has taken the id of this replaceable one while the client was unreachable."""
@@ -108,7 +108,7 @@ class ZeromqAgent:
         agent_id = self.agent.agent_id
         homes = filter(registry.table.is_present, registry.table.index.homes_of(agent_id))
         are_marked = [UNREACHABLE_KEY in registry.agents_of(home)[agent_id].metadata for home in homes]
-        return self.agent.metadata.get(UNREACHABLE_KEY) == REPLACEABLE and not (are_marked and all(are_marked))
+        return UNREACHABLE_KEY in self.agent.metadata and not (are_marked and all(are_marked))
 
     def withdraw(self) -> None:
         """Stop offering the capabilities. The agent can still send."""

@@ -79,10 +79,9 @@ class MajordomoSession:
             self._loop.call_later(REVOCATION_GRACE_S, self._connection.cut)
 
     def set_reachable(self, *, is_reachable: bool) -> None:
-        """While the client is unreachable, give it only the work that no other can take."""
+        """While the client is unreachable, prefer others to its replaceable agents and its members of queue groups."""
         if not (is_reachable and self._is_reachable):
             self._is_reachable = is_reachable
-            self._worker.set_away(is_away=not is_reachable)
             self._operations.set_reachable(is_reachable=is_reachable)
 
     def receive(self, frames: list[bytes]) -> None:

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from zmesh.errors import NetworkError, UsageError
 from zmesh.frontend.errors import ClientError, ExternalWorkerLost
 from zmesh.gateway.limits import MIB
-from zmesh.gateway.services.agents import mark_unreachable
 from zmesh.gateway.services.external_functions import ExternalFunction, FunctionDeclaration
 from zmesh.gateway.zeromq.messages import ERROR, WORKER_1, WORKER_2, decode_map, error_body
 
@@ -109,10 +108,6 @@ class WorkerEndpoint:
             self._warn(str(error))
             self.close()
             self._disconnect(*error_body(error))
-
-    def set_away(self, *, is_away: bool) -> None:
-        if self._function is not None:
-            mark_unreachable(self._function.agent, is_unreachable=is_away)
 
     def close(self) -> None:
         """Stop serving the function, and fail its running calls."""
