@@ -174,7 +174,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     supports_observers: bool = False  # it serves observers of groups, and answers AskTopics
     busy_limit_s: Count = 0  # how long it may be silent while its port accepts, if it ``serves_functions``
     serves_functions: bool = False  # or has done so: calls and jobs may outlast their function's agent
-    protocol_revision: Count = 0  # the newest protocols that it speaks: 8 in version 0.8, 7 in 0.7, and 0 before
+    protocol_revision: Count = 0  # the newest protocols that it speaks: N in version 0.N, and 0 before 0.7
     # These names and patterns cover every group that its agents have joined or observe, except as queue members. They
     # may cover more, because the node shortens long lists with wildcards, and removes entries late.
     subscriptions: _GroupList = ()
@@ -193,6 +193,11 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     def is_revision_8(self) -> bool:
         """Whether the node speaks the protocols of version 0.8."""
         return self.protocol_revision >= 8
+
+    @property
+    def is_revision_9(self) -> bool:
+        """Whether the node speaks the protocols of version 0.9."""
+        return self.protocol_revision >= 9
 
     @property
     def is_truncated(self) -> bool:
