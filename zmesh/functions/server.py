@@ -155,8 +155,7 @@ class FunctionServer:
             self._forgo(message)
             raise_as_failure(error)
             raise
-        if self._access.policy is not None:
-            SERVING.set(self)
+        serving = None if self._access.policy is None else SERVING.set(self)
         if signature.is_stream:
             items = self._items(message, arguments)
             return items if message._is_stream or is_json(payload) else await self._listed(items)
@@ -177,6 +176,9 @@ class FunctionServer:
             self.history.record_error(began)
             raise
         self.history.record(began, message._deadline)
+        if serving is not None:
+            # A variable that stayed set would cost the next call a new task.
+            SERVING.reset(serving)
         return reply
 
     def defer(self, work: RunningHandler, context: Context, on_done: OnDone) -> bytes | DeferredReply:

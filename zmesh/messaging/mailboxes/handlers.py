@@ -47,6 +47,7 @@ MAX_ROUTES = 1024  # from one agent to those of one node
 CANCEL_GRACE_S: Final = 5.0  # a handler may ignore its cancellation, or wait for something that waits for this
 REPLY = Kind.REPLY  # looked up once: it is on the hot path
 ITEM: Final = Kind.ITEM
+_NOT_RUNNING: Final[Any] = None
 # In a handler, and in the tasks it starts: the number of the last record that it sent within its node without credit,
 # or 0. Outside of handlers it is None.
 OVERDRAWN: Final[contextvars.ContextVar[int | None]] = contextvars.ContextVar("zmesh_overdrawn", default=None)
@@ -143,6 +144,9 @@ class EagerStarter:
     Even before it waits, a handler must find itself inside a task: ``asyncio.timeout`` asks for the current one. So a
     spare task, made beforehand, is declared current. If the handler waits, that task continues it. ``asyncio``
     documents ``_enter_task`` and ``_leave_task`` for such executors ("Extending asyncio").
+
+    Handlers that do not wait share the spare task and its context. So the coroutine that calls them must end after a
+    handler that has set a context variable or cancelled the task. The next handler then gets a new task.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -151,7 +155,8 @@ class EagerStarter:
         self._context = contextvars.copy_context()
         self._context.run(OVERDRAWN.set, 0)
         self._spare: tuple[asyncio.Task[None], _TaskBody, contextvars.Context] | None = None
-        self.current: asyncio.Task[None] | None = None  # This is set during ``step``.
+        # During ``step``, these are the current task and its context. Comparing that context needs no copy of it.
+        self.current: tuple[asyncio.Task[None], contextvars.Context] = _NOT_RUNNING
         # A running task has this many references if no handler has kept one. That depends on Python and on the loop.
         self._own_references: int | None = None
         self.call_soon = loop.call_soon
@@ -176,7 +181,7 @@ class EagerStarter:
         else:
             task, body, context = spare
         self._spare = None
-        self.current = task
+        self.current = task, context
         enter_task(loop, task)
         try:
             body.yielded = context.run(coroutine.send, None)
@@ -191,7 +196,7 @@ class EagerStarter:
             raise
         finally:
             leave_task(loop, task)
-            self.current = None
+            self.current = _NOT_RUNNING
         body.coroutine = coroutine
         if body.handoff is not None and not body.handoff.done():
             body.handoff.set_result(None)
@@ -296,6 +301,9 @@ class RunningHandler(msgspec.Struct, eq=False):
     is_orphan: bool = False
     is_refused: bool = False  # The policy no longer allows the request.
     job_work: JobWork | None = None  # This is set if a job waits for a ``DeferredReply``.
+    initial_context: contextvars.Context | None = None  # The handler began with these context variables.
+    # A handler has set a context variable or cancelled its task, so the rest of the batch needs another task.
+    has_changed_task: bool = False
 
 
 class DeferredReply(Protocol):

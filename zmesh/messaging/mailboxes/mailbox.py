@@ -255,6 +255,8 @@ class Mailbox:
             work = RunningHandler(batch.reply_to)
             task = self._starter.step(begin(batch, work))
             if task is None:
+                if work.has_changed_task:
+                    continue
                 break
             work.task = task
             in_flight += self._hold(batch, work)
@@ -291,9 +293,9 @@ class Mailbox:
         batch = work.batch
         node_id = batch.origin and batch.origin.node_id
         handlers = mailboxes.handlers
-        starter = handlers.starter
+        task, context = handlers.starter.current
         find_mailbox: Callable[[Any], Mailbox | None] = mailboxes.get
-        context = copy_context()
+        initial_context = context.copy()
         for message in messages:
             work.message = message
             mailbox = find_mailbox(message.to_agent)
@@ -324,12 +326,13 @@ class Mailbox:
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
                 mailbox._raised(batch, message, error, work)
             if work.task is not None:
+                del task  # A further reference would prevent the reuse of the task.
                 if mailbox.backlog:
                     batch = await mailbox._continue(handler, batch, work)
                 mailbox._finished(batch, work)
                 return
             mailbox._starting_batch = None
-            if starter.current is None or starter.current.cancelling() or not is_unchanged(copy_context(), context):
+            if task.cancelling() or not is_unchanged(context, initial_context):
                 # The handler may have cancelled this task or set a context variable. Stop here, so that the change does
                 # not affect the next agent's handler.
                 return
@@ -444,7 +447,7 @@ class Mailbox:
         scope = self._tracing.without_spans(batch.trace) if batch.trace else None
         if scope is not None:
             if batch.trace is OWN_TRACES:
-                batch.take_each(self._tracing.enter)
+                batch.take_each(partial(self._enter_trace, work))
             with scope:
                 await begin(batch, work)
             return
@@ -452,18 +455,25 @@ class Mailbox:
             batch.take_alone(message)
             with self._tracing.handling(message, is_request=batch.reply_to is not None and not batch.is_durable):
                 await begin(batch, work)
-            if work.task is not None:
+            if work.task is not None or work.has_changed_task:
                 return
 
-    async def _run(self, batch: Batch, work: RunningHandler) -> None:
+    def _enter_trace(self, work: RunningHandler, message: ReceivedMessage) -> None:
+        self._tracing.enter(message)
+        work.initial_context = copy_context()
+
+    async def _run(self, batch: Batch, work: RunningHandler) -> None:  # noqa: C901  # A call would slow every message.
         """Handle the messages of a batch, one after the other.
 
-        If a handler suspends, ``_start`` sets ``work.task``, and creates a new coroutine for the rest of the batch.
+        If a handler suspends, ``_start`` sets ``work.task``, and creates a new coroutine for the rest of the batch. It
+        also does so after a handler that has set a context variable or cancelled the task.
         """
         handler = self._handler
         always_awaitable = self._always_awaitable
         if handler is None:
             return
+        task, context = self._starter.current
+        work.initial_context = context.copy()
         for message in batch.messages:
             try:
                 result = handler(message)
@@ -478,9 +488,18 @@ class Mailbox:
                 self._raised(batch, message, error, work)
             if work.task is not None:
                 if self._batches.length:
+                    del task  # A further reference would prevent the reuse of the task.
                     batch = await self._continue(handler, batch, work)
                 self._finished(batch, work)
                 return
+            # This hot path inlines ``is_unchanged``.
+            try:
+                if context == work.initial_context and not task.cancelling():
+                    continue
+            except Exception:  # noqa: BLE001, S110  # A new value may refuse to be compared.
+                pass
+            work.has_changed_task = True
+            return
 
     async def _continue(self, handler: Handler, batch: Batch, work: RunningHandler) -> Batch:
         """Handle waiting messages in the task of a handler that has returned. Returns the batch of the last one."""
@@ -602,6 +621,8 @@ class Mailbox:
             # checks that the handler supports offsets.
             in_time_until = -inf
         token = DEADLINE.set(deadline) if always_awaitable else None
+        task, context = self._starter.current
+        work.initial_context = context.copy()
         try:
             for request in batch.messages:
                 request._deadline = deadline
@@ -625,6 +646,14 @@ class Mailbox:
                 if work.task is not None:
                     self._finished(batch, work)
                     return
+                # This hot path inlines ``is_unchanged``.
+                try:
+                    if context == work.initial_context and not task.cancelling():
+                        continue
+                except Exception:  # noqa: BLE001, S110  # A new value may refuse to be compared.
+                    pass
+                work.has_changed_task = True
+                break
         finally:
             # Reset ``DEADLINE``, so that later handlers do not inherit it. A handler that has suspended needs no reset,
             # because no other handler will run in its task.
