@@ -129,6 +129,7 @@ class SimulatedTransport:
 
     def open(self, address: PeerAddress) -> None:
         self._stream = Stream(self.host, address_of(address.endpoint), self._opened)
+        self._stream.on_timeout = self._timed_out
 
     def close(self, linger_ms: int = 0) -> None:
         """Close. Messages in flight still arrive."""
@@ -146,6 +147,9 @@ class SimulatedTransport:
 
     def _opened(self, now: float) -> None:
         self._loop.call_soon(self._report_connected, self._stream)
+
+    def _timed_out(self, now: float) -> None:
+        self._loop.call_soon(self.notice_break)
 
     def _report_connected(self, stream: Stream | None) -> None:
         if stream is self._stream and self.is_connected:
@@ -204,6 +208,8 @@ class SimulatedPublishSocket:
         self._topics: dict[str, dict[bytes, None]] = {}  # by subscriber
         self._streams: dict[str, Stream] = {}
         self._early: dict[str, list[PublishedFrame]] = {}  # published before the stream stood for the first time
+        # The connections of these subscribers have timed out. They notice that only when they send something.
+        self._half_open: dict[str, None] = {}
         self._is_reading = False
 
     def start(self) -> None:
@@ -221,7 +227,7 @@ class SimulatedPublishSocket:
         frame = PublishedFrame(data)
         self._host.spend_on_message(len(data))
         for node_id, topics in self._topics.items():
-            if topic not in topics:
+            if topic not in topics or node_id in self._half_open:
                 continue
             if node_id in self._early:
                 self._early[node_id].append(frame)
@@ -232,12 +238,14 @@ class SimulatedPublishSocket:
         """Record that a peer subscribes or unsubscribes."""
         if not self._is_reading:
             return
+        self._half_open.pop(sender, None)
         if isinstance(message, Unsubscribe):
             self._topics.get(sender, {}).pop(message.topic, None)
             return
         if sender not in self._streams:
             self._early[sender] = []
             self._streams[sender] = Stream(self._host, sender, lambda now: self._send_early(sender))
+            self._streams[sender].on_timeout = lambda now: self._half_open.setdefault(sender)
         if self._receiver.subscribed(sender, message.topic):
             self._topics.setdefault(sender, {})[message.topic] = None
 

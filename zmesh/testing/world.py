@@ -1117,6 +1117,8 @@ class Network:
 # -- connections -------------------------------------------------------------------------------------------------------
 
 RETRANSMIT_S: Final = 0.2  # TCP's least timeout on Linux
+# A node's sockets close a connection whose data stays unacknowledged for this long: see ``transport/zeromq.py``.
+UNACKED_S: Final = 5.0
 RECONNECT_S: Final = 0.1  # ZeroMQ's default interval
 TURN_S: Final = 0.01  # for which one stream has a throttled link to itself, while others wait
 
@@ -1140,12 +1142,14 @@ class Stream:
         "_last",
         "_opened",
         "_run",
+        "_stalled_at",
         "_unsent",
         "_unsent_done",
         "address",
         "drop",
         "is_lasting",
         "is_open",
+        "on_timeout",
         "source",
     )
 
@@ -1163,6 +1167,9 @@ class Stream:
         """Whether the stream is connected, so that messages can arrive."""
         self.drop = 0.0
         """Internal. The fraction of messages that the open stream loses, as a full receive queue would."""
+        self.on_timeout: Callable[[float], None] | None = None
+        """Internal. If this is set, a cut that stalls data for ``UNACKED_S`` breaks the stream, and this is called."""
+        self._stalled_at = 0.0
         self._opened = opened
         self._run = source.run
         self._epoch = 0
@@ -1293,11 +1300,16 @@ class Stream:
 
     def _wait_behind_cut(self, message: Any, size: int) -> None:
         if not self._backlog:
+            self._stalled_at = self.source.world.now
             self.source.world.after(RETRANSMIT_S, self._retransmit, self._epoch)
         self._backlog.append((message, size))
 
     def _retransmit(self, epoch: int) -> None:
         if epoch != self._epoch or self.source.run != self._run or self.source.process is None:
+            return
+        if self._is_stalled and self.on_timeout is not None and self.source.world.now - self._stalled_at >= UNACKED_S:
+            self.break_(keep=0.0)
+            self.source.call(self.on_timeout)
             return
         if self._is_stalled:
             self.source.world.after(RETRANSMIT_S, self._retransmit, epoch)

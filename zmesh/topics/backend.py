@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from typing import Final, Protocol, Self
 
 from msgspec import Struct
@@ -146,8 +146,8 @@ ACKNOWLEDGEMENT_BATCHES: Final = 3
 class BatchStream(Protocol):
     """An open subscription. It never reads ahead, because taking a batch can acknowledge an event."""
 
-    def clock(self) -> float:
-        """The monotonic time in seconds, which is virtual in a simulation."""
+    clock: Callable[[], float]
+    """Returns the monotonic time in seconds, which is virtual in a simulation."""
 
     async def receive(self, timeout_s: float | None) -> EventBatch | None:
         """Return None once the stream has ended. ``TimeoutError``, cancellation and Ctrl-C leave it open."""
@@ -168,5 +168,8 @@ class TopicBackend(Protocol):
         """Wait until the node has all events that were published to the topic."""
 
     async def reject(self, rejection: EventRejection) -> None: ...
+
+    async def report_progress(self, agent_id: int) -> None:
+        """Tell the node that a subscription's reader is still working through its batch."""
 
     def subscribe(self, options: SubscribeOptions) -> BatchStream: ...

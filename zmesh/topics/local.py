@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable
+from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -44,6 +45,8 @@ BATCH_BYTES: Final = 256 * 1024
 QUEUE_LIMIT: Final = 1000
 # A durable subscription that has lost its zmesh-node retries until that node is back. This delay paces the retries.
 NO_JOURNAL_DELAY_S: Final = 0.25
+# A slow loop may never suspend. It pauses this long with each report, so that its node can talk to the publishers.
+PROGRESS_PAUSE_S: Final = 0.01
 _PACKED: Final = Encoding.PACKED
 
 
@@ -98,6 +101,18 @@ class LocalTopics:
         mailbox = self._reference.node().plane.mailboxes.get(rejection.agent_id)
         if mailbox is not None:
             mailbox.reader.reject_durable(rejection.durable_id, rejection.reason)
+
+    async def report_progress(self, agent_id: int) -> None:
+        # A reader may finish its batch after the node has left the mesh.
+        with suppress(NotJoined):
+            self.record_progress(agent_id)
+            await asyncio.sleep(PROGRESS_PAUSE_S)
+
+    def record_progress(self, agent_id: int) -> None:
+        node = self._reference.node()
+        node.agent_manager.groups.slow_consumers.record_work(agent_id)
+        if agent_id in node.plane.mailboxes:
+            node.plane.mailboxes[agent_id].record_progress()
 
     async def flush(self, topic: str) -> None:
         """The node has each event when ``publish`` returns."""
@@ -163,6 +178,7 @@ async def publish(
             )
         if options.ttl_s:
             _retained_of(node).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
+            node.agent_manager.groups.publisher.topic(topic).set_ttl(receipt._number, options.ttl_s)
     return cast("Receipt", receipt)
 
 

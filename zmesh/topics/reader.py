@@ -21,9 +21,7 @@ class AsyncBatchStream(BatchStream):
         self._outcomes = asyncio.Queue[_Outcome]()
         # A subscription may outlive the deadline and the trace of the handler that has opened it.
         self._task = asyncio.create_task(_advance(batches, self._demand, self._outcomes), context=contextvars.Context())
-
-    def clock(self) -> float:
-        return self._task.get_loop().time()
+        self.clock = self._task.get_loop().time
 
     async def receive(self, timeout_s: float | None) -> EventBatch | None:
         if self._outcomes.empty():

@@ -41,6 +41,8 @@ from zmesh.topics.class_names import OWN_CLASS, decode_event, header_of
 T = TypeVar("T")
 # How long the end of a ``with`` block waits for the node. Without an acknowledgement, the event is delivered again.
 ACKNOWLEDGE_TIMEOUT_S: Final = 5.0
+# A subscription that needs longer than this for a batch reports its progress to the node, at this interval.
+PROGRESS_INTERVAL_S: Final = 0.5
 
 
 @exported_from("zmesh")
@@ -267,6 +269,7 @@ class Subscription(Generic[T]):
         self._stream: BatchStream | None = None
         self._events: deque[tuple[EncodedEvent, tuple[int, str, int, str]]] = deque()
         self._agent_id = 0
+        self._report_at = inf
         self._rejection: EventRejection | None = None
         self._starts = 0
         self._has_gap = False
@@ -333,7 +336,9 @@ class Subscription(Generic[T]):
         return event
 
     def _take(self) -> Event[T] | None:
-        """Return the next event that has arrived and can be decoded."""
+        """Return the next event that has arrived and can be decoded, unless a progress report must come first."""
+        if self._stream is not None and self._stream.clock() >= self._report_at:
+            return None
         while self._events:
             (topic, payload, encoding, key, retained, durable_id), (_, node_id, at_ms, header) = self._events.popleft()
             try:
@@ -358,11 +363,21 @@ class Subscription(Generic[T]):
         """Return None if the subscription is closed. Raises ``TimeoutError``."""
         deadline = inf if timeout_s is None or self._is_closed else self._opened().clock() + timeout_s
         while not self._is_closed:
-            await self._fetch(deadline)
+            if self._events:
+                await self._report_progress()
+            else:
+                await self._fetch(deadline)
             event = self._take()
             if event is not None:
                 return event
         return None
+
+    async def _report_progress(self) -> None:
+        """Without this, the node would see progress only once per batch, and take a slow reader for stalled."""
+        try:
+            await self._backend.report_progress(self._agent_id)
+        finally:
+            self._report_at = self._opened().clock() + PROGRESS_INTERVAL_S
 
     def _opened(self) -> BatchStream:
         if self._stream is None:
@@ -394,6 +409,7 @@ class Subscription(Generic[T]):
         if batch is None:
             self._is_closed = True
             return
+        self._report_at = stream.clock() + PROGRESS_INTERVAL_S
         runs = batch.sources or [(len(batch.events), "", 0, "")]
         self._events.extend(zip(batch.events, chain.from_iterable(repeat(run, run[0]) for run in runs), strict=True))
         if batch.is_first:

@@ -206,9 +206,7 @@ class BlockingBatchStream(BatchStream):
 
     def __init__(self, items: ReplyStream) -> None:
         self._items = items
-
-    def clock(self) -> float:
-        return time.monotonic()
+        self.clock = time.monotonic
 
     async def receive(self, timeout_s: float | None) -> EventBatch | None:
         item = await self._items.receive(timeout_s)

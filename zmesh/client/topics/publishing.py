@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from zmesh.base.lazy import load
 from zmesh.base.limits import RECORD_OVERHEAD_BYTES
 from zmesh.client.sender import RequestSender, run_blocking
-from zmesh.errors import ConfigurationError
+from zmesh.errors import ConfigurationError, NetworkError
 from zmesh.messaging.validation import EventId
 from zmesh.node.clients.messages import Op, Options, Request, encode
 from zmesh.topics.backend import EventRejection, PackedEvent, PublishBatch, PublishOptions, SubscribeOptions
@@ -234,6 +234,11 @@ class ClientPublisher(ABC):
         # The node that has delivered the event may have been replaced by an older one. The event then comes again.
         with suppress(ConfigurationError):
             await self._sender.perform(Request(Op.TOPIC_REJECT, "", encode(rejection)))
+
+    async def report_progress(self, agent_id: int) -> None:
+        # An older node lacks this operation. If the node has failed, the request for the next batch deals with that.
+        with suppress(NetworkError):
+            await self._sender.perform(Request(Op.TOPIC_PROGRESS, "", encode(agent_id)))
 
     async def flush_all(self) -> None:
         """Finish every burst before the error of any is raised."""

@@ -33,9 +33,7 @@ class ReattachingStream:
         self._stream = open_stream(request)
         self._next_look = inf
         self._is_closed = False
-
-    def clock(self) -> float:
-        return self._stream.clock()
+        self.clock = self._stream.clock
 
     async def receive(self, timeout_s: float | None) -> EventBatch | None:
         deadline = inf if timeout_s is None else self.clock() + timeout_s

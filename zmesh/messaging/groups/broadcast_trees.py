@@ -21,7 +21,7 @@ from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.process.timers import TimerGroup, earliest
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
-from zmesh.messaging.groups.slow_consumers import ConsumerCredit
+from zmesh.messaging.groups.slow_consumers import BEHIND_S, ConsumerCredit
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.link_table import LinkTable
@@ -241,16 +241,6 @@ class BroadcastTrees:
         undelivered = self._own.undelivered
         return self.machine.own.expected if undelivered is None else undelivered
 
-    def held_from(self, position: int) -> list[bytes] | None:
-        """Return the frames that this node has broadcast, starting at message number ``position``.
-
-        Returns None if that message is not in the buffer.
-        """
-        own = self.machine.own
-        if not own.oldest_held <= position < own.expected:
-            return None
-        return [frame.data.published for frame in own.held if frame.first >= position]
-
     # -- messages from neighbours --------------------------------------------------------------------------------------
 
     def receive(self, outbox: Outbox, record_group: RecordGroup, credit_bytes: int, credit_window: CreditWindow) -> int:
@@ -446,12 +436,12 @@ class BroadcastTrees:
         if data.topic_frame is None:
             # Skip this node's own frames. The publishing code delivers them to the local agents.
             return
-        credit_window = DeliveredFrame(credit, self._runtime.window_bytes // HELD_WINDOW_DIVISOR)
         topic_frame = data.topic_frame
         published = PublishedMessages(
             topic_frame.record_groups, frame.first, topic_frame.timestamp, frame.size, options_of(topic_frame)
         )
         origin = self._origin_of(frame.origin, frame.incarnation)
+        credit_window = DeliveredFrame(origin, credit, self._runtime.window_bytes // HELD_WINDOW_DIVISOR)
         credit_window.delivered(self._local_members.deliver(BROADCAST_TOPIC, origin, published, credit_window))
 
     def _report_lost(self, lost: LostBroadcasts) -> None:
@@ -516,11 +506,12 @@ HELD_WINDOW_DIVISOR: Final = 8
 class DeliveredFrame:
     """Withholds a frame's flow control credit from the sender until all local agents have handled the frame."""
 
-    __slots__ = ("_credit", "_held_bytes", "_is_held", "_max_bytes")
+    __slots__ = ("_credit", "_held_bytes", "_is_held", "_max_bytes", "origin")
     serves_other_nodes = True
 
-    def __init__(self, credit: SharedCredit, max_bytes: int) -> None:
+    def __init__(self, origin: Origin, credit: SharedCredit, max_bytes: int) -> None:
         """``max_bytes`` is the backlog size above which ``is_held_up`` checks whether an agent is making progress."""
+        self.origin = origin
         self._max_bytes = max_bytes
         self._credit = credit
         self._held_bytes = 0
@@ -539,6 +530,11 @@ class DeliveredFrame:
         if self._is_held and self._held_bytes <= 0:
             self._is_held = False
             self._credit.release()
+
+    def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
+        """Whether the agent has a large backlog, and has finished no whole frame for ``BEHIND_S``."""
+        consumer = credit.consumer
+        return consumer.held_bytes >= self._max_bytes and now - consumer.oldest_credit_since >= BEHIND_S
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
         """Whether the agent that holds ``credit`` has a large backlog, and has made no progress for ``wait_s``."""

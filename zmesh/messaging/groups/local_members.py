@@ -9,7 +9,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from itertools import count, repeat
+from itertools import chain, count, repeat
 from types import MappingProxyType
 from typing import Final, Protocol
 
@@ -18,8 +18,9 @@ from msgspec.structs import replace
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessagePriority, MessageType, MissedMessages
-from zmesh.base.wildcards import WildcardIndex, is_pattern, matches
+from zmesh.base.wildcards import WildcardIndex, is_pattern, matches, overlaps
 from zmesh.errors import Refused
+from zmesh.messaging.groups.busy_notices import BusyNotices
 from zmesh.messaging.groups.slow_consumers import GroupSource, SlowConsumers
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
@@ -109,6 +110,8 @@ class PublishedMessages(Struct, gc=False):
     # Only a frame with a single message can have options.
     options: BroadcastOptions | None = None
     priority: int = NORMAL
+    # A retransmitted broadcast has used up this much of its TTL.
+    age_ms: int = 0
 
     @property
     def is_durable(self) -> bool:
@@ -247,7 +250,11 @@ class LocalMembers:
         # This caches the ids of the agents that receive each topic.
         self._found: dict[bytes, tuple[int, ...]] = {}
         self._on_missed: dict[int, Callable[[MissedMessages], object]] = {}
-        self.slow_consumers = SlowConsumers(runtime, self.count, self._notify_missed)
+        # Every agent gets broadcasts, but only these pass them to a user's code.
+        self._broadcast_listeners: dict[int, None] = {}
+        # This maps an agent to the last topic that it has published to as a member. It does not get its own messages.
+        self._own_topics: dict[int, bytes] = {}
+        self.slow_consumers = SlowConsumers(runtime, mailboxes, self.count, self._notify_missed)
 
     @property
     def topics(self) -> Sequence[bytes]:
@@ -306,6 +313,29 @@ class LocalMembers:
             del self._members[topic]
         return not members
 
+    def add_broadcast_listener(self, agent_id: int) -> None:
+        self._broadcast_listeners[agent_id] = None
+
+    def forget(self, agent_id: int) -> None:
+        """Forget an agent that was closed."""
+        self._broadcast_listeners.pop(agent_id, None)
+        self._own_topics.pop(agent_id, None)
+        self.slow_consumers.forget(agent_id)
+
+    def listeners(self, group: str | None, *, is_own: bool) -> list[int]:
+        """Return the agents that want a publisher's messages to a group or pattern. None stands for broadcasts.
+
+        ``is_own`` means that the publisher is this node. The publishing agents are then left out.
+        """
+        topic = topic_of(group)
+        if group is None:
+            agents = list(self._broadcast_listeners)
+        elif is_pattern(group):
+            agents = [agent_id for joined, agent_id in self.all() if overlaps(joined, group)]
+        else:
+            agents = list(self.members_of(topic))
+        return [agent_id for agent_id in agents if not (is_own and self._own_topics.get(agent_id) == topic)]
+
     def all(self) -> list[tuple[str, int]]:
         """Return all memberships as (group or pattern, agent id) pairs."""
         return [(group_of(topic) or "", agent_id) for topic, members in self._members.items() for agent_id in members]
@@ -336,6 +366,7 @@ class LocalMembers:
         frame: PublishedMessages,
         source: GroupSource,
         replays: Mapping[int, LateJoiner] = NO_REPLAYS,
+        busy_notices: BusyNotices | None = None,
         *,
         is_own: bool = False,
     ) -> int:
@@ -376,7 +407,10 @@ class LocalMembers:
                 self._runtime.tracing.follow(trace)
             for agent_id in members:
                 mailbox = mailboxes.get(agent_id)
-                if mailbox is None or (is_own and agent_id == record_group.from_agent):
+                if mailbox is None:
+                    continue
+                if is_own and agent_id == record_group.from_agent:
+                    self._own_topics[agent_id] = topic
                     continue
                 credit = slow_consumers.credit_for(
                     agent_id, source, topic, credit_bytes * length if frame.priority >= HIGH else 0
@@ -387,6 +421,8 @@ class LocalMembers:
                 is_replaying = agent_id in replays
                 credit_window = UNMETERED if mailbox.drops and not is_replaying else credit
                 messages = published_messages(record_group, first, frame.timestamp, origin, trace)
+                if length > 1 and busy_notices is not None:
+                    messages = chain.from_iterable(busy_notices.chunks(messages, length))
                 batch = Batch(messages, length, credit_window, None, credit_bytes, None)
                 batch.trace = trace or NO_TRACE
                 if not is_plain:
@@ -453,7 +489,7 @@ class LocalMembers:
             batch.messages = messages_with_options(batch.messages, options)
             batch.priority = options.priority
             if options.ttl_ms:
-                batch.deadline = self._clock() + options.ttl_ms / 1000
+                batch.deadline = self._clock() + (options.ttl_ms - frame.age_ms) / 1000
         if frame.priority != NORMAL:
             batch.messages = with_priority(batch.messages, frame.priority)
             batch.priority = frame.priority

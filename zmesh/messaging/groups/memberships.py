@@ -313,7 +313,7 @@ class Memberships:
         replays = self.subscriptions.replays
         replays.drop(replays.of(agent_id), is_closed=True)
         self._members.on_missed(agent_id, None)
-        self._members.slow_consumers.forget(agent_id)
+        self._members.forget(agent_id)
 
     def on_missed(self, agent_id: int, callback: Callable[[MissedMessages], object] | None) -> None:
         """Set or remove the callback for messages that an agent has missed. Implements ``Agent.on_missed``."""

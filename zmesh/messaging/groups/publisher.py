@@ -10,8 +10,9 @@ from typing import Final, Protocol
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessageState
 from zmesh.base.process.timers import TimerGroup
-from zmesh.base.wildcards import name_error
+from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import NetworkError
+from zmesh.messaging.groups.broadcast_topic import BroadcastTopic
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.conflating_publisher import MAX_SUBSCRIPTIONS, ConflatingPublisher
 from zmesh.messaging.groups.interests.announcement import PublisherAnnouncement
@@ -28,7 +29,8 @@ from zmesh.messaging.groups.local_members import (
 )
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
 from zmesh.messaging.groups.retention import NEARLY_FULL, report_retained_topics
-from zmesh.messaging.groups.topics import BroadcastTopic, PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
+from zmesh.messaging.groups.throttles import Throttles
+from zmesh.messaging.groups.topics import PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.status_reports import report_with
@@ -41,7 +43,7 @@ from zmesh.messaging.protocol.frames import (
     TopicRecordGroup,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.topic_codec import RetainedRequest, Withdrawal
+from zmesh.messaging.protocol.topic_codec import BusyNotice, RetainedRequest, Withdrawal
 from zmesh.messaging.protocol.topics import PAGE_BYTES, RECORD_BYTES, TAIL_WAIT, PastTopic
 from zmesh.security.policy.rules import Act
 
@@ -139,6 +141,7 @@ class Publisher:
         self.history = FrameHistory(runtime, record.set_publications)
         self._policy = runtime.access.enforced
         self._lag_check_at = 0.0
+        self._throttles = Throttles(runtime, unicast, self, away)
         channels = (
             self._publish_socket,
             members,
@@ -149,9 +152,11 @@ class Publisher:
             self.observers,
             TopicFlusher(runtime, links),
             self.history,
+            self._throttles,
         )
         self._parts = TopicParts(runtime, links, plane.mailboxes, *channels, self._behind, away)
         self.invitations = Invitations(self._parts, self)
+        unicast.register(BusyNotice, self._receive_busy_notice)
         unicast.register(Withdrawal, self._receive_withdrawal)
         unicast.register(RetainedRequest, self._offer_retained)
 
@@ -366,8 +371,7 @@ class Publisher:
         """
         self.history.drop_frames()
         for topic in self._topics.values():
-            topic.machine.drop_frames()
-            topic.update_room()
+            topic.drop_frames()
 
     def _end_forbidden(self) -> list[tuple[str, str]]:
         """End the forbidden subscriptions, and return them as (node, group or pattern)."""
@@ -481,6 +485,36 @@ class Publisher:
         control = TopicControl(TopicControlKind.SUBSCRIBED, topic, self._runtime.incarnation, NOTHING_PUBLISHED)
         self._links.link_to_node(node_id).add_topic_control(control)
 
+    # -- slow subscribers (docs/spec/05-broadcast.md, section 15) ------------------------------------------------------
+
+    def _matching(self, group: str | None) -> list[PublishedTopic]:
+        if group is not None and is_pattern(group):
+            return [topic for topic in self._topics.values() if topic.matches(group)]
+        topic = self._topics.get(topic_of(group))
+        return [] if topic is None else [topic]
+
+    def receiving_nodes(self, group: str | None) -> list[str]:
+        """Return this node, and the peers that publishing to a group or pattern waits for."""
+        if group is None and self._trees.is_on:
+            peers = [node_id for node_id in self._parts.unicast.limits if node_id not in self._away]
+        else:
+            topics = [topic for topic in self._matching(group) if topic.machine.was_published_to]
+            peers = [node_id for topic in topics for node_id in topic.machine.active()]
+        return list(dict.fromkeys([self._runtime.node_id, *peers]))
+
+    def update_room(self, group: str | None) -> None:
+        for topic in self._matching(group):
+            topic.update_room()
+
+    def _receive_busy_notice(self, node_id: str, _notice: BusyNotice, _body: bytes | None) -> None:
+        now = self._runtime.clock()
+        patterns = self._patterns.of(node_id)
+        for topic in self._behind:
+            if node_id in topic.machine.awaited():
+                subscription = next(filter(topic.matches, patterns), topic.origin.group)
+                if self._throttles.may_wait_for_busy_node(node_id, subscription):
+                    topic.machine.keep_waiting(now, node_id)
+
     # -- control messages and time -------------------------------------------------------------------------------------
 
     def take_positions(self, node_id: str, controls: list[TopicControl]) -> Iterator[TopicControl]:
@@ -570,7 +604,9 @@ class Publisher:
         history_due = self.history.tick(now)
         for topic in self._topics.values() if was_full and not self.history.is_full else ():
             topic.update_room()
-        return min(min(self._behind.values(), default=inf), history_due, self._lag_check_at if has_fault else inf)
+        throttles_due = self._throttles.tick(now) if self._throttles.groups else inf
+        faults_due = self._lag_check_at if has_fault else inf
+        return min(min(self._behind.values(), default=inf), history_due, throttles_due, faults_due)
 
     def _check_retained(self) -> None:
         """Typed topics do not count, because they are dropped from memory once their values are stored."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from math import inf
 from typing import Final, Protocol
 
@@ -10,6 +10,7 @@ from msgspec import Struct
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.timers import TimerGroup
+from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Origin
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import LAG_LIMIT_S, ROOM_WINDOWS, URGENT_BYTES
@@ -24,13 +25,22 @@ CHECK_INTERVAL_S: Final = 0.25
 # This is the maximum number of gaps stored for a slow agent. A gap is a range of messages that the agent missed from
 # one publisher in one group. Stored gaps are reported when the agent recovers. Any further gaps are reported at once.
 MAX_GAPS: Final = 1000
+# An agent never misses a message of its own node if it is the only receiver. While it is stalled, publishers continue
+# until its backlog has this many windows.
+MAX_STALLED_WINDOWS: Final = 16
+REMEDIES: Final = "give it a queue= of its own if it needs every event, or newest=True if it needs only the latest"
 
 
 class GroupSource(Protocol):
     """A source of published messages: a peer's topic, a local topic, or a neighbour in a broadcast tree."""
 
+    origin: Origin
+
     def release(self, size: int) -> None:
         """Return ``size`` bytes of flow control credit to this source."""
+
+    def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
+        """Whether the agent that holds ``credit`` has kept this source's sender without credit for ``BEHIND_S``."""
 
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
         """Whether the agent that holds ``credit`` has been stalling this source for ``wait_s`` seconds."""
@@ -51,6 +61,8 @@ class ConsumerCredit(Struct, eq=False):
     size: int = 0
     # This is the time at which ``size`` last rose above zero.
     since: float = 0.0
+    # The source already has the credit for this part of ``size``.
+    waived_bytes: int = 0
 
     def release(self, size: int) -> None:
         consumer = self.consumer
@@ -61,7 +73,19 @@ class ConsumerCredit(Struct, eq=False):
         if source is not None:
             if not self.size:
                 consumer.credits_held.pop(source, None)
+            # The waived bytes are released last, so that they never delay the source's credit.
+            if self.waived_bytes and self.waived_bytes > self.size:
+                remaining_bytes = max(self.size, 0)
+                size -= self.waived_bytes - remaining_bytes
+                self.waived_bytes = remaining_bytes
             source.release(size)
+
+    def waive(self) -> None:
+        """Return all credit to the source, although the agent has yet to handle the messages."""
+        size = self.size - self.waived_bytes
+        self.waived_bytes = self.size
+        if self.source is not None:
+            self.source.release(size)
 
 
 class Consumer:
@@ -75,13 +99,39 @@ class Consumer:
         # ``released_bytes`` counts all bytes that the agent has handled. ``checked_bytes`` is its value at the last
         # periodic check. If the two differ, the agent has made progress.
         self.released_bytes = self.checked_bytes = 0
+        # The agent last released credit, or began to have a backlog, at this time.
         self.progress_at = 0.0
+        # The agent last finished a message at this time. A loop over a topic releases credit only once per batch.
+        self.worked_at = -inf
+        # A message waits about this long. To measure that, the end of the backlog is marked, until it is reached.
+        self.delay_s = 0.0
+        self._marked_at = 0.0
+        self._marked_bytes = 0
+        # The first entry of ``credits_held`` has been the same since this time.
+        self.oldest_credit_since = 0.0
+        self._oldest_credit: ConsumerCredit | None = None
         # This is the value of ``held_bytes`` when the agent was marked as slow. It is 0 if the agent is not slow.
         self.lagged_bytes = 0
         # A slow agent still gets some urgent messages when its buffer is full. This counts their bytes.
         self.urgent_bytes = 0
         # These missed messages have not been reported to the agent yet. Each value is (first sequence number, count).
         self.gaps: dict[Origin, tuple[int, int]] = {}
+
+    def measure(self, now: float) -> None:
+        """Update the times. Doing that periodically saves reading the clock for each message."""
+        if self.released_bytes != self.checked_bytes:
+            self.checked_bytes = self.released_bytes
+            self.progress_at = self.worked_at = now
+        if self.released_bytes < self._marked_bytes:
+            self.delay_s = max(self.delay_s, now - self._marked_at)
+        else:
+            self.delay_s = min(self.delay_s, now - self._marked_at) if self.held_bytes else 0.0
+            self._marked_at = now
+            self._marked_bytes = self.released_bytes + self.held_bytes
+        oldest_credit = next(iter(self.credits_held.values()), None)
+        if oldest_credit is not self._oldest_credit:
+            self._oldest_credit = oldest_credit
+            self.oldest_credit_since = now
 
 
 class SlowConsumers:
@@ -91,11 +141,16 @@ class SlowConsumers:
     publisher. If the stall delays other agents for ``HOLD_UP_S``, the stuck agent is marked as a *slow consumer*.
 
     Publishers do not wait for a slow consumer. It gets the messages that fit into its buffer, and is told which
-    messages it has missed.
+    messages it has missed. An agent that makes progress avoids this by throttling its publishers
+    (``ThrottleRequests``), unless that would hold back a faster subscriber.
     """
 
     def __init__(
-        self, runtime: NodeRuntime, receivers: Callable[[bytes], int], missed: Callable[[int, Origin, int, int], None]
+        self,
+        runtime: NodeRuntime,
+        mailboxes: Mapping[int, Mailbox],
+        receivers: Callable[[bytes], int],
+        missed: Callable[[int, Origin, int, int], None],
     ) -> None:
         """``receivers(topic)`` returns the number of local agents that receive a topic.
 
@@ -103,12 +158,14 @@ class SlowConsumers:
         sequence number ``first``.
         """
         self._runtime = runtime
+        self._mailboxes = mailboxes
         self._receivers = receivers
         self._missed = missed
         self._wait_s = runtime.with_min_wait(LAG_LIMIT_S) - (LAG_LIMIT_S - HOLD_UP_S)
         self._room_bytes = ROOM_WINDOWS * runtime.window_bytes
         self._consumers: dict[int, Consumer] = {}
-        self._holding: dict[Consumer, None] = {}
+        # These consumers have a backlog, or had one at the last check.
+        self.holding: dict[Consumer, None] = {}
         self._check_at = 0.0
 
     def credit_for(
@@ -139,8 +196,8 @@ class SlowConsumers:
         """
         consumer = credit.consumer
         source = credit.source
-        if consumer not in self._holding:
-            self._holding[consumer] = None
+        if consumer not in self.holding:
+            self.holding[consumer] = None
             self._runtime.timers.wake(TimerGroup.TOPICS)
             consumer.progress_at = self._runtime.clock()
         credit.size += size
@@ -178,6 +235,21 @@ class SlowConsumers:
         """
         self._consumers.setdefault(agent_id, Consumer(agent_id)).may_stall_publishers = False
 
+    def get(self, agent_id: int) -> Consumer | None:
+        return self._consumers.get(agent_id)
+
+    def record_work(self, agent_id: int) -> None:
+        """Record that a reader has finished one of the messages that it has taken from the agent's mailbox."""
+        if agent_id in self._consumers:
+            self._consumers[agent_id].worked_at = self._runtime.clock()
+
+    def describe(self, agent_id: int) -> str:
+        """Name an agent for a warning, by its function or loop if it is the subscriber of a typed topic."""
+        mailbox = self._mailboxes.get(agent_id)
+        if mailbox is not None and mailbox.subscriber:
+            return mailbox.subscriber
+        return f"agent {agent_id}"
+
     def is_behind(self, agent_id: int) -> bool:
         """Whether an agent is marked as slow, or has had a backlog from one publisher for at least ``BEHIND_S``."""
         consumer = self._consumers.get(agent_id)
@@ -190,49 +262,63 @@ class SlowConsumers:
         """Forget an agent that was closed."""
         consumer = self._consumers.pop(agent_id, None)
         if consumer is not None:
-            self._holding.pop(consumer, None)
+            self.holding.pop(consumer, None)
             self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=f"agent {agent_id}")
 
     def tick(self, now: float) -> float:
         if now < self._check_at:
-            return self._check_at if self._holding else inf
+            return self._check_at if self.holding else inf
         self._check_at = now + CHECK_INTERVAL_S
-        for consumer in list(self._holding):
-            if consumer.released_bytes != consumer.checked_bytes:
-                consumer.checked_bytes = consumer.released_bytes
-                consumer.progress_at = now
+        for consumer in list(self.holding):
+            consumer.measure(now)
             if consumer.lagged_bytes:
                 self._check_slow_consumer(consumer)
             if not consumer.lagged_bytes:
                 self._check(consumer, now)
-        return self._check_at if self._holding else inf
+        return self._check_at if self.holding else inf
 
     def _check(self, consumer: Consumer, now: float) -> None:
         credits_held = consumer.credits_held.items()
         late = [(source, credit) for source, credit in credits_held if source.is_held_up(credit, now, self._wait_s)]
         if not consumer.held_bytes:
-            self._holding.pop(consumer, None)
+            self.holding.pop(consumer, None)
         if not late:
-            self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}")
+            if not consumer.held_bytes or now - max(consumer.progress_at, consumer.worked_at) < self._wait_s:
+                self._runtime.incidents.end(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}")
             return
-        topic = late[0][1].topic
-        name = f"group {topic[1:-1].decode(errors='replace')!r}" if len(topic) > 2 else "the broadcast"
-        reason = (
-            f"agent {consumer.agent_id} is a slow consumer of {name}, and may miss messages: read from the agent, "
-            "give it a handler, register it with Overflow.DROP_OLDEST, or close it"
-        )
+        first_source, _ = late[0]
+        reason = self._explain(consumer, first_source.origin.group, now)
         self._runtime.incidents.begin(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}", reason=reason)
         delays_others = any(source.serves_other_nodes or self._receivers(credit.topic) > 1 for source, credit in late)
         if delays_others or not consumer.may_stall_publishers:
             self._stop_waiting(consumer)
+        elif consumer.held_bytes < MAX_STALLED_WINDOWS * self._runtime.window_bytes:
+            # A publisher on another node stops waiting by itself.
+            for source, credit in late:
+                if source.origin.node_id == self._runtime.node_id:
+                    credit.waive()
+
+    def _explain(self, consumer: Consumer, group: str | None, now: float) -> str:
+        name = "the broadcast" if group is None else f"group {group!r}"
+        problem = f"{self.describe(consumer.agent_id)} is a slow consumer of {name}, and may miss messages"
+        mailbox = self._mailboxes.get(consumer.agent_id)
+        is_typed = mailbox is not None and bool(mailbox.subscriber)
+        if group is not None and (is_typed or now - consumer.worked_at < self._wait_s):
+            return f"{problem}: {REMEDIES}"
+        return f"{problem}: read from the agent, give it a handler, register it with Overflow.DROP_OLDEST, or close it"
 
     def _stop_waiting(self, consumer: Consumer) -> None:
         credits_held = consumer.credits_held
         consumer.credits_held = {}
         consumer.lagged_bytes = consumer.held_bytes
-        for source, credit in credits_held.items():
+        for credit in credits_held.values():
+            credit.waive()
             credit.source = None
-            source.release(credit.size)
+
+    def resume_waiting(self, consumer: Consumer) -> None:
+        """Stop skipping a slow consumer, because its publishers have agreed to slow down."""
+        consumer.lagged_bytes = 0
+        self._report_gaps(consumer)
 
     def _check_slow_consumer(self, consumer: Consumer) -> None:
         """Handle the recovery of a slow consumer.
@@ -242,10 +328,13 @@ class SlowConsumers:
         """
         if consumer.held_bytes > self._room_bytes // 2:
             return
+        self._report_gaps(consumer)
+        if consumer.held_bytes <= consumer.lagged_bytes // 4:
+            consumer.lagged_bytes = 0
+
+    def _report_gaps(self, consumer: Consumer) -> None:
         gaps = consumer.gaps
         consumer.gaps = {}
         consumer.urgent_bytes = 0
         for origin, (first, count) in gaps.items():
             self._missed(consumer.agent_id, origin, first, count)
-        if consumer.held_bytes <= consumer.lagged_bytes // 4:
-            consumer.lagged_bytes = 0

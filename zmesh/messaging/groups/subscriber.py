@@ -16,6 +16,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import matches
 from zmesh.errors import ProtocolViolation
+from zmesh.messaging.groups.busy_notices import NOTICE_INTERVAL_S, BusyNotices
 from zmesh.messaging.groups.conflating_subscriber import ConflatingSubscribers
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
@@ -33,7 +34,7 @@ from zmesh.messaging.groups.local_members import (
     topic_of,
 )
 from zmesh.messaging.groups.observers import Observers
-from zmesh.messaging.groups.slow_consumers import ConsumerCredit
+from zmesh.messaging.groups.slow_consumers import BEHIND_S, ConsumerCredit
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import Batch
@@ -82,6 +83,9 @@ MAX_TOPICS_PER_PEER: Final = 20_000
 CROWDED_FEEDS: Final = 12_000
 # A subscription must be idle for this long before it is evicted, so that its last control messages have time to arrive.
 IDLE_FEED_S: Final = 2.0
+# The log gives one of these two reasons for a gap, unless it knows a more specific one.
+TOO_SLOW: Final = "this node fell behind, because a subscriber reads too slowly"
+OUTAGE: Final = "the publisher could not reach this node for a while, and no longer has them"
 
 
 class Subscriptions:
@@ -119,6 +123,7 @@ class Subscriptions:
         # This is false in a wide mesh, where broadcasts arrive along trees instead of through subscriptions.
         self._hears_broadcasts = True
         self._newcomers = Newcomers(runtime)
+        self._busy_notices = BusyNotices(runtime, links, unicast, self._live_publishers)
         self.replays = RetainedReplays(runtime, links, mailboxes)
         self.peers: dict[str, PeerSubscription] = {}
         # Only these peers have yet to connect or to confirm something, so ``tick`` skips all others.
@@ -164,6 +169,9 @@ class Subscriptions:
         """Whether the peer has published anything to a group that a local agent is in."""
         is_conflating = self._conflating_subscribers.has_received(peer.node_id)
         return is_conflating or any((feed.subscriber.expected or 0) > 1 for feed in peer.feeds.values())
+
+    def _live_publishers(self) -> list[str]:
+        return [node_id for node_id, peer in self.peers.items() if not peer.is_away and self.has_received(peer)]
 
     def connect(
         self,
@@ -417,7 +425,7 @@ class Subscriptions:
 
     # -- frames and control messages -----------------------------------------------------------------------------------
 
-    def receive(self, peer: PeerSubscription, data: bytes, body: bytes | None = None) -> None:
+    def receive(self, peer: PeerSubscription, data: bytes, body: bytes | None = None) -> None:  # noqa: C901  # Splitting this hot path would add calls.
         """Process a frame from a peer's PUB socket or link. A large frame's payload arrives separately, as ``body``."""
         end = data.find(b"\0") + 1
         feed = peer.feeds.get(data[:end])
@@ -455,13 +463,18 @@ class Subscriptions:
             else sum(len(record_group.payloads) for record_group in record_groups)
         )
         published = PublishedMessages(
-            record_groups, frame.first, frame.timestamp, size, frame.options, record_group.priority
+            record_groups, frame.first, frame.timestamp, size, frame.options, record_group.priority, frame.age_ms
         )
+        busy_notices = self._busy_notices
+        if busy_notices.due_at == inf:
+            busy_notices.due_at = now + NOTICE_INTERVAL_S
+        elif now >= busy_notices.due_at:
+            busy_notices.send(now)
+        self.report_later(feed)
         subscriber = feed.subscriber
         if subscriber.take_next(now, frame.first, count, size):
             self._deliver(feed, published)
             if not subscriber.is_report_due:
-                self.report_later(feed)
                 return
         elif record_group.priority >= HIGH and not feed.replays:
             self._apply(feed, subscriber.receive_urgent(now, frame.first, count, size, published, record_group.after))
@@ -586,7 +599,7 @@ class Subscriptions:
         """Carry out the effects that a subscription's state machine has returned, such as delivering a frame.
 
         ``expected`` is the feed's next message number before these effects. A ``Lost`` effect has only a count, so
-        ``expected`` is needed to work out which messages were lost. ``cause`` says why, unless this node fell behind.
+        ``expected`` is needed to work out which messages were lost. ``cause`` says why, if the caller knows.
         """
         for effect in effects:
             if isinstance(effect, Deliver):
@@ -601,7 +614,7 @@ class Subscriptions:
                 node_id = feed.node_id
                 where = "broadcasts" if feed.origin.group is None else f"group {feed.origin.group!r}"
                 detail = "the policy did not allow this node to receive them" if feed.was_forbidden else cause
-                why = detail or "this node fell behind"
+                why = detail or (TOO_SLOW if feed.subscriber.has_overflowed(expected) else OUTAGE)
                 self._runtime.losses.record(
                     LossCause.TOPIC_GAP,
                     prefix,
@@ -615,16 +628,18 @@ class Subscriptions:
                 logger.warning("lost %d message(s) from node %s in %s: %s", effect.count, node_id, where, why)
                 self._replay_missed(feed, range(expected, expected + effect.count))
                 expected += effect.count
+            elif effect.repair:
+                self._send_control(feed, TopicControlKind.REPAIR, effect.position)
+                if feed.node_id in self.peers:
+                    self.peers[feed.node_id].probe(feed.topic)
             else:
-                self._send_control(
-                    feed, TopicControlKind.REPAIR if effect.repair else TopicControlKind.POSITION, effect.position
-                )
+                self._send_control(feed, TopicControlKind.POSITION, effect.position)
 
     def _deliver(self, feed: TopicFeed, frame: PublishedMessages) -> None:
         if self._conflating_subscribers.by_topic and not feed.supports_conflation and feed.origin.group is not None:
             self._conflating_subscribers.take_frame(feed.origin, feed.incarnation, frame)
         # ``deliver`` returns the bytes that agents have not handled yet, which count against the flow control window.
-        if held_bytes := self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays):
+        if held_bytes := self._members.deliver(feed.topic, feed.origin, frame, feed, feed.replays, self._busy_notices):
             feed.hold(held_bytes, self._members.count(feed.topic))
         if self._observers.by_id and feed.origin.group is not None:
             for observers in self._member_tables(feed.node_id)[1:]:
@@ -651,6 +666,7 @@ class Subscriptions:
 
     def _report_all(self) -> None:
         self._report_timer = None
+        self._busy_notices.due_at = inf
         unreported = self.unreported
         self.unreported = {}
         now = self._runtime.clock()
@@ -697,6 +713,8 @@ ASK_AGAIN: Final = Backoff(0.2, 2.0)
 # A node waits up to this long for a peer to confirm the group subscriptions, and then subscribes to broadcasts anyway.
 # The timeout is needed because a peer with too many topics never confirms.
 GROUPS_FIRST_S: Final = 1.0
+# A connection is probed at most this often, which is as long as it takes to time out.
+PROBE_INTERVAL_S: Final = 5.0
 
 
 class _Unanswered(Struct):
@@ -755,6 +773,7 @@ class PeerSubscription:
         self._tick_soon = tick_soon
         self._subscription: SubscribeSocket | None = None
         self._groups_first_until = 0.0
+        self._probe_at = runtime.clock() + PROBE_INTERVAL_S
         self.move(address)
 
     def move(self, address: PeerAddress | None) -> None:
@@ -872,6 +891,21 @@ class PeerSubscription:
         """
         self._unanswered = {topic: _Unanswered(ASK_AGAIN.first_s, 0.0) for topic in self._asked}
         self._tick_soon(self)
+
+    def probe(self, topic: bytes) -> None:
+        """Repeat a subscription, because frames of ``topic`` are missing, and the connection may be half-open.
+
+        A publisher closes its end during an outage. A SUB socket notices that only when it sends something.
+        """
+        now = self._runtime.clock()
+        if self._subscription is None or now < self._probe_at:
+            return
+        # The confirmation of a busy topic would make this node request the frames that are still in transit.
+        if BROADCAST_TOPIC in self._asked:
+            topic = BROADCAST_TOPIC
+        if topic in self._asked and not self._is_forbidden(topic):
+            self._probe_at = now + PROBE_INTERVAL_S
+            self._subscription.subscribe(topic)
 
     def expect_observers(self) -> asyncio.Event:
         """Delay the subscription to broadcasts until the caller sets the returned event, or ``GROUPS_FIRST_S`` passes.
@@ -993,6 +1027,9 @@ class TopicFeed:
         if self._full_since == inf and self.subscriber.is_full:
             self._full_since = self._clock()
 
+    def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
+        return self.is_held_up(credit, now, BEHIND_S)
+
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
         """Return whether the agent that holds ``credit`` is blocking the publisher. All of these must be true:
 
@@ -1000,7 +1037,7 @@ class TopicFeed:
         - The agent has had a backlog for half of ``wait_s``.
         - The agent's backlog is at least half as large as that of the average local receiver.
         """
-        is_large = 2 * credit.size * self.subscriber.handlers >= self.subscriber.held_bytes
+        is_large = 2 * (credit.size - credit.waived_bytes) * self.subscriber.handlers >= self.subscriber.held_bytes
         return is_large and now - self._full_since >= wait_s and now - credit.since >= wait_s / 2
 
 

@@ -26,15 +26,13 @@ from zmesh.base.limits import (
     RECORD_OVERHEAD_BYTES,
     WIRE_VERSION,
 )
-from zmesh.base.model import Encoding, MessageType
+from zmesh.base.model import Encoding, MessageType, clean
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
-from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
 from zmesh.messaging.groups.conflating_publisher import ConflatingPublisher
 from zmesh.messaging.groups.interests.history import FrameHistory
 from zmesh.messaging.groups.local_members import (
-    BROADCAST_TOPIC,
     HIGH,
     MAX_PATTERNS_PER_NODE,
     NORMAL,
@@ -46,7 +44,8 @@ from zmesh.messaging.groups.local_members import (
 )
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
 from zmesh.messaging.groups.retention import OnRetained
-from zmesh.messaging.groups.slow_consumers import ConsumerCredit
+from zmesh.messaging.groups.slow_consumers import BEHIND_S, REMEDIES, ConsumerCredit
+from zmesh.messaging.groups.throttles import Throttles
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt
@@ -72,6 +71,8 @@ from zmesh.messaging.protocol.frames import (
 )
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.topics import (
+    LAG_LIMIT_S,
+    MAX_LATE_FRAMES,
     TAIL_WAIT,
     HeldFrame,
     LargeFrame,
@@ -233,6 +234,7 @@ class TopicParts(Struct, frozen=True):
     observers: ObserverFeeds
     flusher: TopicFlusher
     history: FrameHistory
+    throttles: Throttles
     # These topics may have unacknowledged messages. Each value is the next time to check for slow subscribers.
     behind: dict[PublishedTopic, float]
     away: Collection[str]  # the peers that are dead or have left
@@ -250,6 +252,7 @@ class PublishedTopic(SendQueue):
 
     __slots__ = (
         "_encoding",
+        "_expiring",
         "_held_here_bytes",
         "_last_urgent",
         "_next",
@@ -262,6 +265,7 @@ class PublishedTopic(SendQueue):
         "_record_groups",
         "_runtime",
         "_trace",
+        "_ttl_s",
         "_undelivered",
         "listed_at",
         "machine",
@@ -309,7 +313,12 @@ class PublishedTopic(SendQueue):
         # These frames were sent to other nodes, but have not been delivered to local agents yet.
         self._undelivered: list[PublishedMessages] = []
         self._held_here_bytes = 0
+        # These are the numbers of the latest run of messages with a ttl, and the longest ttl among them.
+        self._expiring = range(0)
+        self._ttl_s = 0.0
         self._receipts = AckWaiters(runtime.loop)
+        if parts.throttles.groups:
+            self.refill(min(runtime.window_bytes, max(0, parts.throttles.room_bytes(self.origin.group))))
 
     def append_plain(self, from_agent: int, payload: bytes, encoding: Encoding) -> Receipt:
         """Add a message to the next frame. This is a faster ``append`` for small, keyless, normal-priority messages."""
@@ -478,6 +487,8 @@ class PublishedTopic(SendQueue):
         self.meter.add(now, count, size, record_groups)
         if parts.observers.feeds:
             parts.observers.offer(group, first, count, data)
+        if parts.throttles.groups:
+            parts.throttles.charge(group, size)
         batch.room_bytes -= size
         for node_id in machine.subscribers:
             frames[node_id].append(data)
@@ -540,7 +551,7 @@ class PublishedTopic(SendQueue):
         if self.budget_base < self.frame_bytes or self._ticket or self._receipts.waiting:
             self.update_room()
 
-    def _send(self) -> PublishedMessages | None:
+    def _send(self) -> PublishedMessages | None:  # noqa: C901  # Splitting this hot path would add calls.
         record_groups = self._record_groups
         machine = self.machine
         parts = self._parts
@@ -567,6 +578,8 @@ class PublishedTopic(SendQueue):
         self.frame_bytes = self._burst_bytes if self.budget <= 0 and count >= BURST_MESSAGES else FRAME_BYTES
         now = runtime.clock()
         direct = machine.published(now, count, data)
+        if parts.throttles.groups:
+            parts.throttles.charge(group, size)
         if group is not None:
             parts.history.add(HeldFrame(first, count, data, now, group))
             self.meter.add(now, count, size, record_groups)
@@ -586,7 +599,7 @@ class PublishedTopic(SendQueue):
         statistics.frames_sent += 1
         statistics.bytes_sent += size
         if group is None:
-            self._push(count, data)
+            self._push(HeldFrame(first, count, data, now), data)
         return frame
 
     @property
@@ -635,7 +648,7 @@ class PublishedTopic(SendQueue):
             if frame is not None and unicast.is_too_large(node_id, len(frame.body)):
                 self.notify_subscribers([NotifySubscriber(node_id, PublisherSignal.GONE, position + 1)])
 
-    def _push(self, count: int, data: bytes) -> None:
+    def _push(self, frame: HeldFrame, data: bytes) -> None:
         """Do nothing. ``BroadcastTopic`` overrides this hook to send each frame along the broadcast trees too."""
 
     @property
@@ -670,21 +683,7 @@ class PublishedTopic(SendQueue):
             link = self._parts.links.link_to_node(effect.node_id)
             if isinstance(effect, SubscriberLagging):
                 if effect.node_id not in self._parts.away:
-                    self._runtime.losses.record(
-                        LossCause.LAGGING_SUBSCRIBER,
-                        self.receipt_prefix,
-                        self.machine.acked,
-                        detail="the publisher stopped waiting for this slow node, which counts the messages that it "
-                        "misses",
-                        to_node=effect.node_id,
-                    )
-                    logger.warning(
-                        "node %s is falling behind on %s; publishing continues without waiting for it",
-                        effect.node_id,
-                        "broadcasts" if self.origin.group is None else repr(self.origin.group),
-                    )
-                    reason = "the node cannot keep up with this publisher; publishing continues without waiting for it"
-                    self._runtime.incidents.begin(IncidentKind.LAGGING_SUBSCRIBER, source=effect.node_id, reason=reason)
+                    self._report_lagging(effect.node_id)
                 self.update_room()
             elif isinstance(effect, NotifySubscriber):
                 kind = TopicControlKind[effect.signal.name]
@@ -696,10 +695,53 @@ class PublishedTopic(SendQueue):
                     else:
                         self._parts.large.send_repair(effect.node_id, self.topic, frame, priority)
 
+    def drop_frames(self) -> None:
+        """Drop the frames that are held for retransmission."""
+        self.machine.drop_frames()
+        self.update_room()
+
+    def _report_lagging(self, node_id: str) -> None:
+        group = self.origin.group
+        self._runtime.losses.record(
+            LossCause.LAGGING_SUBSCRIBER,
+            self.receipt_prefix,
+            self.machine.acked,
+            detail="the publisher stopped waiting for this slow node, which counts the messages that it misses",
+            to_node=node_id,
+        )
+        subscriber = self._parts.throttles.refused_subscriber(node_id, group)
+        if subscriber is None:
+            cause = "the node is unreachable, or its subscriber has made no progress"
+        elif group is None:
+            cause = f"{clean(subscriber)} holds back a faster agent"
+        else:
+            cause = f"{clean(subscriber)} holds back a faster subscriber: {REMEDIES}"
+        reason = f"publishing continues without waiting for it, because {cause}"
+        name = "broadcasts" if group is None else repr(group)
+        logger.warning("node %s is falling behind on %s; %s", node_id, name, reason)
+        reason = f"the node cannot keep up with this publisher; {reason}"
+        self._runtime.incidents.begin(IncidentKind.LAGGING_SUBSCRIBER, source=node_id, reason=reason)
+
     def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
         """Return the retransmissions for a subscriber that is missing the messages from ``position`` on."""
         history = self._parts.history.frames_since(self.origin.group or "", -inf)
+        if position in self._expiring:
+            expired_before = now - max(self._ttl_s, LAG_LIMIT_S)
+            end = self._expiring.stop
+            unexpired = [frame for frame in history if frame.at >= expired_before or frame.first + frame.count > end]
+            # A small gap is always repaired, because earlier versions deliver those messages.
+            if sum(1 for frame in history if frame.first >= position) > MAX_LATE_FRAMES:
+                history = unexpired
         return self.machine.receive_repair_request(now, node_id, position, history)
+
+    def set_ttl(self, number: int, ttl_s: float) -> None:
+        """Record that a message expires, so that a subscriber does not get it too late after an outage."""
+        if number == self._expiring.stop:
+            self._expiring = range(self._expiring.start, number + 1)
+            self._ttl_s = max(self._ttl_s, ttl_s)
+        else:
+            self._expiring = range(number, number + 1)
+            self._ttl_s = ttl_s
 
     # -- retained messages ---------------------------------------------------------------------------------------------
 
@@ -770,13 +812,17 @@ class PublishedTopic(SendQueue):
     def serves_other_nodes(self) -> bool:
         return self.machine.has_subscribers
 
+    def is_blocked(self, credit: ConsumerCredit, now: float) -> bool:
+        return self.is_held_up(credit, now, BEHIND_S)
+
     def is_held_up(self, credit: ConsumerCredit, now: float, wait_s: float) -> bool:
         """Whether a stalled local agent is blocking this topic's publishers. ``credit`` identifies the agent.
 
         An agent is stalled after ``wait_s`` seconds without progress. Publishers are blocked when the unhandled
         messages on this node fill the flow control window.
         """
-        return self._held_here_bytes >= self._runtime.window_bytes and now - credit.consumer.progress_at >= wait_s
+        is_full = self._held_here_bytes >= self._runtime.window_bytes
+        return is_full and credit.size > credit.waived_bytes and now - credit.consumer.progress_at >= wait_s
 
     def update_room(self) -> None:
         """Wake the tasks that wait for credit or for an acknowledgement. Call this when a receiver makes progress."""
@@ -794,6 +840,8 @@ class PublishedTopic(SendQueue):
         allowance.
         """
         room = self.machine.room_bytes
+        if self._parts.throttles.groups:
+            room = min(room, self._parts.throttles.room_bytes(self.origin.group))
         room_here = self._runtime.window_bytes - self._held_here_bytes
         if room <= 0 or room_here <= 0 or self._parts.history.is_full:
             return -self._overdrawn_bytes
@@ -840,46 +888,6 @@ class PublishedTopic(SendQueue):
     def close(self, error: NetworkError) -> None:
         super().close(error)
         self._receipts.fail(error)
-
-
-class BroadcastTopic(PublishedTopic):
-    """The topic that all agents receive. In a large mesh, its frames are also forwarded along spanning trees."""
-
-    __slots__ = ("_trees",)
-
-    def __init__(self, parts: TopicParts, trees: BroadcastTrees) -> None:
-        super().__init__(BROADCAST_TOPIC, parts)
-        self._trees = trees
-
-    @property
-    def serves_other_nodes(self) -> bool:
-        return self.machine.has_subscribers or self._trees.is_on
-
-    @property
-    def _burst_bytes(self) -> int:
-        # Keep frames small when they are forwarded along spanning trees. Each hop must receive a whole frame before it
-        # can forward the frame.
-        return FRAME_BYTES if self._trees.is_on else super()._burst_bytes
-
-    def _push(self, count: int, data: bytes) -> None:
-        self._trees.publish(count, data)
-
-    @property
-    def acked(self) -> int:
-        """The number of the first message that a subscriber or a spanning tree neighbour has yet to acknowledge."""
-        return min(self.machine.acked, self._trees.delivered)
-
-    def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
-        """Return the retransmissions for a subscriber that is missing the messages from ``position`` on.
-
-        Frames that were sent along spanning trees may be buffered only in ``BroadcastTrees``, so prefer that buffer.
-        """
-        effects = super().repair(now, node_id, position)
-        held = self._trees.held_from(position)
-        return effects if held is None else (SendRepair(node_id, tuple(held)),)
-
-    def _credit(self) -> int:
-        return min(super()._credit(), self._runtime.window_bytes - self._trees.waiting_bytes)
 
 
 class PatternSubscribers:

@@ -55,6 +55,8 @@ class UnicastChannel:
         self.limits: dict[str, int] = {}
         # These peers run a version that accepts a retransmitted frame as the body of a unicast message.
         self.taking_repairs: dict[str, None] = {}
+        # These nodes, which include this one, run version 0.9 or later.
+        self.supporting_throttles: dict[str, None] = {runtime.node_id: None}
         links.dispatcher.register(self._receive, Kind.UNICAST)
         links.on_link.append(self._drop_body)
         links.on_renewed.append(self._drop_body)
@@ -63,16 +65,21 @@ class UnicastChannel:
         """Register the handler of a header type. It is called with the sending node, the header and the body."""
         self._receivers[kind] = receive
 
-    def set_peer(self, node_id: str, limit_bytes: int, *, takes_repairs: bool) -> None:
+    def set_peer(self, node_id: str, limit_bytes: int, *, takes_repairs: bool, supports_throttles: bool) -> None:
         self.limits[node_id] = limit_bytes
         if takes_repairs:
             self.taking_repairs[node_id] = None
         else:
             self.taking_repairs.pop(node_id, None)
+        if supports_throttles:
+            self.supporting_throttles[node_id] = None
+        else:
+            self.supporting_throttles.pop(node_id, None)
 
     def forget_peer(self, node_id: str) -> None:
         self.limits.pop(node_id, None)
         self.taking_repairs.pop(node_id, None)
+        self.supporting_throttles.pop(node_id, None)
         self._drop_body(node_id)
 
     def _drop_body(self, node_id: str) -> None:

@@ -329,6 +329,7 @@ class TopicFrameWithOptions(TopicFrame):
 
 class ReceivedTopicFrame(TopicFrameWithOptions):
     record_groups: list[EncodedTopicRecordGroup]  # type: ignore[assignment]  # as in ``ReceivedFrame``
+    age_ms: _Number = 0  # A retransmitted broadcast has used up this much of its TTL.
 
 
 class _Versioned(msgspec.Struct, array_like=True):

@@ -24,6 +24,7 @@ MAX_ASKED: Final = 64  # subjects in one question: with the longest names and ke
 MAX_IN_ROUND: Final = 1024  # messages
 MAX_OBSERVED: Final = 1000  # An observer has as many groups as a node can have patterns.
 MAX_CATCH_UP_ENTRIES: Final = 64  # in one request or reply: with the longest names, less than ``INLINE_BYTES``
+MAX_DESCRIPTION_LENGTH: Final = 400  # A subscriber's description has its function's name and its topic.
 
 _Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 _Timestamp = Annotated[int, Meta(ge=-MAX_NUMBER - 1, le=MAX_NUMBER)]
@@ -169,6 +170,44 @@ class QueueConfirmation(Struct, array_like=True, frozen=True, gc=False, tag=11):
     version: _Number = 0  # of the record that lists the member; 0 from nodes before 0.8
 
 
+class ThrottleRequest(Struct, array_like=True, frozen=True, gc=False, tag=12):
+    """Says that a slow agent has made progress, and asks the publisher to send only ``allowance_bytes`` more.
+
+    An allowance of None ends the throttle. In this and the next three messages, ``group`` is a name or a pattern, or
+    None for broadcasts.
+    """
+
+    group: _Group | None
+    agent_id: _AgentId
+    subscriber: Annotated[str, Meta(max_length=MAX_DESCRIPTION_LENGTH)]
+    backlog_bytes: _Number
+    allowance_bytes: _Number | None
+
+
+class ThrottleGrant(Struct, array_like=True, frozen=True, gc=False, tag=13):
+    """Answers a ``ThrottleRequest`` with yes. A refused request gets no answer."""
+
+    group: _Group | None
+    agent_id: _AgentId
+
+
+class BacklogQuery(Struct, array_like=True, frozen=True, gc=False, tag=14):
+    """Asks a node how far behind its fastest subscriber of a group is."""
+
+    group: _Group | None
+
+
+class BacklogReport(Struct, array_like=True, frozen=True, gc=False, tag=15):
+    """Answers a ``BacklogQuery``: 0 if a subscriber keeps up, and None if a throttle would hold back nobody."""
+
+    group: _Group | None
+    backlog_bytes: _Number | None
+
+
+class BusyNotice(Struct, array_like=True, frozen=True, gc=False, tag=16):
+    """Says that the sender's handlers make progress, but keep its event loop from sending acknowledgements."""
+
+
 def decode_retained_record(data: bytes) -> RetainedRecord:
     """Raises only ``ProtocolViolation``."""
     try:
@@ -190,6 +229,11 @@ UnicastMessage = (
     | Withdrawal
     | QueueQuery
     | QueueConfirmation
+    | ThrottleRequest
+    | ThrottleGrant
+    | BacklogQuery
+    | BacklogReport
+    | BusyNotice
 )
 
 _decoder = LateDecoder(UnicastMessage)

@@ -26,7 +26,7 @@ from zmesh.base.model import Encoding
 #
 # A frame is held until every subscriber has reported that it has it. If a subscriber makes no progress for
 # ``LAG_LIMIT_S`` seconds, the publisher stops waiting for it, because one stopped process must not stop the mesh.
-# Messages that are no longer held are then lost to that subscriber. It still gets the topic's position, so that it can
+# Messages that have left the history are then lost to that subscriber. It still gets the topic's position, to
 # count them, and catch up. Nobody waits for a subscriber that is known to be dead. It may only be cut off for a moment,
 # so its frames are held as long as they take no more than half of the room.
 
@@ -39,8 +39,8 @@ SLOW_PATH_BYTES_PER_S: Final = 64_000
 MAX_TRANSIT_S: Final = 3.0  # a lost frame must be repaired well within ``LAG_LIMIT_S``
 # half of the publish socket's high-water mark, so that the socket has not dropped a held frame
 MAX_HELD_FRAMES: Final = 512
-# A subscriber that is no longer waited for still gets what it has missed, up to so many frames and this part of the
-# window. It may only have been slow to connect.
+# A subscriber that keeps falling behind still gets what it has missed, up to so many frames and this part of the
+# window.
 MAX_LATE_FRAMES: Final = 32
 LATE_WINDOW_DIVISOR: Final = 16
 
@@ -105,7 +105,7 @@ class _Subscriber(Struct):
     tail_at: float
     tail_wait_s: float = TAIL_WAIT.first_s
     lagging: bool = False
-    has_lagged: bool = False
+    has_skipped: bool = False  # It was told that messages are gone, and has reported no position since.
     is_listening: bool = True  # its subscription has arrived at the publish socket
     is_by_pattern: bool = False  # it subscribed by a pattern, and may not know that this topic exists
     is_invited: bool = False  # only its record says that it may subscribe
@@ -212,7 +212,7 @@ class TopicPublisher:
         return None
 
     def keep_waiting(self, now: float, node_id: str) -> None:
-        """Count it as progress that a part of a large frame has reached a subscriber."""
+        """Record progress that no position shows: a part of a large frame has arrived, or a busy node is working."""
         if (subscriber := self.subscribers.get(node_id)) is not None:
             subscriber.progress_at = now
 
@@ -311,7 +311,7 @@ class TopicPublisher:
                 wait_s = TAIL_WAIT.longer(now - subscriber.progress_at)
             subscriber.position = position
             subscriber.progress_at = now
-            subscriber.lagging = subscriber.is_invited = False
+            subscriber.lagging = subscriber.has_skipped = subscriber.is_invited = False
             subscriber.tail_wait_s = wait_s
             subscriber.tail_at = now + wait_s
         for subscriber in self.subscribers.values():
@@ -325,26 +325,30 @@ class TopicPublisher:
     def receive_repair_request(
         self, now: float, node_id: str, position: int, history: Sequence[HeldFrame] = ()
     ) -> tuple[PublisherEffect, ...]:
-        """Send a subscriber the held frames from ``position`` on.
+        """Send a subscriber the frames from ``position`` on, as far as they are held or in the ``history``.
 
-        The last ``LAG_LIMIT_S`` of the publisher's ``history`` serve a node that left and joined again so quickly
-        that it took an old confirmation for the new one. A node that was too slow gets frames from the history only
-        if a few of them spare it a loss. Otherwise it skips to the held frames, so that it can catch up.
+        There are two exceptions. A node that has lost messages and still lags gets frames from the history only if a
+        few of them spare it another loss, since it would drop the rest. And a node that left and joined again so
+        quickly that it took an old confirmation for the new one gets only the last ``LAG_LIMIT_S``.
         """
+        is_continuing = node_id in self.subscribers and self.subscribers[node_id].position <= position
         subscriber = self._subscriber(now, node_id, position)
         if position >= self.next_record:
             return ()
-        if subscriber.has_lagged:
+        if subscriber.lagging and subscriber.has_skipped:
             recent = history[-MAX_LATE_FRAMES:]
             missing_bytes = sum(len(frame.data) for frame in recent if frame.first >= position)
             if not recent or recent[0].first > position or missing_bytes > self._window // LATE_WINDOW_DIVISOR:
                 recent = ()
+        elif is_continuing:
+            recent = history
         else:
             recent = history[bisect_left(history, now - LAG_LIMIT_S, key=attrgetter("at")) :]
         available = self._held if len(recent) <= len(self._held) else recent
         frames = tuple(held.data for held in available if held.first >= position)
         oldest = available[0].first if available else self.next_record
         if oldest > position:
+            subscriber.has_skipped = True
             return (NotifySubscriber(node_id, PublisherSignal.GONE, oldest), SendRepair(node_id, frames))
         return (SendRepair(node_id, frames),)
 
@@ -355,7 +359,7 @@ class TopicPublisher:
             if subscriber.position >= self.next_record:
                 continue
             if not subscriber.lagging and now >= self._lag_at(subscriber):
-                subscriber.lagging = subscriber.has_lagged = True
+                subscriber.lagging = True
                 effects.append(SubscriberLagging(node_id))
             if now >= self._tail_due(subscriber):
                 subscriber.tail_wait_s = TAIL_WAIT.longer(subscriber.tail_wait_s)
@@ -465,6 +469,7 @@ class TopicSubscriber(Generic[T]):
     __slots__ = (
         "_buffered",
         "_buffered_bytes",
+        "_overflowed_below",
         "_position_at",
         "_repair_at",
         "_repair_end",
@@ -488,6 +493,7 @@ class TopicSubscriber(Generic[T]):
         self._buffered: dict[int, tuple[int, int, T | None]] = {}  # after a gap, by number; None for one that overtook
         self._urgent_bytes = 0  # taken since there was no room
         self._buffered_bytes = 0
+        self._overflowed_below = 0  # This is the end of the last frame that was dropped because there was no room.
         self._repair_at: float | None = None
         self._repair_end = 0  # ``known_end`` at the last request
         self._repair_wait_s = REPAIR_WAIT.first_s
@@ -502,6 +508,7 @@ class TopicSubscriber(Generic[T]):
             return [Deliver(frame)]
         self.known_end = max(self.known_end, first + count)
         if self._has_no_room:
+            self._overflowed_below = self.known_end
             self._watch_gap(now)
             return []
         self._urgent_bytes = 0
@@ -581,6 +588,10 @@ class TopicSubscriber(Generic[T]):
             self._advance(now, hole_end, 0)
             self._deliver_buffered(now, effects)
         return effects
+
+    def has_overflowed(self, number: int) -> bool:
+        """Whether a message is missing because the handlers had no room, and not because it never arrived."""
+        return number < self._overflowed_below
 
     def released(self, now: float, size: int) -> None:
         self.held_bytes -= size

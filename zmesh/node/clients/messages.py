@@ -20,7 +20,7 @@ from zmesh.base.config import NetworkConfig
 from zmesh.base.model import Capability, MessagePriority
 from zmesh.errors import NO_JOURNAL, InternalError, JournalError, NetworkError, ProtocolViolation
 
-VERSION: Final = 6
+VERSION: Final = 7
 # The version of the first release with clients. Neither a node nor a client accepts an older one.
 MIN_VERSION: Final = 3
 SOCKET_NAME: Final = "clients"  # in the directory of a node
@@ -123,6 +123,7 @@ class Op(enum.StrEnum):
     TOPIC_PUBLISH = "topic.publish", OpRules("topics", ResendRule.IF_IDEMPOTENT)
     TOPIC_RETAIN = "topic.retain", OpRules("topics", ResendRule.IF_IDEMPOTENT, since=5)
     TOPIC_REJECT = "topic.reject", OpRules("topics", ResendRule.ALWAYS, since=5)
+    TOPIC_PROGRESS = "topic.progress", OpRules("topics", ResendRule.NEVER, since=7)
     TOPIC_SUBSCRIBE = "topic.subscribe", OpRules("topics", ResendRule.ALWAYS, window=1, waits=True)
 
     # State and locks.

@@ -20,6 +20,8 @@ class TopicOperations:
     async def perform(self, request: Request, _on_progress: object) -> bytes:
         if request.op is Op.TOPIC_REJECT:
             await self._topics.reject(decode(request.payload, type=EventRejection))
+        elif request.op is Op.TOPIC_PROGRESS:
+            self._topics.record_progress(decode(request.payload, type=int))
         else:
             await self._topics.publish_batch(decode(request.payload, type=PublishBatch))
         return b""

@@ -1,0 +1,282 @@
+"""A publisher waits for a subscriber that works, unless that holds back a faster one."""
+
+import asyncio
+from functools import partial
+
+import pytest
+
+import zmesh
+from tests.support import directed as support
+from tests.support.real_meshes import node_of
+from zmesh import Overflow
+
+directed = partial(support.directed, longest_s=600)
+WINDOW = 64 * 1024
+ROW_BYTES = WINDOW // 16
+# At this time per row, a window takes 8 s, and a publisher waits only 5 s for an acknowledgement.
+SLOW_S = 0.5
+ROWS = 80
+ALL_ROWS = list(range(ROWS))
+
+
+def row(number):
+    return b"%*d" % (ROW_BYTES, number)
+
+
+class Reader:
+    def __init__(self, seconds=SLOW_S):
+        self.seconds = seconds
+        self.got = []
+
+    async def read(self, payload):
+        await asyncio.sleep(self.seconds)
+        self.got.append(int(payload[-8:]))
+
+    async def as_agent(self, node, topic="rows.*", **options):
+        self.agent = await node.agent(handler=lambda message: self.read(message.payload), concurrency=1, **options)
+        await node.call(self.agent.join_group, topic)
+        return self
+
+    async def as_function(self, node):
+        @zmesh.subscriber("rows.*")
+        async def save(payload: bytes) -> None:
+            await self.read(payload)
+
+        await node.call(node.network.serve, save)
+        return self
+
+    async def as_loop(self, node):
+        async def read_all():
+            async for event in events:
+                await self.read(event.value)
+
+        events = await node.call(lambda: node.network.topic("rows.*", bytes).subscribe())
+        node.call(read_all)
+        return self
+
+
+class Writer:
+    def __init__(self, node, count=ROWS, *, topics=1, pause_s=0):
+        self.sent = 0
+        self.longest_s = 0.0
+        self.done = node.call(self._write, node.network, count, topics, pause_s)
+
+    async def _write(self, network, count, topics, pause_s):
+        clock = asyncio.get_running_loop().time
+        for number in range(count):
+            began = clock()
+            await network.topic(f"rows.{number % topics}", bytes).publish(row(number))
+            self.longest_s = max(self.longest_s, clock() - began)
+            self.sent += 1
+            await asyncio.sleep(pause_s)
+
+
+async def nodes(mesh, names):
+    """Start one node for each distinct letter."""
+    started = {name: await mesh.node(name, window_bytes=WINDOW) for name in dict.fromkeys(names)}
+    await asyncio.sleep(1)
+    return [started[name] for name in names]
+
+
+async def finished(*readers):
+    counts = None
+    while counts != [len(reader.got) for reader in readers]:
+        counts = [len(reader.got) for reader in readers]
+        await asyncio.sleep(6)
+
+
+def warnings(mesh):
+    kinds = ("lagging_agent", "lagging_subscriber")
+    return [reason for node in mesh.nodes for kind in kinds for reason in node.incidents(kind)]
+
+
+@pytest.mark.parametrize("form", [Reader.as_function, Reader.as_loop, Reader.as_agent])
+@pytest.mark.parametrize("places", ["ab", "aa"])
+@directed
+async def test_a_slow_subscriber_gets_every_event_with_bounded_memory(mesh, places, form):
+    a, b = await nodes(mesh, places)
+    reader = await form(Reader(), b)
+    writer = Writer(a, 120)
+    while not writer.done.done():
+        assert (writer.sent - len(reader.got)) * ROW_BYTES < 5 * WINDOW
+        await asyncio.sleep(1)
+    await finished(reader)
+    assert reader.got == list(range(120))
+    assert warnings(mesh) == []
+
+
+@directed
+async def test_a_throttled_publisher_keeps_moving_and_regains_its_speed(mesh):
+    a, b = await nodes(mesh, "ab")
+    reader = await Reader().as_function(b)
+    writer = Writer(a, 600)
+    await asyncio.sleep(25)
+    assert writer.longest_s < 4
+    reader.seconds = 0
+    await mesh.until(lambda: len(reader.got) == 600, 2)
+
+
+@directed
+async def test_one_event_in_four_seconds_is_progress(mesh):
+    a, b = await nodes(mesh, "ab")
+    reader = await Reader(4).as_function(b)
+    writer = Writer(a)
+    await asyncio.sleep(30)
+    assert writer.sent < ROWS
+    reader.seconds = 0
+    await finished(reader)
+    assert reader.got == ALL_ROWS
+
+
+@pytest.mark.parametrize("places", ["abc", "abb", "aab"])
+@directed
+async def test_subscribers_of_about_the_same_speed_all_get_every_event(mesh, places):
+    a, b, c = await nodes(mesh, places)
+    readers = [await Reader().as_function(b), await Reader(1.05 * SLOW_S).as_agent(c)]
+    Writer(a)
+    await finished(*readers)
+    assert [reader.got for reader in readers] == [ALL_ROWS, ALL_ROWS]
+    assert warnings(mesh) == []
+
+
+@directed
+async def test_two_publishers_both_wait(mesh):
+    a, b, c = await nodes(mesh, "abc")
+    reader = await Reader().as_function(c)
+    Writer(a)
+    Writer(b)
+    await finished(reader)
+    assert sorted(reader.got) == sorted(2 * ALL_ROWS)
+
+
+@pytest.mark.parametrize("places", ["ab", "aa"])
+@pytest.mark.parametrize("topics", [40, 400])
+@directed
+async def test_the_backlog_of_many_topics_is_bounded(mesh, places, topics):
+    a, b = await nodes(mesh, places)
+    reader = await Reader(0.1).as_function(b)
+    writer = Writer(a, 400, topics=topics, pause_s=0.02)
+    while not writer.done.done():
+        assert (writer.sent - len(reader.got)) * ROW_BYTES < 10 * WINDOW
+        await asyncio.sleep(0.5)
+    await finished(reader)
+    assert sorted(reader.got) == list(range(400))
+
+
+@pytest.mark.parametrize("places", ["abc", "abb", "aba"])
+@directed
+async def test_a_slow_subscriber_is_skipped_only_while_it_holds_back_a_faster_one(mesh, places):
+    a, b, c = await nodes(mesh, places)
+    analyser = await Reader().as_function(b)
+    viewer = await Reader(0).as_agent(c)
+    camera = Writer(a, 600, pause_s=0.05)
+    await asyncio.sleep(20)
+    assert len(viewer.got) > 300
+    assert warnings(mesh)
+    for reason in warnings(mesh):
+        assert "save()" in reason
+        assert "queue=" in reason
+        assert "newest=True" in reason
+
+    await c.call(viewer.agent.close)
+    await asyncio.sleep(2)
+    first = camera.sent
+    await asyncio.sleep(20)
+    analyser.seconds = 0
+    await finished(analyser)
+    assert analyser.got[first - 600 :] == list(range(first, 600))
+
+
+@directed
+async def test_a_faster_subscriber_that_joins_later_is_not_held_back(mesh):
+    a, b, c = await nodes(mesh, "abc")
+    await Reader().as_function(b)
+    writer = Writer(a, 300)
+    await asyncio.sleep(10)
+    await Reader(0).as_agent(c)
+    await asyncio.wait_for(writer.done, 7)
+
+
+@directed
+async def test_of_two_slow_subscribers_the_much_faster_one_sets_the_pace(mesh):
+    a, b, c = await nodes(mesh, "abc")
+    await Reader(3).as_function(b)
+    faster = await Reader(0.3).as_function(c)
+    Writer(a, 200)
+    await mesh.until(lambda: len(faster.got) == 200, 70)
+    slower = node_of(b.network).plane.mailboxes.values()
+    assert sum(mailbox.queued for mailbox in slower) * ROW_BYTES < 8 * WINDOW
+
+
+@directed
+async def test_subscribers_that_drop_by_choice_or_have_stopped_do_not_count_as_faster(mesh):
+    a, b, c = await nodes(mesh, "abc")
+    reader = await Reader().as_function(b)
+    await Reader(0).as_agent(c, overflow=Overflow.DROP_OLDEST)
+    await Reader(1000).as_agent(c)
+    viewer = await c.agent(handler=lambda message: None)
+    await c.call(viewer.join_group, "rows.*", newest=True)
+    Writer(a, 120)
+    await finished(reader)
+    assert reader.got == list(range(120))
+
+
+@directed
+async def test_a_subscriber_on_an_earlier_version_counts_as_faster(mesh):
+    a, b, old = await nodes(mesh, "abc")
+    await old.call(node_of(old.network).own_record.change, protocol_revision=8)
+    await Reader().as_function(b)
+    await Reader(0).as_agent(old, overflow=Overflow.DROP_OLDEST)
+    await asyncio.sleep(1)
+    await asyncio.wait_for(Writer(a).done, 6)
+
+
+@pytest.mark.parametrize("members", [3, pytest.param(34, marks=pytest.mark.slow)])
+@directed
+async def test_a_broadcast_waits_for_a_slow_agent_but_not_beside_a_fast_one(mesh, members):
+    a, b, c, *_ = await nodes(mesh, [f"n{number}" for number in range(members)])
+    reader = await Reader().as_agent(b)
+    await Reader(0).as_function(c)
+    sender = await a.agent(handler=lambda message: None)
+
+    async def broadcast(count):
+        for number in range(count):
+            await sender.broadcast(row(number))
+
+    a.call(broadcast, 160)
+    await asyncio.sleep(30)
+    reader.seconds = 0
+    await finished(reader)
+    assert reader.got == list(range(160))
+    assert [node.name for node in mesh.nodes if node.statistics.lost_lagging_subscriber] == []
+
+    reader.seconds = SLOW_S
+    fast = await Reader(0).as_agent(c)
+    a.call(broadcast, 160)
+    await mesh.until(lambda: len(fast.got) == 160, 15)
+
+
+@pytest.mark.parametrize("places", ["ab", "aa"])
+@pytest.mark.parametrize("works_s", [0, 10])
+@directed
+async def test_a_hung_subscriber_stalls_no_call_for_much_more_than_five_seconds(mesh, places, works_s):
+    a, b = await nodes(mesh, places)
+    reader = await Reader().as_function(b)
+    writer = Writer(a, 200)
+    await asyncio.sleep(works_s)
+    reader.seconds = 1000
+    await asyncio.wait_for(writer.done, 13)
+    assert writer.longest_s < (7 if works_s else 5.5)
+
+
+@directed
+async def test_the_only_subscriber_misses_nothing_of_its_own_node(mesh):
+    (a,) = await nodes(mesh, "a")
+    reader = await Reader(20).as_function(a)
+    writer = Writer(a, 400)
+    await asyncio.sleep(19)
+    assert 16 * WINDOW <= writer.sent * ROW_BYTES < 18 * WINDOW
+    assert len(warnings(mesh)) == 1
+    reader.seconds = 0
+    await finished(reader)
+    assert reader.got == list(range(400))

@@ -1,0 +1,88 @@
+"""``BroadcastTopic``: the sending side of broadcasts."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import Final, cast
+
+from zmesh.base.limits import FRAME_BYTES
+from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
+from zmesh.messaging.groups.local_members import BROADCAST_TOPIC
+from zmesh.messaging.groups.topics import PublishedTopic, TopicParts
+from zmesh.messaging.protocol.frames import decode_topic_frame, encode
+from zmesh.messaging.protocol.topics import HeldFrame, PublisherEffect, SendRepair
+
+# Broadcasts have a history of their own, because nobody subscribes to them by name. It is as large as that of groups.
+HISTORY_BYTES: Final = 4 * 1024 * 1024
+HISTORY_FRAMES: Final = 8000
+HISTORY_S: Final = 60.0
+
+
+class BroadcastTopic(PublishedTopic):
+    """The topic that all agents receive. In a large mesh, its frames are also forwarded along spanning trees."""
+
+    __slots__ = ("_history", "_history_bytes", "_trees", "_with_ttl")
+
+    def __init__(self, parts: TopicParts, trees: BroadcastTrees) -> None:
+        super().__init__(BROADCAST_TOPIC, parts)
+        self._trees = trees
+        self._history: deque[HeldFrame] = deque()
+        self._history_bytes = 0
+        # These are the numbers of the frames in the history whose message has a TTL.
+        self._with_ttl: dict[int, None] = {}
+
+    @property
+    def serves_other_nodes(self) -> bool:
+        return self.machine.has_subscribers or self._trees.is_on
+
+    @property
+    def _burst_bytes(self) -> int:
+        # Keep frames small when they are forwarded along spanning trees. Each hop must receive a whole frame before it
+        # can forward the frame.
+        return FRAME_BYTES if self._trees.is_on else super()._burst_bytes
+
+    def _push(self, frame: HeldFrame, data: bytes) -> None:
+        history = self._history
+        history.append(frame)
+        self._history_bytes += len(data)
+        if self._options is not None and self._options.ttl_ms:
+            self._with_ttl[frame.first] = None
+        expired_before = frame.at - HISTORY_S
+        while self._history_bytes > HISTORY_BYTES or len(history) > HISTORY_FRAMES or history[0].at < expired_before:
+            oldest = history.popleft()
+            self._history_bytes -= len(oldest.data)
+            self._with_ttl.pop(oldest.first, None)
+        self._trees.publish(frame.count, data)
+
+    def drop_frames(self) -> None:
+        self._history.clear()
+        self._history_bytes = 0
+        self._with_ttl.clear()
+        super().drop_frames()
+
+    @property
+    def acked(self) -> int:
+        """The number of the first message that a subscriber or a spanning tree neighbour has yet to acknowledge."""
+        return min(self.machine.acked, self._trees.delivered)
+
+    def repair(self, now: float, node_id: str, position: int) -> tuple[PublisherEffect, ...]:
+        """Return the retransmissions for a subscriber that is missing the messages from ``position`` on.
+
+        A node that returns from the spanning trees is a new subscriber, but may need the whole history too.
+        """
+        missing = [each for each in self._history if each.first >= position and now - each.at <= HISTORY_S]
+        missing = [self._with_age(frame, now) for frame in missing]
+        effects = self.machine.receive_repair_request(now, node_id, position, missing)
+        if missing and missing[0].first == position:
+            return (SendRepair(node_id, tuple(frame.data for frame in missing)),)
+        return effects
+
+    def _with_age(self, frame: HeldFrame, now: float) -> HeldFrame:
+        if frame.first not in self._with_ttl:
+            return frame
+        decoded = decode_topic_frame(cast("bytes", frame.data).removeprefix(BROADCAST_TOPIC))
+        decoded.age_ms = round(1000 * (now - frame.at))
+        return HeldFrame(frame.first, frame.count, BROADCAST_TOPIC + encode(decoded), frame.at)
+
+    def _credit(self) -> int:
+        return min(super()._credit(), self._runtime.window_bytes - self._trees.waiting_bytes)

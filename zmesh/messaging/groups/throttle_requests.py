@@ -1,0 +1,180 @@
+"""The subscriber's side of throttling: tells publishers that a slow agent is working (docs/design/09-groups.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+
+from zmesh.base.wildcards import is_pattern, matches
+from zmesh.messaging.groups.local_members import LocalMembers, group_of
+from zmesh.messaging.groups.slow_consumers import BEHIND_S, CHECK_INTERVAL_S, Consumer
+from zmesh.messaging.groups.unicast import UnicastChannel
+from zmesh.messaging.mailboxes.mailbox import Mailboxes
+from zmesh.messaging.outbox import Origin
+from zmesh.messaging.protocol.topic_codec import (
+    MAX_DESCRIPTION_LENGTH,
+    BacklogQuery,
+    BacklogReport,
+    ThrottleGrant,
+    ThrottleRequest,
+)
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S
+from zmesh.messaging.runtime import NodeRuntime
+
+# Each topic has a window of its own, so an agent with many topics may fill none of them. It throttles all of its
+# publishers once its whole backlog has reached this many windows.
+MAX_BACKLOG_WINDOWS: Final = 8
+# Publishers may send this share of what the agent has handled, so its backlog shrinks while they keep moving.
+ALLOWANCE_SHARE: Final = 0.5
+
+
+class _Target(Struct, frozen=True):
+    """A publishing node, and the group or pattern to throttle there. None stands for broadcasts."""
+
+    node_id: str
+    group: str | None
+
+    def covers(self, origin: Origin) -> bool:
+        if origin.node_id != self.node_id:
+            return False
+        if self.group is None or origin.group is None:
+            return self.group == origin.group
+        return matches(self.group, origin.group)
+
+
+class _SlowAgent(Struct):
+    consumer: Consumer
+    # The throttles end when the backlog has shrunk to this size.
+    resume_bytes: int
+    # Publishers know of the progress up to this time, when the agent had handled this many bytes in all.
+    reported_at: float
+    reported_bytes: int
+    # Each value is the time of the latest grant.
+    targets: dict[_Target, float] = {}
+
+
+class ThrottleRequests:
+    """Asks publishers to slow down for the agents of this node that are behind, but make progress.
+
+    When a publisher grants a throttle, the agent's backlog stops counting against the flow control window, because the
+    throttle limits it instead. The node acknowledges messages again, so nobody takes the agent for stalled. Without a
+    grant, the window stays full, and the agent is skipped (``SlowConsumers``).
+    """
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        mailboxes: Mailboxes,
+        members: LocalMembers,
+        unicast: UnicastChannel,
+        away: Collection[str],
+    ) -> None:
+        self._runtime = runtime
+        self._mailboxes = mailboxes
+        self._members = members
+        self._consumers = members.slow_consumers
+        self._unicast = unicast
+        self._away = away
+        self._agents: dict[int, _SlowAgent] = {}
+        self._check_at = 0.0
+        unicast.register(ThrottleGrant, self._receive_grant)
+        unicast.register(BacklogQuery, self._answer_query)
+
+    def tick(self, now: float) -> float:
+        """Begin, renew and end throttles. Returns when to call this again."""
+        holding = self._consumers.holding
+        if not holding and not self._agents:
+            return inf
+        if now < self._check_at:
+            return self._check_at
+        self._check_at = now + CHECK_INTERVAL_S
+        for consumer in holding:
+            self._add_targets(consumer, now)
+        for agent_id, agent in list(self._agents.items()):
+            consumer = agent.consumer
+            if consumer not in holding or consumer.held_bytes <= agent.resume_bytes:
+                del self._agents[agent_id]
+                self._send(agent, None)
+            elif consumer.worked_at > agent.reported_at and agent.targets:
+                handled_bytes = consumer.released_bytes - agent.reported_bytes
+                agent.reported_at = consumer.worked_at
+                agent.reported_bytes = consumer.released_bytes
+                self._send(agent, int(ALLOWANCE_SHARE * handled_bytes / len(agent.targets)))
+        return self._check_at
+
+    def _add_targets(self, consumer: Consumer, now: float) -> None:
+        """Find the publishers that an agent is blocking, or whose messages it is missing."""
+        window_bytes = self._runtime.window_bytes
+        credits_held = consumer.credits_held
+        if consumer.held_bytes >= MAX_BACKLOG_WINDOWS * window_bytes:
+            targets = self._by_subscription(consumer, [*(source.origin for source in credits_held), *consumer.gaps])
+            resume_bytes = MAX_BACKLOG_WINDOWS * window_bytes // 2
+        else:
+            blocked = [source.origin for source, credit in credits_held.items() if source.is_blocked(credit, now)]
+            targets = [_Target(origin.node_id, origin.group) for origin in blocked]
+            if consumer.gaps:
+                targets += self._by_subscription(consumer, list(consumer.gaps))
+            resume_bytes = min(consumer.held_bytes // 2, window_bytes)
+        if targets and consumer.agent_id not in self._agents:
+            # Progress from before the publisher was blocked does not count, because the agent may have stopped then.
+            reported_at = now - BEHIND_S + 2 * CHECK_INTERVAL_S
+            self._agents[consumer.agent_id] = _SlowAgent(consumer, resume_bytes, reported_at, consumer.released_bytes)
+        for target in targets:
+            self._agents[consumer.agent_id].targets.setdefault(target, -inf)
+
+    def _by_subscription(self, consumer: Consumer, origins: list[Origin]) -> list[_Target]:
+        """Return targets that cover the origins. One of the agent's patterns stands for all the groups it matches."""
+        joined = map(group_of, self._members.topics_of(consumer.agent_id))
+        patterns = [group for group in joined if group is not None and is_pattern(group)]
+        targets = []
+        for origin in origins:
+            matching = (pattern for pattern in patterns if origin.group is not None and matches(pattern, origin.group))
+            targets.append(_Target(origin.node_id, next(matching, origin.group)))
+        return targets
+
+    def _send(self, agent: _SlowAgent, allowance_bytes: int | None) -> None:
+        consumer = agent.consumer
+        subscriber = self._consumers.describe(consumer.agent_id)[:MAX_DESCRIPTION_LENGTH]
+        for target in list(agent.targets):
+            if target.node_id in self._away or target.node_id not in self._unicast.supporting_throttles:
+                del agent.targets[target]
+                continue
+            request = ThrottleRequest(target.group, consumer.agent_id, subscriber, consumer.held_bytes, allowance_bytes)
+            self._unicast.send_control(target.node_id, request)
+
+    def _receive_grant(self, node_id: str, grant: ThrottleGrant, _body: bytes | None) -> None:
+        agent = self._agents.get(grant.agent_id)
+        target = _Target(node_id, grant.group)
+        if agent is None or target not in agent.targets:
+            return
+        now = self._runtime.clock()
+        agent.targets[target] = now
+        consumer = agent.consumer
+        for source, credit in list(consumer.credits_held.items()):
+            if credit.size > credit.waived_bytes and target.covers(source.origin):
+                credit.waive()
+        if consumer.lagged_bytes and now - min(agent.targets.values()) < LAG_LIMIT_S:
+            self._consumers.resume_waiting(consumer)
+
+    def _answer_query(self, node_id: str, query: BacklogQuery, _body: bytes | None) -> None:
+        agents = self._members.listeners(query.group, is_own=node_id == self._runtime.node_id)
+        backlogs = [size for size in map(self._backlog_of, agents) if size is not None]
+        self._unicast.send_control(node_id, BacklogReport(query.group, min(backlogs, default=None)))
+
+    def _backlog_of(self, agent_id: int) -> int | None:
+        """Return 0 if an agent keeps up, and None if it has stopped, or drops messages by choice."""
+        mailbox = self._mailboxes.get(agent_id)
+        if mailbox is None or mailbox.drops:
+            return None
+        consumer = self._consumers.get(agent_id)
+        if consumer is None or not consumer.held_bytes:
+            return 0
+        is_behind = bool(mailbox.backlog) and consumer.delay_s >= BEHIND_S / 2
+        if not is_behind and agent_id not in self._agents:
+            return 0
+        if self._runtime.clock() - consumer.worked_at > LAG_LIMIT_S:
+            return None
+        return consumer.held_bytes

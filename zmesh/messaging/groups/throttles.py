@@ -1,0 +1,218 @@
+"""The publisher's side of throttling: publishes at the pace of a slow subscriber (docs/design/09-groups.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from math import inf
+from typing import Final, Protocol
+
+from msgspec import Struct
+
+from zmesh.base.limits import MAX_NUMBER
+from zmesh.base.process.timers import TimerGroup
+from zmesh.base.wildcards import WildcardIndex, name_error
+from zmesh.messaging.groups.unicast import UnicastChannel
+from zmesh.messaging.protocol.topic_codec import BacklogQuery, BacklogReport, ThrottleGrant, ThrottleRequest
+from zmesh.messaging.protocol.topics import LAG_LIMIT_S
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.security.policy.rules import Act
+
+# The publisher looks for a faster subscriber at this interval. It waits no longer for a node's answer.
+SURVEY_INTERVAL_S: Final = 0.5
+# It asks at most this many nodes at once, so the cost per second does not grow with the mesh.
+MAX_SURVEYED_NODES: Final = 32
+# Of two subscribers that are both behind, one counts as faster once it is this many windows ahead. That limits the
+# backlog of the other.
+MAX_LEAD_WINDOWS: Final = 3
+# These two limit the memory that peers can claim. Further requests are not granted.
+MAX_SLOW_GROUPS: Final = 10_000
+MAX_THROTTLES_PER_GROUP: Final = 10_000
+
+
+class ThrottledTopics(Protocol):
+    """The part of ``Publisher`` that throttles use. ``group`` is a name or a pattern, or None for broadcasts."""
+
+    def receiving_nodes(self, group: str | None) -> list[str]: ...
+
+    def update_room(self, group: str | None) -> None: ...
+
+
+class _Throttle(Struct):
+    """The limit that one slow agent has requested."""
+
+    request: ThrottleRequest
+    expires_at: float = 0.0
+    # This is negative after a frame that was larger than the allowance.
+    room_bytes: int = 0
+    is_granted: bool = False
+
+
+class _SlowGroup(Struct):
+    """A group or pattern that has a slow subscriber, and what the publisher knows about its other subscribers."""
+
+    # Each key is a node id and an agent id.
+    throttles: dict[tuple[str, int], _Throttle] = {}
+    # For each node, this has the backlog of its fastest subscriber, or None if no subscriber there counts.
+    backlogs: dict[str, int | None] = {}
+    # These nodes have yet to answer the first survey. Nothing is granted before they do, or the next survey begins.
+    awaited: dict[str, None] = {}
+    # The handlers of these nodes block their event loops. Each value is the time at which that notice expires.
+    busy_until: dict[str, float] = {}
+    survey_at: float = 0.0
+    surveys: int = 0
+
+
+class Throttles:
+    """Limits how much this node publishes to the groups that have slow subscribers.
+
+    A subscriber acknowledges messages a window at a time, so one that needs more than ``LAG_LIMIT_S`` for a window
+    looks like one that has stopped. Its node therefore requests a *throttle*: whenever the subscriber has made
+    progress, the publisher may send a few more bytes. The throttle expires if the progress stops.
+
+    A throttle is granted only while it holds back no faster subscriber. To find those, the publisher *surveys* the
+    backlogs on the receiving nodes.
+    """
+
+    def __init__(
+        self, runtime: NodeRuntime, unicast: UnicastChannel, topics: ThrottledTopics, away: Collection[str]
+    ) -> None:
+        self._runtime = runtime
+        self._unicast = unicast
+        self._topics = topics
+        self._away = away
+        self._lifetime_s = runtime.with_min_wait(LAG_LIMIT_S)
+        # Publishing calls this class only while this is not empty.
+        self.groups: dict[str | None, _SlowGroup] = {}
+        self._index: WildcardIndex[str] = WildcardIndex()
+        unicast.register(ThrottleRequest, self._receive_request)
+        unicast.register(BacklogReport, self._receive_report)
+
+    def room_bytes(self, group: str | None) -> int:
+        """Return how many bytes the granted throttles let this node publish to a group."""
+        granted = (throttle for _, throttle in self._throttles_of(group) if throttle.is_granted)
+        return min((throttle.room_bytes for throttle in granted), default=MAX_NUMBER)
+
+    def charge(self, group: str | None, size: int) -> None:
+        """Count a published frame against the granted throttles."""
+        for _, throttle in self._throttles_of(group):
+            if throttle.is_granted:
+                throttle.room_bytes -= size
+
+    def refused_subscriber(self, node_id: str, group: str | None) -> str | None:
+        """Return the description of a node's subscriber that gets no throttle, because there is a faster one."""
+        for requester, throttle in self._throttles_of(group):
+            if requester == node_id and not throttle.is_granted:
+                return throttle.request.subscriber
+        return None
+
+    def may_wait_for_busy_node(self, node_id: str, group: str | None) -> bool:
+        """Record that a node's handlers block its event loop. Returns whether waiting holds back nobody else."""
+        slow = self._open(group)
+        if slow is None:
+            return False
+        slow.busy_until[node_id] = self._runtime.clock() + self._lifetime_s
+        slow.awaited.pop(node_id, None)
+        others = [backlog for other, backlog in slow.backlogs.items() if other not in slow.busy_until]
+        return not slow.awaited and 0 not in others
+
+    def tick(self, now: float) -> float:
+        """End expired throttles, and repeat the surveys. Returns when to call this again."""
+        for group, slow in list(self.groups.items()):
+            if now < slow.survey_at:
+                continue
+            for (node_id, agent_id), throttle in list(slow.throttles.items()):
+                if now >= throttle.expires_at or node_id in self._away:
+                    self._end(group, node_id, agent_id)
+            slow.busy_until = {node_id: until for node_id, until in slow.busy_until.items() if now < until}
+            if slow.throttles or slow.busy_until:
+                slow.awaited.clear()
+                self._survey(group, slow)
+                self._decide(group, slow)
+            else:
+                del self.groups[group]
+                if group is not None:
+                    self._index.discard(group, group)
+        return min((slow.survey_at for slow in self.groups.values()), default=inf)
+
+    def _throttles_of(self, group: str | None) -> Iterator[tuple[str, _Throttle]]:
+        """Yield the throttles that concern a group, each with the node that has requested it."""
+        names = [None] if group is None else self._index.match(group)
+        for name in names:
+            if name in self.groups:
+                for (node_id, _), throttle in self.groups[name].throttles.items():
+                    yield node_id, throttle
+
+    def _open(self, group: str | None) -> _SlowGroup | None:
+        if group not in self.groups and len(self.groups) < MAX_SLOW_GROUPS:
+            slow = self.groups[group] = _SlowGroup()
+            if group is not None:
+                self._index.add(group, group)
+            slow.awaited = dict.fromkeys(self._survey(group, slow))
+            self._runtime.timers.wake(TimerGroup.TOPICS)
+        return self.groups.get(group)
+
+    def _end(self, group: str | None, node_id: str, agent_id: int) -> None:
+        if group in self.groups:
+            self.groups[group].throttles.pop((node_id, agent_id), None)
+            self._topics.update_room(group)
+
+    def _receive_request(self, node_id: str, request: ThrottleRequest, _body: bytes | None) -> None:
+        group = request.group
+        if request.allowance_bytes is None:
+            self._end(group, node_id, request.agent_id)
+            return
+        if group is not None and (name_error(group) or not self._runtime.access.may(node_id, Act.WATCH, group)):
+            return
+        slow = self._open(group)
+        if slow is None or len(slow.throttles) >= MAX_THROTTLES_PER_GROUP:
+            return
+        throttle = slow.throttles.setdefault((node_id, request.agent_id), _Throttle(request))
+        throttle.request = request
+        throttle.expires_at = self._runtime.clock() + self._lifetime_s
+        if throttle.is_granted:
+            throttle.room_bytes = min(throttle.room_bytes + request.allowance_bytes, self._runtime.window_bytes)
+            self._unicast.send_control(node_id, ThrottleGrant(group, request.agent_id))
+            self._topics.update_room(group)
+        else:
+            self._decide(group, slow)
+
+    def _survey(self, group: str | None, slow: _SlowGroup) -> list[str]:
+        """Ask the receiving nodes for their backlogs. Returns the nodes that were asked."""
+        nodes = self._topics.receiving_nodes(group)
+        slow.backlogs = {node_id: slow.backlogs.get(node_id) for node_id in nodes}
+        for node_id in nodes:
+            if node_id not in self._unicast.supporting_throttles:
+                # A node before version 0.9 cannot answer, so it counts as faster.
+                slow.backlogs[node_id] = 0
+        faster = [node_id for node_id in nodes if slow.backlogs[node_id] == 0 and node_id not in slow.busy_until]
+        if len(nodes) > MAX_SURVEYED_NODES:
+            start = slow.surveys * MAX_SURVEYED_NODES % len(nodes)
+            nodes = faster or nodes[start:] + nodes[:start]
+        asked = [node_id for node_id in nodes[:MAX_SURVEYED_NODES] if node_id in self._unicast.supporting_throttles]
+        for node_id in asked:
+            self._unicast.send_control(node_id, BacklogQuery(group))
+        slow.surveys += 1
+        slow.survey_at = self._runtime.clock() + SURVEY_INTERVAL_S
+        return asked
+
+    def _receive_report(self, node_id: str, report: BacklogReport, _body: bytes | None) -> None:
+        slow = self.groups.get(report.group)
+        if slow is not None and node_id in slow.backlogs:
+            slow.backlogs[node_id] = report.backlog_bytes
+            slow.awaited.pop(node_id, None)
+            self._decide(report.group, slow)
+
+    def _decide(self, group: str | None, slow: _SlowGroup) -> None:
+        """Grant the throttles that hold back no faster subscriber, and suspend the others."""
+        if slow.awaited:
+            return
+        smallest_backlog = min((size for size in slow.backlogs.values() if size is not None), default=inf)
+        max_backlog = smallest_backlog + MAX_LEAD_WINDOWS * self._runtime.window_bytes
+        for (node_id, agent_id), throttle in slow.throttles.items():
+            is_granted = smallest_backlog > 0 and throttle.request.backlog_bytes <= max_backlog
+            if is_granted == throttle.is_granted:
+                continue
+            throttle.is_granted = is_granted
+            self._topics.update_room(group)
+            if is_granted:
+                self._unicast.send_control(node_id, ThrottleGrant(group, agent_id))
