@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from itertools import count
-from typing import Annotated, Any, Final, Protocol
+from math import inf
+from typing import Annotated, Any, Final, NamedTuple, Protocol
 
 import msgspec
 from msgspec import Meta
@@ -16,6 +17,7 @@ from msgspec import Meta
 from zmesh.base.backoff import Backoff
 from zmesh.base.limits import FRAME_BYTES, MAX_NUMBER, DefaultTimeout
 from zmesh.base.model import ConsistencyLevel, DistributedState
+from zmesh.base.process.tasks import sliding_timeout
 from zmesh.errors import InternalError, MinorityPartition, ProtocolViolation, UsageError
 from zmesh.security.policy.rules import Act
 from zmesh.state.api.shared_state import Seen
@@ -28,6 +30,7 @@ from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally
 from zmesh.state.strong.store import StrongStore
 from zmesh.state.values import LocalCrdt, PartsView, Versioned, is_replica_id, joined_clocks
+from zmesh.state.weak.quorum_queue import WIDE_MAX_RUNNING, WIDE_WINDOW_BYTES, QuorumQueue
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.store import WeakStore
 from zmesh.state.weak.usage import WHOLE_SHARD, ShardUse
@@ -312,6 +315,11 @@ GONE_S: Final = 0.5  # how long too few replicas must have been up before the op
 ASK_AGAIN: Final = Backoff(1.0)  # before the question is sent again to all replicas
 
 
+class _QuorumOutage(NamedTuple):
+    noticed_at: float
+    reason: str
+
+
 class Quorum(Eventual):
     """Reads and writes the value that a majority of the replicas have on their disks.
 
@@ -323,12 +331,19 @@ class Quorum(Eventual):
         super().__init__(store, versioned)
         self._own = own
         self._tickets = count(incarnation << TICKET_BITS)  # late answers to the previous process match no ticket
+        self._clock = asyncio.get_running_loop().time
+        self._queue = QuorumQueue()
+        # An operation with the user's timeout may run for any time, so those with the default never wait behind it.
+        self._user_timeout_queue = QuorumQueue(WIDE_MAX_RUNNING, WIDE_WINDOW_BYTES)
+        self._succeeded_at = [-inf] * SHARDS
+        self._majority_missed_at = -inf
+        self._outages: dict[int, _QuorumOutage] = {}  # the last one of each shard
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         """See ``Level``. Reads first, so that the new value is later than all earlier ones even if clocks differ."""
         key = state.state_id
         use, shard = await self._copy(key, timeout_s)
-        async with self._within_user_timeout(use, timeout_s):
+        async with self._turn(use, timeout_s, _stored_bytes(shard, key) + len(state.data)):
             await self._read_from_majority(use, key, timeout_s)
             before = dict(shard.items(key))
             written = self._versioned.put(shard, key, state, ttl_s=ttl_s, seen=seen)
@@ -338,7 +353,7 @@ class Quorum(Eventual):
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
         use, shard = await self._copy(key, timeout_s)
-        async with self._within(use, timeout_s):
+        async with self._turn(use, timeout_s, _stored_bytes(shard, key)), self._within(use, timeout_s):
             answers = await self._read_from_majority(use, key, timeout_s)
             try:
                 # read it now, since later writes on this node may not be on others yet
@@ -352,7 +367,7 @@ class Quorum(Eventual):
 
     async def delete(self, key: str, timeout_s: float) -> None:
         use, shard = await self._copy(key, timeout_s)
-        async with self._within_user_timeout(use, timeout_s):
+        async with self._turn(use, timeout_s, _stored_bytes(shard, key)):
             await self._read_from_majority(use, key, timeout_s)
             removed = list(shard.items(key))
             shard.delete(key)
@@ -422,14 +437,61 @@ class Quorum(Eventual):
                     return operation.answers
                 attempt_s = ASK_AGAIN.longer(attempt_s)
 
-    def _within_user_timeout(self, use: ShardUse, timeout_s: float) -> AbstractAsyncContextManager[None]:
-        """A timeout that the user has chosen covers all round trips of a call. The default applies to each one."""
-        return nullcontext() if isinstance(timeout_s, DefaultTimeout) else self._within(use, timeout_s)
+    @asynccontextmanager
+    async def _turn(self, use: ShardUse, timeout_s: float, size: int) -> AsyncGenerator[None, None]:
+        """Run an operation when it is its turn. Raises ``MinorityPartition`` if its replicas have failed meanwhile.
+
+        A timeout that the user has chosen covers the wait and all round trips. The default applies to each round trip.
+        """
+        queued_at = self._clock()
+        use.watchers += 1  # This keeps the copy, however long the wait is.
+        try:
+            if isinstance(timeout_s, DefaultTimeout):
+                async with self._queue.turn(size):
+                    self._check_replicas(use.number, queued_at)
+                    self._check_outage(use.number, queued_at)
+                    try:
+                        yield
+                    except MinorityPartition as error:
+                        self._record_outage(use.number, str(error))
+                        raise
+            else:
+                async with self._within(use, timeout_s), self._user_timeout_queue.turn(size):
+                    self._check_replicas(use.number, queued_at)
+                    yield
+            self._succeeded_at[use.number] = self._clock()
+        finally:
+            use.watchers -= 1
+
+    def _check_replicas(self, number: int, queued_at: float) -> None:
+        """Raise ``MinorityPartition`` if a majority was found missing during an operation's wait, and still is."""
+        if self._majority_missed_at > queued_at:
+            shard_map = self._store.shard_map
+            if not QuorumTally(shard_map.quorum_groups(number)).can_be_done(shard_map.may_answer):
+                raise self._no_majority(number)
+
+    def _check_outage(self, number: int, queued_at: float) -> None:
+        outage = self._outages.get(number)
+        if outage is not None and outage.noticed_at > max(queued_at, self._succeeded_at[number]):
+            raise MinorityPartition(outage.reason)
+
+    def _record_outage(self, number: int, reason: str) -> None:
+        """Let the operations fail that wait for the same replicas, unless those replicas complete other operations."""
+        replicas = [list(map(sorted, groups)) for groups in self._store.shard_map.all_quorum_groups()]
+        affected = [each for each in range(SHARDS) if replicas[each] == replicas[number]]
+        now = self._clock()
+        if all(now - self._succeeded_at[each] > GONE_S for each in affected):
+            self._outages |= dict.fromkeys(affected, _QuorumOutage(now, reason))
+
+    def _no_majority(self, number: int) -> MinorityPartition:
+        why = self._store.why_no_quorum(number)
+        return MinorityPartition(f"a majority of this key's replicas is down or unreachable: {why}")
 
     @asynccontextmanager
     async def _within(self, use: ShardUse, timeout_s: float) -> AsyncGenerator[None, None]:
+        is_default = isinstance(timeout_s, DefaultTimeout)
         try:
-            async with asyncio.timeout(timeout_s):
+            async with sliding_timeout(self._queue.countdown(timeout_s)) if is_default else asyncio.timeout(timeout_s):
                 yield
         except TimeoutError:
             cause: object = self._store.committer.disk_error or self._store.why_no_quorum(use.number)
@@ -451,10 +513,8 @@ class Quorum(Eventual):
                 if polls * POLL_S >= (attempt_s if self._may_be_unanswered(operation) else LOST_AFTER_S):
                     return False
                 if missing_s > GONE_S:
-                    why = self._store.why_no_quorum(use.number)
-                    raise MinorityPartition(
-                        f"a majority of this key's replicas is down or unreachable: {why}"
-                    ) from None
+                    self._majority_missed_at = self._clock()
+                    raise self._no_majority(use.number) from None
             # a refusal can arrive before the epoch that it names
             if max(operation.newer_epoch, epochs.number) > operation.epoch:
                 await epochs.wait_for(operation.newer_epoch)
@@ -465,6 +525,11 @@ class Quorum(Eventual):
         """Whether a missing answer may have another cause than a slow replica. A policy drops requests silently."""
         is_interrupted = operation.interruptions != self._store.replicator.interruptions
         return operation.was_refused or is_interrupted or not self._store.access_check.is_open
+
+
+def _stored_bytes(shard: Shard, key: str) -> int:
+    """The size of a key's values in this node's copy. A replica's answer to a read is about as large."""
+    return sum(len(item.value) for item in shard.items(key).values() if isinstance(item.value, bytes))
 
 
 class QuorumOperation:
