@@ -10,6 +10,7 @@ VERSIONS = {
     "991073b9": "0.5.0",
     "5c7896a0": "0.6.0",
     "fa555892": "0.7.0",
+    "946fe9f2": "0.8.0",
 }
 RELEASES = [Path(__file__).with_name(commit) for commit in VERSIONS]
 COMMITS_WITH_JOBS = list(VERSIONS)[2:]

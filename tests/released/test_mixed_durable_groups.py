@@ -56,8 +56,8 @@ async def test_groups_without_members_and_changed_patterns_work_in_a_mixed_mesh(
             assert (await asyncio.to_thread(old.stdout.readline)).decode().startswith(str(source))
             assert await tell(b"1") == 1
             await serve("orders.>")
-            # Since 0.7, the first order is stored again when it moves from its group to the new member.
-            assert await tell(b"2") == (2 if commit == "5c7896a0" else 3)
+            # Only 0.7 stores the first order again when it moves from its group to the new member.
+            assert await tell(b"2") == (3 if commit == "fa555892" else 2)
             await until(lambda: got == [1, 2], "both orders are handled")
             await until(lambda: not node_of(new).registry.queues_of("news"), "the released subscriber has closed")
             await new.topic("news", int).publish(5, durable=True)

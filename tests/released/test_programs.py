@@ -114,3 +114,16 @@ async def test_a_released_client_attaches_to_todays_node(tmp_path, commit):
 async def test_todays_client_attaches_to_a_released_node(tmp_path, commit):
     release = source_of(commit, tmp_path)
     await check_program(commit, tmp_path, client=ROOT, first_worker=release, second_worker=release)
+
+
+@pytest.mark.computes
+@pytest.mark.parametrize("version", ["today", "released"])
+@pytest.mark.parametrize("commit", ["946fe9f2"])
+@in_loop
+async def test_a_slow_analyser_does_not_hold_back_the_viewer_of_a_camera(tmp_path, monkeypatch, commit, version):
+    monkeypatch.delenv("ZMESH_PRESET")
+    frozen = Path(__file__).with_name(commit)
+    source = ROOT if version == "today" else source_of(commit, tmp_path)
+    async with asyncio.timeout(3 * PATIENCE_S), python(source, tmp_path, "camera.txt", frozen / "camera.py") as program:
+        assert await program.wait() == 0
+    assert (tmp_path / "camera.txt").read_text() == (frozen / "camera.txt").read_text()
