@@ -16,6 +16,9 @@ from zmesh.frontend.errors import GONE, ClientGone
 MAX_EVENTS: Final = 1000  # This limits only a buffer that drops its oldest events.
 MAX_EVENT_BYTES: Final = 8 * 1024 * 1024
 EVENT_OVERHEAD_BYTES: Final = 256  # A buffer that drops new events counts this for each event instead.
+# Bare PUB and SUB sockets queue 2,000 messages between them. A client can borrow room for as many events of 16 KiB.
+MAX_BORROWED_BYTES: Final = 32 * 1024 * 1024
+POOL_BYTES: Final = 8 * MAX_BORROWED_BYTES
 
 
 def message_numbers() -> Iterator[int]:
@@ -26,6 +29,38 @@ def message_numbers() -> Iterator[int]:
     return itertools.count(now_ms() * 1000)
 
 
+class BurstPool(Struct):
+    """The memory that all clients of a frontend share for the events that do not fit into their own buffers.
+
+    Publishers never wait for these clients, so only memory can carry a slow one through a burst or a pause. A frontend
+    has thousands of clients, and cannot reserve that much for each.
+    """
+
+    free_bytes: int = POOL_BYTES
+
+
+class BurstQuota:
+    """What one buffer has borrowed from a ``BurstPool``."""
+
+    def __init__(self, pool: BurstPool) -> None:
+        self._pool = pool
+        self._borrowed_bytes = 0
+
+    def borrow(self, message: AgentMessage) -> bool:
+        """Reserve room for an event until ``release``. Returns whether there is room."""
+        size_bytes = len(message.payload) + EVENT_OVERHEAD_BYTES
+        if size_bytes > self._pool.free_bytes or self._borrowed_bytes + size_bytes > MAX_BORROWED_BYTES:
+            return False
+        self._borrowed_bytes += size_bytes
+        self._pool.free_bytes -= size_bytes
+        return True
+
+    def release(self, message: AgentMessage) -> None:
+        size_bytes = len(message.payload) + EVENT_OVERHEAD_BYTES
+        self._borrowed_bytes -= size_bytes
+        self._pool.free_bytes += size_bytes
+
+
 class BufferedMessage(Struct, eq=False):
     """A message in an ``EventBuffer``. Its handler waits for ``outcome``, unless that is None."""
 
@@ -34,22 +69,32 @@ class BufferedMessage(Struct, eq=False):
     outcome: asyncio.Future[AgentMessage | None] | None
     missed_before: int = 0
     is_read: bool = False
+    is_borrowed: bool = False
 
 
 class EventBuffer:
     """The messages for one client, from their arrival until they are handled.
 
-    A published event must not delay its publisher, so a full buffer drops such events, and counts them. A message that
-    is addressed to the client's agent is never dropped: a direct one, a durable one, or that of a queue group. Its
-    handler lasts until ``end``, so the mailbox limits their number, and the mesh learns their real outcome.
+    A published event must not delay its publisher, so a full buffer borrows from its pool, and after that drops such
+    events, and counts them. A message that is addressed to the client's agent is never dropped: a direct one, a durable
+    one, or that of a queue group. Its handler lasts until ``end``, so the mailbox limits their number, and the mesh
+    learns their real outcome.
     """
 
-    def __init__(self, overflow: Overflow, numbers: Iterator[int], *, sorts_by_priority: bool = False) -> None:
+    def __init__(
+        self,
+        overflow: Overflow,
+        numbers: Iterator[int],
+        pool: BurstPool | None = None,
+        *,
+        sorts_by_priority: bool = False,
+    ) -> None:
         """``overflow`` is DROP_OLDEST or DROP_NEWEST. Buffers whose messages a client names must share ``numbers``."""
         self.entries: dict[int, BufferedMessage] = {}
         self.is_closed = False
         self._drops_oldest = overflow is Overflow.DROP_OLDEST
         self._numbers = numbers
+        self._quota = BurstQuota(pool or BurstPool(free_bytes=0))
         self._sorts_by_priority = sorts_by_priority
         # These two have the entries that ``take`` has not returned.
         self._ordinary: OrderedDict[BufferedMessage, None] = OrderedDict()
@@ -62,16 +107,25 @@ class EventBuffer:
     def add(self, message: AgentMessage, *, waits: bool = False) -> asyncio.Future[AgentMessage | None] | None:
         """Handle a message. With ``waits``, the handler of a published event lasts until ``end`` too."""
         outcome = None
+        is_borrowed = False
         if waits or message.to_agent is not None:
             outcome = asyncio.get_running_loop().create_future()
-        elif not self._make_room(len(message.payload)):
-            self.miss(1)
-            return None
+        else:
+            while self._is_full(len(message.payload)):
+                is_borrowed = self._quota.borrow(message)
+                if is_borrowed:
+                    break
+                if not self._drops_oldest:
+                    self.miss(1)
+                    return None
+                self._drop_oldest()
         entry = BufferedMessage(next(self._numbers), message, outcome, 0 if self._drops_oldest else self.take_missed())
         self.entries[entry.number] = entry
         is_urgent = self._sorts_by_priority and message.priority >= MessagePriority.HIGH
         (self._urgent if is_urgent else self._ordinary)[entry] = None
-        if outcome is None:
+        if is_borrowed:
+            entry.is_borrowed = True
+        elif outcome is None:
             self._events += 1
             self._event_bytes += len(message.payload)
         else:
@@ -81,15 +135,16 @@ class EventBuffer:
         self._wakeup.set()
         return outcome
 
-    def _make_room(self, size_bytes: int) -> bool:
+    def _is_full(self, size_bytes: int) -> bool:
         if not self._drops_oldest:
-            return self._event_bytes + self._events * EVENT_OVERHEAD_BYTES < MAX_EVENT_BYTES
-        while self._events >= MAX_EVENTS or (self._events and self._event_bytes + size_bytes > MAX_EVENT_BYTES):
-            oldest = next(each for each in itertools.chain(self._ordinary, self._urgent) if each.outcome is None)
-            self.end(oldest)
-            if not oldest.is_read:
-                self.miss(1)
-        return True
+            return self._event_bytes + self._events * EVENT_OVERHEAD_BYTES >= MAX_EVENT_BYTES
+        return self._events >= MAX_EVENTS or (self._events > 0 and self._event_bytes + size_bytes > MAX_EVENT_BYTES)
+
+    def _drop_oldest(self) -> None:
+        oldest = next(each for each in itertools.chain(self._ordinary, self._urgent) if each.outcome is None)
+        self.end(oldest)
+        if not oldest.is_read:
+            self.miss(1)
 
     def miss(self, count: int) -> None:
         """Count events that the client will not get."""
@@ -133,7 +188,9 @@ class EventBuffer:
         self._urgent.pop(entry, None)
         if entry.missed_before:
             self.miss(entry.missed_before)
-        if entry.outcome is None:
+        if entry.is_borrowed:
+            self._quota.release(entry.message)
+        elif entry.outcome is None:
             self._events -= 1
             self._event_bytes -= len(entry.message.payload)
         elif entry.outcome.done():

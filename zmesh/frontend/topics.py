@@ -18,7 +18,7 @@ from zmesh.base.wildcards import WildcardIndex, is_pattern, overlaps
 from zmesh.errors import HandledElsewhere, JournalError, UsageError
 from zmesh.frontend.authorization import WATCH, ClientRights
 from zmesh.frontend.durable_groups import DurableGroupSummary, list_durable_groups
-from zmesh.frontend.events import BufferedMessage, EventBuffer
+from zmesh.frontend.events import BufferedMessage, BurstPool, EventBuffer
 from zmesh.messaging.protocol.frames import ReportedPublisher
 from zmesh.messaging.validation import checked_last
 from zmesh.node.network import node_of
@@ -211,9 +211,15 @@ class ClientFeed:
     """
 
     def __init__(
-        self, rights: ClientRights, overflow: Overflow, numbers: Iterator[int], *, sorts_by_priority: bool = False
+        self,
+        rights: ClientRights,
+        overflow: Overflow,
+        numbers: Iterator[int],
+        pool: BurstPool,
+        *,
+        sorts_by_priority: bool = False,
     ) -> None:
-        self.buffer = EventBuffer(overflow, numbers, sorts_by_priority=sorts_by_priority)
+        self.buffer = EventBuffer(overflow, numbers, pool, sorts_by_priority=sorts_by_priority)
         self.agent_id: int | None = None  # This is set while the agent is open.
         self.is_away = False
         self._rights = rights

@@ -289,6 +289,7 @@ async def test_a_group_is_heard_until_the_listener_goes(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("kept", "size"), [(1000, 4), (8, 1024 * 1024)])
 @at_desk
 async def test_a_slow_listener_gets_the_newest_messages_and_learns_what_it_has_missed(desk, kept, size):
+    desk.application.state.gateway.burst_pool.free_bytes = 0  # Other clients have borrowed all of it.
     token, speaker = desk.token(), await desk.network.register_agent()
     description = json.loads((await desk.call("GET", "/openapi.json", token))[1])
     listener = desk.begin("GET", "/v1/listen/news", token)

@@ -329,7 +329,7 @@ async def test_a_stream_of_a_client_fails_if_it_does_not_wait_for_its_reader(des
 # -- subscriptions and shared state ------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("name", "told"), [("presence", "change"), ("watch", "value"), ("join", "missed")])
+@pytest.mark.parametrize(("name", "told"), [("presence", "change"), ("watch", "value"), ("join", "published")])
 @at_desk
 async def test_changes_wait_while_a_client_has_not_acknowledged_a_full_buffer(desk, name, told):
     client = await Client(desk).begin(token=desk.token())

@@ -147,22 +147,23 @@ async def test_a_slow_client_learns_what_it_missed_and_others_miss_nothing(tmp_p
         async with await Client(url).begin(token=token) as slow, await Client(url).begin(token=token) as quick:
             for client in (slow, quick):
                 await client.ask("join", group="news")
-            for _ in range(200):  # 10 MB
+            for _ in range(800):  # 40 MB
                 await python.publish("news", payload.encode())
                 assert (await quick.next())["text"] == payload
                 await quick.send(op="ack", count=quick.received)
             texts = missed = 0
-            while texts + missed < 200:
+            while texts + missed < 800:
                 op = await slow.next()
                 texts += op["op"] == "published"
                 missed += op["count"] if op["op"] == "missed" else 0
                 await slow.send(op="ack", count=slow.received)
-            assert texts * len(payload) < 2 * flow.BUFFER_BYTES
-            for _ in range(30):  # missed again, and then the connection breaks
+            assert 32 * 2**20 < texts * len(payload) < 34 * 2**20
+            for _ in range(30):  # The buffer fills again, and then the connection breaks
                 await python.publish("news", payload.encode())
             came = [await slow.next() for _ in range(flow.BUFFER_BYTES // len(payload) + 1)]
             await slow.resume(token=token)
-            assert (await slow.next())["count"] == 30 - len(came)
+            for _ in range(30 - len(came)):
+                assert (await slow.next())["text"] == payload
             await python.publish("news", b"again")
             assert (await slow.next())["text"] == "again"
 

@@ -189,6 +189,7 @@ async def test_a_message_to_the_agent_of_a_subscription_is_refused(desk):
 
 @at_desk
 async def test_a_durable_event_waits_for_a_slow_http_listener(desk):
+    desk.application.state.gateway.burst_pool.free_bytes = 0  # Other clients have borrowed all of it.
     listener = desk.begin("GET", "/v1/listen/orders", desk.token())
     assert await listener.status() == 200
     await publish(desk, [-2], durable=False)

@@ -212,13 +212,13 @@ async def test_a_program_that_does_not_read_stalls_nobody_and_learns_what_it_mis
     reader = front.program(front.keys() | {zmq.RCVHWM: 1})
     await reader.send(b"MDPC02", b"\x01", b"count", {"to": 600, "padding": 30_000})
     python = await front.network.register_agent()
-    for _ in range(40):
+    for _ in range(72):
         await python.publish("frames", bytes(MIB))
     assert await front.program().ask("count", {"to": 1}) == "0"
     events = []
-    while sum(events) < 40:
+    while sum(events) < 72:
         events.append((await subscriber.part()).get("missed", 1))
-    assert len(events) < sum(events) == 40
+    assert 39 < len(events) < sum(events) == 72
     await python.publish("frames", b"", key="last")
     assert await subscriber.part() == {"topic": "frames", "data": "", "key": "last"}
     assert [int(await reader.part()) for _ in range(600)] == list(range(600))

@@ -441,7 +441,8 @@ async def listen(request: Request, params: ListenParams) -> Response:
 
 
 async def _group_events(request: Request, group: str, params: ListenParams) -> Events:
-    feed = ClientFeed(caller_of(request), Overflow.DROP_OLDEST, message_numbers(), sorts_by_priority=True)
+    pool = gateway_of(request).burst_pool
+    feed = ClientFeed(caller_of(request), Overflow.DROP_OLDEST, message_numbers(), pool, sorts_by_priority=True)
 
     def add(message: AgentMessage) -> Awaitable[AgentMessage | None] | None:
         # The handler of a conflating listener lasts until its message is sent, so that the next one is the latest.

@@ -14,6 +14,7 @@ from zmesh import Agent, AgentMessage, AgentNetwork, NetworkError, UsageError
 from zmesh.base.incidents import IncidentLog
 from zmesh.base.process.tasks import Tasks
 from zmesh.frontend.authorization import Caller, Frontend, TokenValidator
+from zmesh.frontend.events import BurstPool
 from zmesh.frontend.token_expiry import ExpiryMonitor
 from zmesh.gateway.limits import Limits, LoadLimiter
 from zmesh.gateway.services.mesh_view import MeshSampler
@@ -43,6 +44,7 @@ class Gateway:
             IncidentLog(lambda incident: network.report_incident(incident.kind, incident.reason, incident.source))
         )
         self.load = LoadLimiter(limits)
+        self.burst_pool = BurstPool()
         self.sampler = MeshSampler(network)
         self.session_counts: Counter[int] = Counter()  # the number of sessions that use an agent, by its id
         self._senders: dict[str, tuple[Caller, Agent]] = {}  # by the names of their tokens

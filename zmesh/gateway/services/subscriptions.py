@@ -125,6 +125,10 @@ class ClientSubscriptions:
             return True
         return any(matches(name, group) and self._need_of(name) not in self.paused for name in self._groups)
 
+    def covers(self, group: str) -> bool:
+        """Whether the client has joined this group, or a pattern that matches it."""
+        return any(matches(name, group) for name in self._groups)
+
     def wants_newest(self, group: str | None) -> bool:
         """Whether the client gets only the latest messages of this group."""
         if group is None or not self._has_newest:

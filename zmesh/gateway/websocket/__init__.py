@@ -10,5 +10,5 @@ repeating an op. docs/reference/websocket.md describes the protocol, and ``stati
 - ``session.py``: one client across its connections. It dispatches the client's ops.
 - ``operations.py``: runs those ops, and sends the client's messages.
 - ``delivery.py``: passes messages and calls of the mesh on to the client.
-- ``flow_control.py``: the buffer of unacknowledged ops, and backpressure for streams.
+- ``flow_control.py``: the buffer of unacknowledged ops, the backlog of events, and backpressure for streams.
 """

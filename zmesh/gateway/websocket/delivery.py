@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
@@ -14,6 +13,7 @@ from zmesh.base.model import encoded_answer
 from zmesh.base.process.tasks import Tasks
 from zmesh.frontend.authorization import Caller, act_to_join
 from zmesh.frontend.errors import GONE, ClientError, ClientGone, ExternalWorkerLost
+from zmesh.frontend.events import BurstPool
 from zmesh.frontend.topics import is_event
 from zmesh.gateway.services import agents
 from zmesh.gateway.services.external_functions import ExternalFunction
@@ -23,6 +23,7 @@ from zmesh.gateway.websocket import messages as op
 from zmesh.gateway.websocket.flow_control import (
     MAX_BUFFERED_BYTES,
     ClientWork,
+    EventBacklog,
     PublishedOpCache,
     ResumeBuffer,
     content_of,
@@ -176,6 +177,7 @@ class ClientReceiver:
         sender: ClientSender,
         works: WorkTable,
         published: PublishedOpCache,
+        pool: BurstPool,
     ) -> None:
         self.agent: Agent | None = None  # A client that only sends has none.
         self.subscriptions: ClientSubscriptions | None = None
@@ -186,7 +188,7 @@ class ClientReceiver:
         self._sender = sender
         self._works = works
         self._published = published
-        self._missed: Counter[str | None] = Counter()  # by group
+        self.backlog = EventBacklog(buffer, pool, self._encode)
 
     async def register_agent(
         self, agent_id: int | str | None = None, capabilities: Sequence[str] = (), metadata: Mapping[str, str] = {}
@@ -198,7 +200,7 @@ class ClientReceiver:
         self._sender.use(agent, is_own=True)
         self.agent = agent
         self.subscriptions = ClientSubscriptions(self._caller, agent, self._tasks, self._buffer.emit_refusal)
-        agent.on_missed(lambda missed: self._miss(missed.group, missed.count))
+        agent.on_missed(lambda missed: self.backlog.miss(missed.group, missed.count))
         return agent
 
     async def join(self, request: op.JoinOp) -> Reply:
@@ -211,11 +213,14 @@ class ClientReceiver:
             request.group, request.queue, request.newest, request.last_values, request.durable, last=request.last
         )
         await subscriptions.join(options, partial(self._handle_durable, request.group))
+        if request.newest:
+            self.prune_backlog()
         return op.DoneOp(request.id)
 
     async def leave(self, request: op.LeaveOp) -> Reply:
         if self.subscriptions is not None:
             await self.subscriptions.leave(request.group)
+            self.prune_backlog()
         return op.DoneOp(request.id)
 
     @property
@@ -243,26 +248,23 @@ class ClientReceiver:
         return self.subscriptions is not None and self.subscriptions.wants_newest(message.group)
 
     def _deliver_published(self, message: AgentMessage) -> Awaitable[None] | None:
-        """Queue a published message. If there is no room, only count it, so that a slow client delays no publisher.
+        """Queue a published message. The handler does not wait for room, so that a slow client delays no publisher.
 
         For a conflating subscription, the handler lasts until the client has the message, so that the next one is the
         latest.
         """
         size = len(message.payload)
         is_newest = self._wants_newest(message)
-        may_overdraw = (
-            is_newest or message.priority >= MessagePriority.HIGH
-        ) and self._buffer.size < MAX_BUFFERED_BYTES // 2
+        may_overtake = message.priority >= MessagePriority.HIGH and not self.backlog.urgent_count
+        may_overdraw = (is_newest or may_overtake) and self._buffer.size < MAX_BUFFERED_BYTES // 2
         if size > (op.MAX_NEWEST_BYTES if is_newest else op.MAX_PAYLOAD_BYTES):
-            self._miss(message.group, 1)
+            self.backlog.miss(message.group, 1)
         elif is_newest and not may_overdraw:
             return self._deliver_later(message)
-        elif self._buffer.is_full and not may_overdraw:
-            self._missed[message.group] += 1
+        elif (self._buffer.is_full or self.backlog.entries) and not may_overdraw:
+            self.backlog.add(message)
         else:
-            line = self._published.line(
-                self._buffer.codec, message, is_newest=is_newest, with_details=self.wants_details
-            )
+            line = self._encode(message, is_newest=is_newest)
             self._buffer.add(line)
             return self._buffer.acknowledged(line) if is_newest else None
         return None
@@ -276,18 +278,20 @@ class ClientReceiver:
             if delivery is not None:
                 await delivery
 
-    def _miss(self, group: str | None, count: int) -> None:
-        self._missed[group] += count
-        self.emit_missed()
+    def _encode(self, message: AgentMessage, *, is_newest: bool = False) -> op.Line:
+        return self._published.line(self._buffer.codec, message, is_newest=is_newest, with_details=self.wants_details)
 
-    def emit_missed(self) -> None:
-        """Report dropped messages as soon as there is room, before any newer message."""
-        if not self._missed or self._buffer.is_full:
-            return
-        missed = self._missed
-        self._missed = Counter()
-        for group, count in missed.items():
-            self._buffer.emit(op.MissedOp(count, group))
+    def prune_backlog(self) -> None:
+        """Drop the waiting messages that the client no longer wants, or may no longer receive."""
+        self.backlog.retain(self._wants_all_of)
+        self.backlog.drain_soon()
+
+    def _wants_all_of(self, group: str | None) -> bool:
+        subscriptions = self.subscriptions
+        if group is None or subscriptions is None:
+            return True
+        is_wanted = subscriptions.covers(group) and not subscriptions.wants_newest(group)
+        return is_wanted and self._caller.may(Act.WATCH, group)
 
     async def _deliver(self, message: AgentMessage, subscription: str = "") -> AgentMessage:
         kind = "request" if message.message_type is MessageType.QUERY else "message"

@@ -1,13 +1,14 @@
 """Flow control between the gateway and its WebSocket clients.
 
 A ``ResumeBuffer`` stores the ops for a client until it has acknowledged them, across several connections.
+``EventBacklog`` has the published messages that wait for room in it.
 ``StreamWindow`` and ``ClientWork`` delay the items of streams until their readers have used the earlier ones.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 from collections.abc import AsyncGenerator, Callable
 from itertools import chain
 from typing import Final
@@ -15,13 +16,14 @@ from typing import Final
 from msgspec import Struct
 from starlette.types import Send
 
-from zmesh import AgentMessage, Encoding, UsageError
+from zmesh import AgentMessage, Encoding, MessagePriority, UsageError
 from zmesh.base.process.tasks import Tasks
 from zmesh.frontend.errors import GONE, ClientGone
+from zmesh.frontend.events import BurstPool, BurstQuota
 from zmesh.gateway.services.agents import message_details
-from zmesh.gateway.websocket.messages import Codec, ErrorOp, Line, PublishedOp, format_fields
+from zmesh.gateway.websocket.messages import Codec, ErrorOp, Line, MissedOp, PublishedOp, format_fields
 
-BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, group messages are dropped, and others wait
+BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, further messages wait elsewhere
 MAX_BUFFERED_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error
 BATCH_BYTES: Final = 64 * 1024  # the ops in one WebSocket message fill about this much
 STREAM_AHEAD: Final = 256  # items of a client's stream that its reader has not used yet
@@ -207,6 +209,78 @@ class _Sender:
         self.may_send = may_send
         self.is_busy = False
         self.flushing: asyncio.Task[None] | None = None  # scheduled, but not started
+
+
+class EventBacklog:
+    """The published messages that wait for room in a ``ResumeBuffer``, and the gaps between them.
+
+    They wait outside that buffer, so that they delay no answer and no direct message.
+    """
+
+    def __init__(self, buffer: ResumeBuffer, pool: BurstPool, encode: Callable[[AgentMessage], Line]) -> None:
+        self._buffer = buffer
+        self._quota = BurstQuota(pool)
+        self._encode = encode
+        # A gap has the number of missed messages for each group.
+        self.entries: deque[AgentMessage | Counter[str | None]] = deque()
+        self.urgent_count = 0
+        self._is_closed = False
+
+    def add(self, message: AgentMessage) -> None:
+        """Keep a message, or count it as missed if there is no room."""
+        if self._is_closed or not self._quota.borrow(message):
+            self.miss(message.group, 1)
+            return
+        self.entries.append(message)
+        if message.priority >= MessagePriority.HIGH:
+            self.urgent_count += 1
+
+    def miss(self, group: str | None, count: int) -> None:
+        """Report dropped messages after all older messages, and before any newer one."""
+        last = self.entries[-1] if self.entries else None
+        if isinstance(last, Counter):
+            last[group] += count
+        else:
+            self.entries.append(Counter({group: count}))
+        if last is None:
+            self.drain()
+
+    def drain(self) -> None:
+        """Move as many entries to the buffer as fit."""
+        while self.entries and not self._buffer.is_full:
+            entry = self.entries.popleft()
+            if isinstance(entry, Counter):
+                for group, count in entry.items():
+                    self._buffer.emit(MissedOp(count, group))
+            else:
+                self._release(entry)
+                self._buffer.add(self._encode(entry))
+
+    def drain_soon(self) -> None:
+        """Drain after the tasks that wait for room have run, so that a long backlog does not starve them."""
+        if self.entries:
+            asyncio.get_running_loop().call_soon(self.drain)
+
+    def retain(self, keeps: Callable[[str | None], bool]) -> None:
+        """Drop the messages of the groups that ``keeps`` rejects. They do not count as missed."""
+        groups = dict.fromkeys(entry.group for entry in self.entries if not isinstance(entry, Counter))
+        kept_groups = set(filter(keeps, groups))
+        entries = self.entries
+        self.entries = deque()
+        for entry in entries:
+            if isinstance(entry, Counter) or entry.group in kept_groups:
+                self.entries.append(entry)
+            else:
+                self._release(entry)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self.retain(lambda _: False)
+
+    def _release(self, message: AgentMessage) -> None:
+        self._quota.release(message)
+        if message.priority >= MessagePriority.HIGH:
+            self.urgent_count -= 1
 
 
 class StreamWindow:

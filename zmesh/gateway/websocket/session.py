@@ -62,7 +62,9 @@ class ClientSession:
         self._open_ops = OpenOps(caller, self.buffer, gateway.tasks)
         self._sender = ClientSender(gateway, caller, sender, self.buffer, self._open_ops)
         self.works = WorkTable(caller, self.buffer, gateway.tasks)
-        self.receiver = ClientReceiver(caller, self.buffer, gateway.tasks, self._sender, self.works, published)
+        self.receiver = ClientReceiver(
+            caller, self.buffer, gateway.tasks, self._sender, self.works, published, gateway.burst_pool
+        )
         self._async_handlers: Mapping[type, Perform] = {
             op.TokenOp: self._renew,
             op.RequestOp: self._sender.request,
@@ -114,6 +116,7 @@ class ClientSession:
     def _rights_changed(self) -> None:
         self._needs_filtering = True
         self.buffer.retain(self._may_be_sent)
+        self.receiver.prune_backlog()
 
     def _may_be_sent(self, line: Line) -> bool:
         """Whether the client may still get an op that has waited. Answers stay: their requests were allowed."""
@@ -133,7 +136,7 @@ class ClientSession:
         if self._needs_filtering:  # of the ops that were sent, and have not arrived
             self._needs_filtering = False
             self.buffer.retain(self._may_be_sent)
-        self.receiver.emit_missed()
+        self.receiver.backlog.drain_soon()
         self.receiver.set_away(is_away=False)
         self.works.restore_functions()
 
@@ -149,6 +152,7 @@ class ClientSession:
             self.receiver.subscriptions.close()
         self.works.withdraw_functions()
         self.buffer.close()
+        self.receiver.backlog.close()
         self.works.close()
         await self._open_ops.close()
         if self.receiver.agent is None:
@@ -210,7 +214,7 @@ class ClientSession:
 
     def _acknowledge(self, ack: op.AckOp) -> None:
         self.buffer.acknowledge(ack.count)
-        self.receiver.emit_missed()
+        self.receiver.backlog.drain_soon()
 
     async def _renew(self, request: op.TokenOp) -> Reply:
         self.use_token(request.token, self._address)

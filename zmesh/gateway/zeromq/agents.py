@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 
 from zmesh import Encoding, MessageType, NetworkError, Overflow
 from zmesh.base.model import UNREACHABLE_KEY
-from zmesh.frontend.events import BufferedMessage, EventBuffer
+from zmesh.frontend.events import BufferedMessage, BurstPool, EventBuffer
 from zmesh.gateway.services.agents import mark_unreachable, message_details, register_agent
 from zmesh.gateway.services.external_functions import MAX_CONCURRENCY
 from zmesh.gateway.services.subscriptions import ClientSubscriptions
@@ -57,9 +57,16 @@ class ZeromqAgent:
         self._is_replaceable = given.replaceable
 
     @classmethod
-    async def register(cls, caller: Caller, given: RegisterArguments, numbers: Iterator[int], tasks: Tasks) -> Self:
+    async def register(
+        cls,
+        caller: Caller,
+        given: RegisterArguments,
+        numbers: Iterator[int],
+        tasks: Tasks,
+        pool: BurstPool | None = None,
+    ) -> Self:
         """Create the agent. Raises ``NetworkError``."""
-        buffer = EventBuffer(Overflow.DROP_NEWEST, numbers)
+        buffer = EventBuffer(Overflow.DROP_NEWEST, numbers, pool)
         agent = await register_agent(
             caller, buffer.add, given.id, given.capabilities, given.metadata, concurrency=given.concurrency
         )

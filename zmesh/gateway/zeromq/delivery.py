@@ -15,6 +15,7 @@ from zmesh.topics.backend import SubscribeOptions
 
 if TYPE_CHECKING:
     from zmesh.frontend.authorization import Caller
+    from zmesh.frontend.events import BurstPool
 
 # A subscriber should repeat its request after a second of silence. One that has never done so gets this long for it.
 REPEAT_TIMEOUT_S: Final = 5.0
@@ -66,10 +67,10 @@ class ConfirmationWindow:
 class ZeromqSubscription:
     """One ``zmesh.subscribe``. With ``ack``, an event that its publisher tracks lasts until ``zmesh.ack``."""
 
-    def __init__(self, caller: Caller, given: SubscribeArguments, numbers: Iterator[int]) -> None:
+    def __init__(self, caller: Caller, given: SubscribeArguments, numbers: Iterator[int], pool: BurstPool) -> None:
         self._caller = caller
         self._given = given
-        self._feed = ClientFeed(caller, Overflow.DROP_NEWEST, numbers)
+        self._feed = ClientFeed(caller, Overflow.DROP_NEWEST, numbers, pool)
         self.buffer = self._feed.buffer
         self._window = ConfirmationWindow(self._has_other_members)
 

@@ -351,7 +351,9 @@ class MajordomoOperations:
 
     async def _register(self, given: RegisterArguments, encoding: Encoding, send_part: SendPart) -> NoReturn:
         while True:
-            own = await ZeromqAgent.register(self._caller, given, self._numbers, self._gateway.tasks)
+            own = await ZeromqAgent.register(
+                self._caller, given, self._numbers, self._gateway.tasks, self._gateway.burst_pool
+            )
             async with self._until_replaced(own):
                 await self._serve_agent(own, encoding, send_part)
 
@@ -433,7 +435,8 @@ class MajordomoOperations:
             raise UsageError("a topic is not a prefix, as it is for a SUB socket: subscribe to '>' for all topics")
         self._caller.check(act_to_join(given.queue), given.topic)
         while True:
-            subscription = self._subscriptions[request] = ZeromqSubscription(self._caller, given, self._numbers)
+            subscription = ZeromqSubscription(self._caller, given, self._numbers, self._gateway.burst_pool)
+            self._subscriptions[request] = subscription
             self._buffers.append(subscription.buffer)
             async with self._until_replaced(subscription):
                 try:
