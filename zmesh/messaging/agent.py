@@ -74,8 +74,9 @@ from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.progress import OnProgress
 from zmesh.messaging.routes.cache import MessageRoutes, take_room
+from zmesh.messaging.routes.cyclic_sends import CyclicSender
 from zmesh.messaging.routes.load_reports import LoadChannel, LoadReports
-from zmesh.messaging.routes.router import COUNTED, RouteInfo, Router, has_room
+from zmesh.messaging.routes.router import COUNTED, KEYED, RouteInfo, Router, has_room
 from zmesh.messaging.rpc.requester import Requester, RequestOptions, RequestSettings, settings_of
 from zmesh.messaging.rpc.slot_requests import SlotRequester
 from zmesh.messaging.rpc.slots import SlotServer
@@ -709,9 +710,8 @@ class AgentManager:
         self.request_timeout_s = request_timeout_s
         self.max_message_bytes = runtime.max_message_bytes
         self._plane = plane
-        self.queues = Queues(
-            runtime, registry, self.router, plane.requests, plane.dispatcher.delivery_status, self._append
-        )
+        self._cyclic = CyclicSender(plane, self.router)
+        self.queues = Queues(plane, registry, self.router, self._append)
         self.groups = Groups(plane, signer, self.queues, self.announce, own_record, peers)
         self.denials = Denials(runtime, registry, self.groups.memberships)
         self.pacer = SendPacer(plane, self.groups.publisher)
@@ -1032,10 +1032,19 @@ class AgentManager:
         while True:
             self.check_open(agent)
             destination, outbox = router.choose_open(to, from_agent)
+            is_open = has_room(outbox, destination.agent_id)
+            is_immediate = is_open and len(payload) <= outbox.whole_bytes
+            # A handler must not wait for the agents of its own capability, because they may all wait for each other.
+            own = None if is_immediate else self._cyclic.own_candidate(to)
+            if own is not None and not is_open and to.choice not in KEYED:
+                destination = own
+                outbox = self.local
             route = message_route(outbox, from_agent, destination.agent_id, options, self.tracing.headers())
             try:
-                if has_room(outbox, destination.agent_id) and len(payload) <= outbox.whole_bytes:
+                if is_immediate or destination is own:
                     number = await self._append(route, payload)
+                elif own is not None and not ttl_ms:
+                    number = await self._cyclic.send_to_sibling(self._mailboxes[own.agent_id], to, route, payload)
                 elif waits_alone or not await self.requests.unless_dead(
                     outbox, router.wait_for_room(to, from_agent, len(payload))
                 ):
@@ -1087,6 +1096,13 @@ class AgentManager:
         self, route: Route, payload: bytes, label: Label | None, expires_at: float | None = None
     ) -> int:
         outbox = route.outbox
+        if outbox is self.local and route.kind is Kind.MESSAGE and not has_room(outbox, route.to_agent):
+            sender = self._mailboxes.of_current_handler()
+            if sender is not None and sender.agent_id == route.to_agent:
+                # A long backlog would drop these messages, so they keep their backpressure while that is safe.
+                is_perishable = sender.drops or route.ttl_ms
+                if not (is_perishable and sender.has_spare_slot):
+                    return await self._cyclic.send_locally(sender, route, payload, label)
         if route.to_agent in outbox.full_mailboxes:
             await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)
             self._spend_ttl(route, expires_at)

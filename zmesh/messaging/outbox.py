@@ -23,7 +23,7 @@ from operator import add
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 from msgspec import Struct, field
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from zmesh.base.limits import (
     ANSWERS_IN_FRAME,
@@ -266,6 +266,14 @@ class Route(Struct, eq=False):
         return self.to_agent if self.kind <= REQUEST or self.kind in (Kind.STREAM, Kind.QUEUED) else None
 
 
+class _UnblockedRoute(Route):
+    """The route of a message that keeps waiting only for credit if its mailbox becomes full."""
+
+    @property
+    def mailbox(self) -> None:
+        return None
+
+
 def message_route(outbox: Outbox, from_agent: int, to: int, options: SendOptions, trace: TraceHeaders | None) -> Route:
     """The route of an agent's messages with these options."""
     message_type = options.message_type + SEALED if options.is_sealed else options.message_type
@@ -402,6 +410,13 @@ class Outbox(SendQueue):
         if is_full:
             self.flush()
         return number
+
+    async def append_with_credit(self, route: Route, payload: bytes) -> int:
+        """Add a message of any size once there is credit, even if its mailbox is full. Returns its number."""
+        if len(payload) > INLINE_BYTES:
+            return await self.send_large(_UnblockedRoute(*astuple(route.copy())), payload)
+        await self.wait_for_room(len(payload), route.priority)
+        return self.append(route, payload)
 
     def add_request(self, request: OpenRequest, payload: bytes) -> None:
         """Add a request of at most ``INLINE_BYTES``. The caller has checked that there is budget.

@@ -10,6 +10,8 @@ import logging
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from math import inf
 from typing import Final
 
@@ -18,17 +20,21 @@ from msgspec.structs import replace
 
 from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES
 from zmesh.base.model import MessagePriority, MessageType
+from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import MessageFailed, NetworkError, PeerLost, UnknownAgent
 from zmesh.messaging.groups.topics import PublishedTopic
-from zmesh.messaging.links.receipts import DeliveryProgress, DeliveryStatus, Receipt, failure_of
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.receipts import DeliveryProgress, Receipt, failure_of
 from zmesh.messaging.losses import HANDLED
+from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter
+from zmesh.messaging.mailboxes.handlers import OVERDRAWN
+from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.pending_requests import OpenRequests
 from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS
 from zmesh.messaging.protocol.frames import Kind, TraceHeaders
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.routes.router import Destination, Router, has_room
-from zmesh.messaging.runtime import NodeRuntime
 from zmesh.messaging.validation import SendOptions
 from zmesh.registry.registry import Registry
 
@@ -41,6 +47,8 @@ MAX_UNHANDLED: Final = 4096
 STALL_CHECK_S: Final = 1.0
 MOVED: Final = frozenset((LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST))
 
+QueueAndPriority = tuple[tuple[str, str], int]
+
 
 class Queues:
     """Delivers the messages that this node's agents publish to queue groups.
@@ -48,25 +56,29 @@ class Queues:
     There is no broker. This node sends each message to the queue member that has the fewest of this node's messages in
     flight. It then tracks the message until it is handled. If the member is unreachable, closed or full, another member
     gets the message. A stalled member is asked to return messages that it has not begun, if another member has fewer.
+
+    A member's handler never waits for room in its own queue group, because all members might do so. Its message is
+    *deferred* instead: a background task sends it once a member has room.
     """
 
     def __init__(
         self,
-        runtime: NodeRuntime,
+        plane: DataPlane,
         registry: Registry,
         router: Router,
-        requests: OpenRequests,
-        status: DeliveryStatus,
         append: Callable[[Route, bytes], Awaitable[int]],
     ) -> None:
-        self._runtime = runtime
+        self._runtime = runtime = plane.runtime
+        self._mailboxes = plane.mailboxes
+        self._cycles = CycleLimiter(runtime, plane.mailboxes)
+        self._deferred: dict[QueueAndPriority, DeferredMessages] = {}
         self._registry = registry
         # This returns the queue groups that get a topic's messages, as (name or pattern, queue name) pairs.
         self.of = registry.table.index.queues_of
         self._router = router
-        self._requests = requests
+        self._requests = plane.requests
         self._append = append
-        self._status = status
+        self._status = plane.dispatcher.delivery_status
         # These messages were sent, and are not known to be handled yet. They are keyed by outbox and record number.
         self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}
         self._runs: dict[Outbox, deque[QueuedRun]] = {}  # Further messages are tracked as runs, oldest first.
@@ -80,6 +92,7 @@ class Queues:
         # kept for reuse, for one iteration of the event loop.
         self._routes: dict[Destination, tuple[str, Route]] = {}
         self._is_ask_due = self._has_left = False
+        self._is_handing_over = False
         self._unhandled = 0
         # These publishers are waiting, because ``MAX_UNHANDLED`` messages are unhandled.
         self._waiting: deque[asyncio.Future[None]] = deque()
@@ -87,7 +100,7 @@ class Queues:
         self._blocked: dict[asyncio.Timeout, QueuedMessage] = {}
         # This is each member's oldest message at the last check. It is None until the first message is published.
         self._oldest: dict[Destination, QueuedMessage] | None = None
-        status.listeners.append(self)
+        self._status.listeners.append(self)
         runtime.on_close.append(self._close)
 
     def has_member_on(self, queue: tuple[str, str], node_id: str, incarnation: int) -> bool:
@@ -140,9 +153,18 @@ class Queues:
         envelope = b"%b\0%c%b%b" % (group.encode(), len(encoded), encoded, payload)
         queued = []
         trace = tracing.event_headers(options.classes) if options.classes or tracing.is_on else None
+        sender = None if OVERDRAWN.get() is None else self._mailboxes.of_current_handler()
         for queue in self.of(group):
             message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace)
-            if self._unhandled < MAX_UNHANDLED:
+            if sender is not None and self._must_defer(sender, message):
+                await self._defer(sender, message)
+                queued.append(message)
+                continue
+            deferred = self._deferred.get((queue, options.priority))
+            if deferred is not None:
+                await deferred.messages[-1].next_change().wait()
+            # A member's handler does not wait for a slot, because the messages in its own mailbox may hold them all.
+            if self._unhandled < MAX_UNHANDLED or (sender is not None and self._queues_of(sender)):
                 self._unhandled += 1
             else:
                 await self._wait_for_slot()
@@ -153,7 +175,8 @@ class Queues:
                 raise
             if is_sent:
                 queued.append(message)
-                if not (key or trace) and options.priority is MessagePriority.NORMAL and self.of(group) == [queue]:
+                is_plain = not (key or trace) and options.priority is MessagePriority.NORMAL
+                if is_plain and self.of(group) == [queue] and (queue, options.priority) not in self._deferred:
                     self.models[group] = replace(message, envelope=group.encode() + b"\0\0", destination=None)
             elif message.tried:
                 error = PeerLost(f"node {message.tried[-1].node_id} was lost, and the buffer for redelivery is full")
@@ -176,12 +199,12 @@ class Queues:
 
     def _free_slots(self, count: int) -> None:
         """Let the longest-waiting publishers send a message each. Any further slots become free."""
-        while count and self._waiting:
+        self._unhandled -= count
+        while self._waiting and self._unhandled < MAX_UNHANDLED:
             slot = self._waiting.popleft()
             if not slot.done():
                 slot.set_result(None)
-                count -= 1
-        self._unhandled -= count
+                self._unhandled += 1
 
     async def _send(self, message: QueuedMessage) -> bool:
         """Send a message to a queue group member that has not been tried yet. Returns False if there is none."""
@@ -242,6 +265,9 @@ class Queues:
 
     async def _append_later(self, route: Route, message: QueuedMessage, *, is_blocked: bool) -> int:
         """Raises ``PeerLost``, or ``TimeoutError`` if a blocked message should go to another member instead."""
+        if self._is_handing_over:
+            appending = route.outbox.append_with_credit(route, message.envelope)
+            return await self._requests.unless_dead(route.outbox, appending)
         async with asyncio.timeout(None) as scope:
             if is_blocked:
                 self._blocked[scope] = message
@@ -270,6 +296,85 @@ class Queues:
         route = Route(outbox, Kind.QUEUED, to_agent, from_agent, MessageType.BROADCAST, priority, 0, trace, encoding)
         self._routes[destination] = message.group, route
         return route
+
+    # -- handlers that publish to their own queue group ----------------------------------------------------------------
+
+    def _queues_of(self, mailbox: Mailbox) -> Sequence[tuple[str, str]]:
+        record = self._registry.agents_of(self._runtime.node_id).get(mailbox.agent_id)
+        return () if record is None else record.queues
+
+    def _must_defer(self, sender: Mailbox, message: QueuedMessage) -> bool:
+        """Whether a handler's message is for the handler's own queue group, and cannot be sent at once."""
+        if message.queue not in self._queues_of(sender):
+            return False
+        if (message.queue, message.options.priority) in self._deferred:
+            return True
+        # A large message may have to wait even if its member has room now.
+        is_small = len(message.envelope) <= INLINE_BYTES
+        if is_small and self._unhandled < MAX_UNHANDLED and self._member_with_room(message, ()) is not None:
+            return False
+        # An agent does not receive its own messages.
+        return self._registry.table.index.all_members(message.queue) != [message.from_agent]
+
+    async def _defer(self, sender: Mailbox, message: QueuedMessage) -> None:
+        """Keep a message until a member has room. Raises ``MailboxFull`` if too many are kept."""
+        key = message.queue, message.options.priority
+        topic, name = message.queue
+        await self._cycles.admit(
+            sender,
+            f"the queue group {name!r} of {topic!r}",
+            partial(self._backlog_bytes, key),
+            is_only_receiver=len(self._registry.table.index.all_members(message.queue)) == 1,
+        )
+        if key not in self._deferred:
+            self.models.clear()  # The fast path would overtake the deferred messages.
+            context = copy_context()
+            context.run(OVERDRAWN.set, None)  # Unlike a handler, the task must wait for credit.
+            task = context.run(self._runtime.tasks.spawn, self._send_deferred(key))
+            self._deferred[key] = DeferredMessages(task, deque())
+        self._deferred[key].append(message)
+
+    def _backlog_bytes(self, key: QueueAndPriority) -> int:
+        """The size of the deferred messages. Sent ones add their overhead, so that each handled one shows progress."""
+        deferred = self._deferred.get(key)
+        if deferred is None:
+            return 0
+        queue, _ = key
+        return deferred.size + (len(deferred.messages) + self._router.outstanding_in(queue)) * MESSAGE_OVERHEAD_BYTES
+
+    async def _send_deferred(self, key: QueueAndPriority) -> None:
+        deferred = self._deferred[key]
+        while deferred.messages:
+            if self._unhandled < MAX_UNHANDLED:
+                self._unhandled += 1
+            else:
+                await self._wait_for_slot()
+            await self._send_oldest(deferred)
+        del self._deferred[key]
+
+    async def _send_oldest(self, deferred: DeferredMessages) -> None:
+        is_sent = await self._send(deferred.messages[0])
+        message = deferred.pop_oldest()
+        if is_sent:
+            message.notify_change()
+        else:
+            self._lose(message, PeerLost("the members have gone while the message waited for room"))
+
+    async def hand_over(self, timeout_s: float) -> None:
+        """Send the deferred messages to members on other nodes, even to full ones, because this node is leaving."""
+        if not self._deferred:
+            return
+        await cancel_and_wait([deferred.task for deferred in self._deferred.values()])
+        self._is_handing_over = True
+        local_members = tuple(self._router.on_nodes([self._runtime.node_id]))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                for key, deferred in list(self._deferred.items()):
+                    while deferred.messages:
+                        deferred.messages[0].tried = local_members
+                        self._unhandled += 1
+                        await self._send_oldest(deferred)
+                    del self._deferred[key]
 
     # -- stalled members -----------------------------------------------------------------------------------------------
 
@@ -444,10 +549,33 @@ class Queues:
         self._sent = {}
         self._unasked.clear()
         self._has_left = True
+        for deferred in self._deferred.values():
+            deferred.task.cancel()
+            for message in deferred.messages:
+                self._unhandled += 1
+                self._lose(message, PeerLost("this node left the mesh while the message waited for room"))
+        self._deferred.clear()
         for messages in sent:
             for message in messages.values():
                 message.is_abandoned = True
                 self._end(message)
+
+
+class DeferredMessages(Struct):
+    """The messages of one queue group and priority that wait for room, and the task that sends them."""
+
+    task: asyncio.Task[None]
+    messages: deque[QueuedMessage]
+    size: int = 0
+
+    def append(self, message: QueuedMessage) -> None:
+        self.messages.append(message)
+        self.size += len(message.envelope)
+
+    def pop_oldest(self) -> QueuedMessage:
+        message = self.messages.popleft()
+        self.size -= len(message.envelope)
+        return message
 
 
 class QueuedRun(Struct, eq=False):
@@ -503,7 +631,7 @@ class QueuedMessage(Struct, eq=False):
         if changed is not None:
             changed.set()
 
-    def _next_change(self) -> asyncio.Event:
+    def next_change(self) -> asyncio.Event:
         if self.changed is None:
             self.changed = asyncio.Event()
         return self.changed
@@ -513,7 +641,7 @@ class QueuedMessage(Struct, eq=False):
         while not self.is_over:
             outbox = self.outbox
             number = self.number
-            changed = self._next_change()
+            changed = self.next_change()
             try:
                 if outbox is not None and self.destination is not None:
                     await self.requests.unless_dead(outbox, outbox.acknowledged(number))
@@ -527,7 +655,7 @@ class QueuedMessage(Struct, eq=False):
     async def handled(self) -> None:
         """Wait until an agent has handled the message. Raises ``MessageFailed`` or ``PeerLost`` if delivery fails."""
         while not self.is_over:
-            await self._next_change().wait()
+            await self.next_change().wait()
         if self.error is not None:
             raise self.error
         if self.is_abandoned:

@@ -68,6 +68,10 @@ class Backlog:
     def queued(self) -> int:
         return sum(batch.left for batch in self._queue)
 
+    @property
+    def queued_bytes(self) -> int:
+        return self._pressure.queued_bytes
+
     def put(self, batch: Batch) -> int:
         """Add a batch. Returns how many of its messages hold credit from now on."""
         batch.agent_id = self._agent_id

@@ -53,6 +53,17 @@ _NOT_RUNNING: Final[Any] = None
 OVERDRAWN: Final[contextvars.ContextVar[int | None]] = contextvars.ContextVar("zmesh_overdrawn", default=None)
 
 
+class HandlerOwner(msgspec.Struct):
+    """Identifies the agent of a handler. A context may outlive the agent, so it must not refer to the mailbox."""
+
+    node: object
+    agent_id: int
+
+
+# This is set in a handler, and in the tasks and threads that the handler starts.
+OWNER: Final[contextvars.ContextVar[HandlerOwner | None]] = contextvars.ContextVar("zmesh_owner", default=None)
+
+
 @exported_from("zmesh")
 def resumable(handler: Declared) -> Declared:
     """Declare that a generator yields the same items each time it runs, so that its stream can be resumed.
@@ -154,6 +165,8 @@ class EagerStarter:
         # All handlers begin with this context, and not with that of another handler, which may have started them.
         self._context = contextvars.copy_context()
         self._context.run(OVERDRAWN.set, 0)
+        self._context.run(OWNER.set, None)
+        self.node = object()  # This distinguishes the handlers of several nodes in one process.
         self._spare: tuple[asyncio.Task[None], _TaskBody, contextvars.Context] | None = None
         # During ``step``, these are the current task and its context. Comparing that context needs no copy of it.
         self.current: tuple[asyncio.Task[None], contextvars.Context] = _NOT_RUNNING
@@ -162,31 +175,39 @@ class EagerStarter:
         self.call_soon = loop.call_soon
         self.is_closing = False  # the node leaves: handlers that are cancelled now have not failed
 
-    def new_context(self) -> contextvars.Context:
-        """The context variables with which a handler begins."""
-        return self._context.copy()
+    def new_context(self, owner: HandlerOwner) -> contextvars.Context:
+        """The context variables with which an agent's handlers begin."""
+        context = self._context.copy()
+        context.run(OWNER.set, owner)
+        return context
 
-    def step(self, coroutine: Coroutine[Any, Any, None]) -> asyncio.Task[None] | None:
+    def step(
+        self, coroutine: Coroutine[Any, Any, None], initial: contextvars.Context | None = None
+    ) -> asyncio.Task[None] | None:
         """Run a coroutine until it ends or waits. If it waits, returns the task that continues it.
 
-        The caller keeps that task until it has ended.
+        The caller keeps that task until it has ended. ``initial`` comes from ``new_context``, and is not changed.
         """
+        if initial is None:
+            initial = self._context
         loop = self._loop
         spare = self._spare
         if spare is None or spare[0].done():
             body = _TaskBody()
-            context = self._context.copy()
+            context = initial.copy()
             body.send = body.begin
             task = loop.create_task(body, context=context)
         else:
             task, body, context = spare
+            if context[OWNER] is not initial[OWNER]:
+                context.run(OWNER.set, initial[OWNER])
         self._spare = None
         self.current = task, context
         enter_task(loop, task)
         try:
             body.yielded = context.run(coroutine.send, None)
         except StopIteration:
-            if task.cancelling() or not is_unchanged(context, self._context):
+            if task.cancelling() or not is_unchanged(context, initial):
                 task.cancel()  # the coroutine cancelled it, or set variables: the next handler needs another one
             else:
                 self._spare = task, body, context
@@ -202,7 +223,7 @@ class EagerStarter:
             body.handoff.set_result(None)
         return task
 
-    def is_reusable(self, work: RunningHandler) -> bool:
+    def is_reusable(self, work: RunningHandler, initial: contextvars.Context) -> bool:
         """Whether the task of a handler that has returned is as good as a new one. Call this within that task.
 
         A handler may have kept its task, for example to cancel it later, which must not affect another message.
@@ -210,11 +231,11 @@ class EagerStarter:
         if self._own_references is None:
             self._own_references = 0
             probe = RunningHandler(None)
-            probe.task = self._loop.create_task(self._count_own_references(probe), context=self.new_context())
+            probe.task = self._loop.create_task(self._count_own_references(probe), context=self._context.copy())
         return (
             count_references(work.task) <= self._own_references
             and not work.task.cancelling()  # type: ignore[union-attr]  # The caller runs in this task.
-            and is_unchanged(contextvars.copy_context(), self._context)
+            and is_unchanged(contextvars.copy_context(), initial)
         )
 
     async def _count_own_references(self, work: RunningHandler) -> None:

@@ -12,6 +12,7 @@ from itertools import count, repeat
 from typing import Final
 
 from zmesh.messaging.mailboxes.batches import Batch, CreditWindow
+from zmesh.messaging.mailboxes.handlers import HandlerOwner
 from zmesh.messaging.mailboxes.mailbox import InterleavedHandlers, Mailbox, Mailboxes
 from zmesh.messaging.outbox import MESSAGE_TYPES, PRIORITIES, Origin, Outbox, ReceivedMessage, message_ids
 from zmesh.messaging.protocol.frames import ADDRESS_FIELDS, Kind, RecordGroup, split_interleaved, with_encoding
@@ -48,15 +49,16 @@ class InterleavedDelivery:
         if runtime.losses.watched.callbacks or runtime.tracing.has_spans:
             direct = 0
         messages = _messages(record_group, direct, first, timestamp, outbox.origin)
+        starter = mailboxes.handlers.starter
         held = 0
         taken = 0
         starts = 0
         while (starts - 1) * MIN_MESSAGES_PER_START <= taken < direct:
             starts += 1
             batch = Batch(iter(()), 0, credit_window, None, credit_bytes, None, origin=outbox.origin, is_of_link=True)
-            work = InterleavedHandlers(None, batch=batch)
+            work = InterleavedHandlers(None, batch=batch, owner=HandlerOwner(starter.node, 0))
             handling = Mailbox.run_interleaved(messages, work, mailboxes, runtime.access.admitted)
-            work.task = mailboxes.handlers.starter.step(handling)
+            work.task = starter.step(handling, starter.new_context(work.owner))
             number = work.message._number
             taken = number - first + 1
             if work.mailbox is None:

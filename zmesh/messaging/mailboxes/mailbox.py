@@ -30,12 +30,14 @@ from zmesh.messaging.losses import Losses
 from zmesh.messaging.mailboxes.backlog import Backlog, BufferedBytes, MailboxLimits
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, WaitingBatches
 from zmesh.messaging.mailboxes.handlers import (
+    OWNER,
     AgentFailures,
     DeferredReply,
     DeferringHandler,
     EagerStarter,
     FailureReporter,
     Handler,
+    HandlerOwner,
     ResponseSender,
     RunningHandler,
     check_no_answer,
@@ -111,6 +113,7 @@ class Mailbox:
         self._deferring_handler: DeferringHandler | None = None
         self._handlers = handlers
         self._starter = handlers.starter
+        self._context = self._starter.new_context(HandlerOwner(self._starter.node, agent_id))
         self._timers = handlers.timers
         self._statistics = statistics
         self._watched = losses.watched
@@ -141,6 +144,8 @@ class Mailbox:
         # - ``_unmetered_bytes`` counts messages that are exempt from flow control.
         self._held_credit_bytes = 0
         self._unmetered_bytes = 0
+        # Local and published messages keep their credit while their handlers are suspended. This is their size.
+        self.running_bytes = 0
         self._max_unmetered_bytes = limits.buffered_bytes.window_bytes
         self._stalled_since: float | None = None
         # The subscribers of typed topics describe themselves here, for the incident that reports them as stuck.
@@ -178,6 +183,20 @@ class Mailbox:
     @property
     def has_handler(self) -> bool:
         return self._handler is not None
+
+    @property
+    def handler_name(self) -> str:
+        return handler_name(self._handler)
+
+    @property
+    def has_spare_slot(self) -> bool:
+        """Whether another handler could run beside the one that asks, which may not have suspended yet."""
+        return self._suspended + 1 < self._concurrency
+
+    @property
+    def is_about_to_start(self) -> bool:
+        """Whether waiting messages will get a handler even if none of the running handlers returns."""
+        return bool(self.backlog) and not self._is_saturated
 
     @property
     def running(self) -> int:
@@ -253,7 +272,7 @@ class Mailbox:
             batch.messages = self._reporter.in_time(batch.messages, batch.deadline, self.clock)
         while True:
             work = RunningHandler(batch.reply_to)
-            task = self._starter.step(begin(batch, work))
+            task = self._starter.step(begin(batch, work), self._context)
             if task is None:
                 if work.has_changed_task:
                     continue
@@ -313,6 +332,7 @@ class Mailbox:
             mailbox._statistics.messages_delivered += 1
             mailbox._starting_batch = batch
             handlers.last_started = work.mailbox = mailbox
+            work.owner.agent_id = mailbox.agent_id
             batch.first = message._number
             batch.end = message._number + 1
             try:
@@ -326,8 +346,8 @@ class Mailbox:
             except BaseException as error:  # noqa: BLE001  # a handler may raise anything, which is reported
                 mailbox._raised(batch, message, error, work)
             if work.task is not None:
-                del task  # A further reference would prevent the reuse of the task.
                 if mailbox.backlog:
+                    del task  # A further reference would prevent the reuse of the task.
                     batch = await mailbox._continue(handler, batch, work)
                 mailbox._finished(batch, work)
                 return
@@ -391,6 +411,8 @@ class Mailbox:
             self._in_flight.hold(batch.credit_window, batch.credit_bytes)
         elif batch.credit_window is UNMETERED:
             self._unmetered_bytes += batch.credit_bytes
+        else:
+            self.running_bytes += batch.credit_bytes
         self._is_saturated = self._reaches_limit(batch)
         return 0 if work.is_buffered else 1
 
@@ -414,6 +436,8 @@ class Mailbox:
                 self._in_flight.hold(batch.credit_window, -batch.credit_bytes)
             elif batch.credit_window is UNMETERED:
                 self._unmetered_bytes -= batch.credit_bytes
+            else:
+                self.running_bytes -= batch.credit_bytes
             self.backlog.return_credit(batch, 1)
         if self._is_saturated:
             self._is_saturated = self._reaches_limit(batch)
@@ -512,7 +536,7 @@ class Mailbox:
             and self._suspended <= self._concurrency
             and (self._suspended <= STARTS_PER_TICK or self._continued < self._max_starts)  # Surplus tasks end.
             and not (self._held_credit_bytes or self._unmetered_bytes or work.is_given_up)
-            and self._starter.is_reusable(work)
+            and self._starter.is_reusable(work, self._context)
         ):
             if waiting is previous and not (work.key or self._watched.callbacks or backlog.on_ready):
                 # This hot path inlines ``_advance`` for two messages of the same batch.
@@ -778,7 +802,7 @@ class Mailbox:
         """Call ``handler`` for each request of a batch. Returns how many requests have yet to release their credit."""
         in_flight = 0
         count = batch.left
-        context = self._starter.new_context()
+        context = self._context.copy()
         context.run(DEADLINE.set, batch.deadline)
         on_done = partial(self._send_deferred, batch, reply_to)
         for message in batch.messages:
@@ -819,7 +843,7 @@ class Mailbox:
             self._answers.answer(reply_to, work.message, result)
             self._finished(batch, work)
         else:
-            work.task = self._starter.step(self._await_deferred(batch, reply_to, work, result))
+            work.task = self._starter.step(self._await_deferred(batch, reply_to, work, result), self._context)
 
     async def _await_deferred(
         self, batch: Batch, reply_to: Outbox, work: RunningHandler, result: Awaitable[bytes]
@@ -994,6 +1018,10 @@ class RunningHandlers:
         if self.unindexed:
             self._index_all()
         return self._by_message.get((origin, number))
+
+    def count_in(self, tasks: Container[object]) -> int:
+        """Count the suspended handlers that run in one of these tasks."""
+        return sum(work.task in tasks for work in (*self.unindexed, *self._running))
 
     def open_among(self, origin: Origin, numbers: range) -> set[int]:
         """Return the record numbers in ``numbers`` whose messages are still queued or being handled.
@@ -1171,6 +1199,7 @@ class InterleavedHandlers(RunningHandler, kw_only=True):
     ``batch`` contains no messages. It only supplies the ``origin`` and ``credit_window`` of the incoming link.
     """
 
+    owner: HandlerOwner  # The handlers share one context, so its owner changes with each message.
     # This is the mailbox that accepted ``message``. If it is None, the caller must deliver the message itself.
     mailbox: Mailbox | None = None
 
@@ -1197,6 +1226,17 @@ class Mailboxes(dict[int, Mailbox]):
         self._stuck_agents: dict[int, None] = {}
         runtime.timers.add(self._apply_policy, groups=TimerGroup.RARE)
         runtime.timers.add(self._sweep)
+
+    def of_current_handler(self) -> Mailbox | None:
+        """Return the mailbox whose handler is the caller, or has started the caller's task or thread."""
+        owner = OWNER.get()
+        if owner is None or owner.node is not self.handlers.starter.node:
+            return None
+        return self.get(owner.agent_id)
+
+    def is_stuck(self, agent_id: int) -> bool:
+        """Whether an agent is reported as stuck, because messages wait and none of its handlers returns."""
+        return agent_id in self._stuck_agents
 
     def _sweep(self, now: float) -> float:
         if now < self._sweep_at:

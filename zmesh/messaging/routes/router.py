@@ -204,6 +204,11 @@ class Router:
             self._punctual(pool, left) if self.slow_peers.nodes else left, Choice.LEAST_OUTSTANDING
         )
 
+    def outstanding_in(self, queue: tuple[str, str]) -> int:
+        """Count this node's unfinished messages at the members that the last ``choose_member`` has considered."""
+        pool = self._pools.get(queue)
+        return 0 if pool is None else sum(member.outstanding for member in pool.candidates or ())
+
     def has_choice(self, queue: tuple[str, str]) -> bool:
         """Whether the last ``choose_member`` had several candidates."""
         return len(self._pools[queue].candidates or ()) > 1

@@ -1,0 +1,268 @@
+"""A handler that creates more work for itself, like a crawler, neither deadlocks nor loses any of that work."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+import pytest
+
+import zmesh
+from tests.support.meshes import simulated
+from tests.support.real_meshes import until
+
+KIB = 1024
+MIB = 1024 * KIB
+LINKS = 8
+
+
+class Crawler:
+    """Visits a tree of numbered pages. Each page links to ``LINKS`` others."""
+
+    def __init__(self, pages=400, size=4 * KIB, *, gathers=False):
+        self.pages = pages
+        self.size = size
+        self.gathers = gathers
+        self.visited = []
+
+    def page(self, number):
+        return number.to_bytes(4) + bytes(self.size)
+
+    def links_of(self, page):
+        number = int.from_bytes(page[:4])
+        self.visited.append(number)
+        return map(self.page, range(number * LINKS + 1, min(self.pages, (number + 1) * LINKS + 1)))
+
+    async def visit(self, send, page):
+        if self.gathers:
+            await asyncio.gather(*map(send, self.links_of(page)))
+        else:
+            for link in self.links_of(page):
+                await send(link)
+        await asyncio.sleep(0.001)
+
+    async def check(self):
+        await until(lambda: len(self.visited) >= self.pages, "all pages are visited")
+        assert sorted(self.visited) == list(range(self.pages))
+
+
+def agent_with(send):
+    async def start(network, visit, concurrency=1):
+        async def crawl(message):
+            await visit(partial(send, network, agent), message.payload)
+
+        agent = await network.register_agent(capabilities=["crawl"], handler=crawl, concurrency=concurrency)
+        await agent.join_group("links", queue="crawlers")
+        return partial(send, network, agent)
+
+    return start
+
+
+def subscriber_with(**options):
+    async def start(network, visit, concurrency=1):
+        publish = network.topic("pages", bytes).publish
+
+        @zmesh.subscriber("pages", concurrency=concurrency, **options)
+        async def crawl(page: bytes) -> None:
+            await visit(publish, page)
+
+        await network.serve(crawl)
+        return publish
+
+    return start
+
+
+def by_key(page):
+    return zmesh.Capability("crawl", choice=zmesh.Choice.RENDEZVOUS, key=page[:4].hex())
+
+
+WAYS = {
+    "id": agent_with(lambda _, agent, page: agent.send(agent.agent_id, page)),
+    "ttl": agent_with(lambda _, agent, page: agent.send(agent.agent_id, page, ttl_ms=20_000)),
+    "ready-made": agent_with(lambda node, agent, page: node.send_message(zmesh.AgentMessage(1, agent.agent_id, page))),
+    "capability": agent_with(lambda _, agent, page: agent.send(zmesh.Capability("crawl"), page)),
+    "key": agent_with(lambda _, agent, page: agent.send(by_key(page), page)),
+    "queue of agents": agent_with(lambda _, agent, page: agent.publish("links", page)),
+    "queue": subscriber_with(queue="crawlers"),
+}
+
+
+async def start_members(mesh, way, nodes, visit, concurrency=1):
+    """Start a member on the node of each letter. Returns the function with which the last one sends."""
+    networks = {name: await mesh.node(name, window_bytes=64 * KIB) for name in dict.fromkeys(nodes)}
+    for name in nodes:
+        send = await WAYS[way](networks[name], visit, concurrency)
+    await asyncio.sleep(2)
+    return send
+
+
+@pytest.mark.parametrize("gathers", [False, True], ids=["loop", "gather"])
+@pytest.mark.parametrize(
+    ("way", "nodes"),
+    [
+        ("id", "a"),
+        ("ttl", "a"),
+        ("ready-made", "a"),
+        ("capability", "a"),
+        ("capability", "ab"),
+        ("key", "aab"),
+        ("queue of agents", "ab"),
+        ("queue", "a"),
+        ("queue", "aab"),
+    ],
+)
+@simulated
+async def test_crawler_visits_every_page_once(mesh, way, nodes, gathers):
+    crawler = Crawler(gathers=gathers)
+    send = await start_members(mesh, way, nodes, crawler.visit)
+    await send(crawler.page(0))
+    await crawler.check()
+    if len(nodes) == 1:
+        assert crawler.visited == sorted(crawler.visited)
+
+
+@pytest.mark.parametrize("way", ["id", "queue"])
+@simulated
+async def test_cycle_beyond_64_mib_raises_and_keeps_what_was_accepted(mesh, way):
+    accepted = []
+    handled = []
+    errors = []
+
+    async def visit(send, page):
+        if page:
+            handled.append(None)
+            return
+        try:
+            for _ in range(100):
+                accepted.append(await send(bytes(MIB)))
+        except zmesh.MailboxFull as error:
+            errors.append(str(error))
+
+    send = await start_members(mesh, way, "a", visit)
+    for rounds in (1, 2):
+        await send(b"")
+        await asyncio.sleep(2)
+        assert len(errors) == rounds
+        assert 64 * rounds <= len(handled) == len(accepted) <= 68 * rounds
+    assert errors[0].startswith("crawl() sends to")
+    assert "64 MiB are already waiting. This cycle would deadlock" in errors[0]
+
+
+@pytest.mark.parametrize(("way", "nodes"), [("id", "a"), ("key", "ab"), ("queue", "ab")])
+@simulated
+async def test_endless_cycle_through_child_tasks_raises_after_30_s(mesh, way, nodes):
+    crawler = Crawler(10**9, MIB // 2, gathers=True)
+    failed_at = []
+
+    async def visit(send, page):
+        try:
+            if not failed_at:
+                await crawler.visit(send, page)
+        except zmesh.MailboxFull:
+            failed_at.append(mesh.now)
+
+    send = await start_members(mesh, way, nodes, visit)
+    began = mesh.now
+    await send(crawler.page(0))
+    await until(lambda: failed_at, "a call has failed")
+    assert 30 <= failed_at[0] - began < 40
+
+
+@pytest.mark.parametrize("way", ["id", "queue"])
+@simulated
+async def test_handler_waits_at_the_limit_while_another_makes_progress(mesh, way):
+    sent = []
+
+    async def visit(send, page):
+        if page:
+            await asyncio.sleep(8)
+        else:
+            sent.extend([await send(bytes(MIB)) for _ in range(71)])
+
+    send = await start_members(mesh, way, "a", visit, concurrency=2)
+    await send(b"")
+    await asyncio.sleep(20)
+    assert not sent
+    await until(lambda: sent, "all messages are sent")
+
+
+@pytest.mark.parametrize("way", ["id", "queue"])
+@simulated
+async def test_handler_of_another_agent_still_waits_for_a_full_mailbox(mesh, way):
+    sent = 0
+
+    async def produce(_):
+        nonlocal sent
+        while sent < 100:
+            await send(bytes(100 * KIB))
+            sent += 1
+
+    send = await start_members(mesh, way, "a", lambda *_: asyncio.Event().wait())
+    await (await mesh.nodes[0].register_agent(5, handler=produce)).send(5)
+    await asyncio.sleep(2)
+    assert 0 < sent < 10
+
+
+@simulated
+async def test_leaving_member_passes_its_deferred_events_on(mesh):
+    a, b = await mesh.pair(window_bytes=64 * KIB)
+    has_left = asyncio.Event()
+    handled = []
+
+    async def produce(send, _):
+        for _ in range(100):
+            await send(bytes(4 * KIB))
+
+    async def consume(_, page):
+        await has_left.wait()
+        handled.append(page)
+
+    await WAYS["queue of agents"](a, produce)
+    send = await WAYS["queue of agents"](b, consume)
+    await (await send(b"")).handled()
+    await a.leave_network()
+    has_left.set()
+    await until(lambda: len(handled) == 100, "the other member has all events")
+
+
+@simulated
+async def test_members_whose_events_hold_all_slots_can_publish_to_another_queue_group(mesh):
+    network = await mesh.node("a")
+    is_full = asyncio.Event()
+    results = []
+
+    async def visit(_, page):
+        await is_full.wait()
+        if page:
+            await network.topic("results", bytes).publish(page)
+
+    @zmesh.subscriber("results", queue="archive")
+    async def archive(page: bytes) -> None:
+        results.append(page)
+
+    await network.serve(archive)
+    for _ in range(5):
+        publish = await WAYS["queue"](network, visit)
+    for number in range(4096):
+        await publish(b"result" if number < 50 else b"")
+    is_full.set()
+    await until(lambda: len(results) == 50, "all results are archived")
+
+
+@pytest.mark.parametrize(("seconds", "count", "size"), [(0.01, 300, 4 * KIB), (7, 8, 600 * KIB)])
+@pytest.mark.parametrize("is_local", [True, False], ids=["local", "remote"])
+@simulated
+async def test_slow_member_of_a_queue_group_gets_every_event(mesh, is_local, seconds, count, size):
+    a, b = await mesh.pair(window_bytes=64 * KIB)
+    handled = []
+
+    async def visit(_, page):
+        await asyncio.sleep(seconds)
+        handled.append(int.from_bytes(page[:4]))
+
+    await WAYS["queue"](a if is_local else b, visit)
+    await subscriber_with()(b, lambda *_: asyncio.sleep(0))
+    for number in range(count):
+        await a.topic("pages", bytes).publish(number.to_bytes(4) + bytes(size))
+    await until(lambda: len(handled) >= count, "all events are handled")
+    assert handled == list(range(count))

@@ -1,0 +1,129 @@
+"""Limits the work that a handler may create for its own agent (docs/design/06-the-life-of-a-message.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from typing import Any, Final, TypeVar
+
+from msgspec import Struct, field
+
+from zmesh.errors import MailboxFull
+from zmesh.messaging.mailboxes.mailbox import STUCK_S, Mailbox, Mailboxes
+from zmesh.messaging.runtime import NodeRuntime
+
+# This much may wait in one cycle. With large flow control windows, the limit is ``MIN_CYCLE_WINDOWS`` of them instead.
+MAX_CYCLE_BYTES: Final = 64 * 1024 * 1024
+MIN_CYCLE_WINDOWS: Final = 4
+# A waiting message needs about this much memory in addition to its payload.
+MESSAGE_OVERHEAD_BYTES: Final = 256
+# No event marks every way in which a backlog can shrink, so the first waiting sender checks at this interval.
+POLL_S: Final = 0.02
+# A handler under ordinary backpressure checks at this interval whether it has become part of a cycle.
+CHECK_INTERVAL_S: Final = 0.25
+
+T = TypeVar("T")
+
+
+class _FullCycle(Struct):
+    """The senders that wait because their cycle has reached the limit."""
+
+    tasks: dict[asyncio.Task[Any] | None, None] = field(default_factory=dict)
+    lock: asyncio.Lock = field(default_factory=asyncio.Lock)
+    is_deadlocked: bool = False
+
+
+class CycleLimiter:
+    """Replaces backpressure for handlers that send to their own agent, capability, queue group or topic.
+
+    Such a handler must not wait for room in a mailbox, because it may be the one that has to make that room. Its
+    messages may therefore exceed the usual limits, up to ``limit_bytes``. At that limit, the handler waits as long as
+    other handlers reduce the backlog. If none does, its call raises ``MailboxFull``.
+    """
+
+    def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes) -> None:
+        self._clock = runtime.clock
+        self._handlers = mailboxes.handlers
+        self.limit_bytes = max(MAX_CYCLE_BYTES, MIN_CYCLE_WINDOWS * runtime.window_bytes)
+        self._full: dict[tuple[int, str], _FullCycle] = {}
+
+    async def admit(
+        self, mailbox: Mailbox, destination: str, backlog_bytes: Callable[[], int], *, is_only_receiver: bool
+    ) -> None:
+        """Wait until a handler of ``mailbox`` may add a message to a cycle. Raises ``MailboxFull`` in a deadlock.
+
+        After a deadlock, calls at the limit fail without waiting, until half of the backlog has been handled.
+        """
+        key = mailbox.agent_id, destination
+        if key not in self._full:
+            if backlog_bytes() < self.limit_bytes:
+                return
+            self._full[key] = _FullCycle()
+        cycle = self._full[key]
+        task = asyncio.current_task()
+        cycle.tasks[task] = None
+        try:
+            async with cycle.lock:
+                if not cycle.is_deadlocked:
+                    cycle.is_deadlocked = not await self._wait(mailbox, cycle, backlog_bytes, is_only_receiver)
+                size = backlog_bytes()
+                if size >= self.limit_bytes:
+                    raise cycle_error(mailbox, destination, f"{self.limit_bytes >> 20} MiB are already waiting")
+                if size < self.limit_bytes // 2:
+                    cycle.is_deadlocked = False
+        finally:
+            del cycle.tasks[task]
+            if not cycle.tasks and not cycle.is_deadlocked:
+                del self._full[key]
+
+    async def _wait(
+        self, mailbox: Mailbox, cycle: _FullCycle, backlog_bytes: Callable[[], int], is_only_receiver: bool
+    ) -> bool:
+        """Wait until the backlog is below the limit. Returns False if it has stopped shrinking."""
+        size = backlog_bytes()
+        progress_at = self._clock()
+        while size >= self.limit_bytes:
+            await asyncio.sleep(POLL_S)
+            previous_size = size
+            size = backlog_bytes()
+            if size < previous_size:
+                progress_at = self._clock()
+            elif self._clock() - progress_at >= STUCK_S or (is_only_receiver and self._is_blocked(mailbox, cycle)):
+                return False
+        return True
+
+    def _is_blocked(self, mailbox: Mailbox, cycle: _FullCycle) -> bool:
+        """Whether every handler waits in the cycle. A waiting child task proves nothing, as it may not be awaited."""
+        if mailbox.is_about_to_start or not 0 < mailbox.running <= len(cycle.tasks):
+            return False
+        return self._handlers.count_in(cycle.tasks) >= mailbox.running
+
+
+def cycle_error(mailbox: Mailbox, destination: str, problem: str) -> MailboxFull:
+    return MailboxFull(
+        f"{mailbox.handler_name} sends to {destination}, which it handles itself, and {problem}. This cycle would "
+        "deadlock, so the call has failed: create fewer messages per handled message, for example by skipping "
+        "duplicates, or keep them on disk with durable=True"
+    )
+
+
+async def wait_unless(waiting: Awaitable[T], condition: Callable[[], bool]) -> T | None:
+    """Return the result of ``waiting``, or cancel it and return None once the condition is true."""
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def check() -> None:
+        nonlocal timer
+        if condition():
+            scope.reschedule(loop.time())
+        else:
+            timer = loop.call_later(CHECK_INTERVAL_S, check)
+
+    timer = loop.call_later(CHECK_INTERVAL_S, check)
+    try:
+        async with asyncio.timeout(None) as scope:
+            return await waiting
+    except TimeoutError:
+        return None
+    finally:
+        timer.cancel()

@@ -1,0 +1,71 @@
+"""Sends a handler's messages to its own agent or capability, where ordinary backpressure would deadlock."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from zmesh.base.model import Capability
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter, cycle_error, wait_unless
+from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.outbox import Label, Route
+from zmesh.messaging.routes.router import Destination, Router
+
+
+class CyclicSender:
+    """Puts messages into mailboxes that are already full, within the limits of ``CycleLimiter`` and of link credit."""
+
+    def __init__(self, plane: DataPlane, router: Router) -> None:
+        self._plane = plane
+        self._local = plane.local
+        self._mailboxes = plane.mailboxes
+        self._router = router
+        self._limiter = CycleLimiter(plane.runtime, plane.mailboxes)
+
+    def own_candidate(self, to: Capability) -> Destination | None:
+        """Return the agent whose handler is the caller, if it can be chosen for this capability."""
+        mailbox = self._mailboxes.of_current_handler()
+        if mailbox is not None:
+            for candidate in self._router.candidates(to.name):
+                if candidate.agent_id == mailbox.agent_id and candidate.node_id == self._plane.runtime.node_id:
+                    return candidate
+        return None
+
+    async def send_locally(self, sender: Mailbox, route: Route, payload: bytes, label: Label | None = None) -> int:
+        """Append a message for an agent of this node, and return its number. Raises ``MailboxFull``."""
+        receiver = self._mailboxes[route.to_agent]
+        backlog_bytes = partial(self._unfinished_bytes, receiver)
+        await self._limiter.admit(sender, f"agent {route.to_agent}", backlog_bytes, is_only_receiver=receiver is sender)
+        self._local.check_open()
+        if label is not None:
+            return self._local.append_labelled(route, payload, label)
+        return self._local.append(route, payload)
+
+    def _unfinished_bytes(self, mailbox: Mailbox) -> int:
+        """Estimate the memory of an agent's unfinished messages, including those that are not delivered yet."""
+        size = mailbox.backlog.queued_bytes + mailbox.running_bytes + self._local.pending_bytes
+        return size + (mailbox.backlog.load + self._local.unacknowledged) * MESSAGE_OVERHEAD_BYTES
+
+    async def send_to_sibling(self, sender: Mailbox, to: Capability, route: Route, payload: bytes) -> int:
+        """Append a message for another agent of the sender's capability. Raises ``MailboxFull`` or ``PeerLost``."""
+        if route.outbox is self._local:
+            return await self.send_locally(sender, route, payload)
+        return await self._plane.requests.unless_dead(route.outbox, self._send_to_peer(sender, to, route, payload))
+
+    async def _send_to_peer(self, sender: Mailbox, to: Capability, route: Route, payload: bytes) -> int:
+        outbox = route.outbox
+
+        def may_be_awaited() -> bool:
+            return bool(sender.backlog.held)
+
+        def is_deadlocked() -> bool:
+            return may_be_awaited() and self._mailboxes.is_stuck(sender.agent_id)
+
+        if not may_be_awaited():
+            entering = self._plane.dispatcher.full_mailboxes.enter(outbox, route.to_agent, route.priority)
+            await wait_unless(entering, may_be_awaited)
+        number = await wait_unless(outbox.append_with_credit(route, payload), is_deadlocked)
+        if number is None:
+            problem = f"the buffers of node {outbox.origin.node_id} are full"
+            raise cycle_error(sender, f"the capability {to.name!r}", problem)
+        return number
