@@ -136,7 +136,7 @@ def test_frames_that_are_not_held_any_more_are_reported_as_gone(publisher: Topic
     ("frames", "size", "kept", "is_repaired"),
     [(32, 1, 32, True), (33, 1, 33, False), (2, 32, 2, False), (3, 1, 2, False)],
 )
-def test_a_lagging_subscriber_gets_a_small_gap_from_the_history(publisher, frames, size, kept, is_repaired) -> None:
+def test_a_subscriber_that_keeps_lagging_gets_only_a_small_gap(publisher, frames, size, kept, is_repaired) -> None:
     publisher.subscribe(0.0, "a")
     history = [HeldFrame(1 + number, 1, bytes([number]) * size, 0.0) for number in range(frames)]
     for frame in history:
@@ -144,6 +144,8 @@ def test_a_lagging_subscriber_gets_a_small_gap_from_the_history(publisher, frame
     assert SubscriberLagging("a") in publisher.handle_timeout(LAG_LIMIT_S)
     whole = (SendRepair("a", tuple(frame.data for frame in history)),)
     gone = (NotifySubscriber("a", PublisherSignal.GONE, 1 + frames), SendRepair("a", ()))
+    assert publisher.receive_repair_request(20.0, "a", 1, history) == whole
+    assert publisher.receive_repair_request(20.0, "a", 1) == gone
     assert publisher.receive_repair_request(20.0, "a", 1, history[-kept:]) == (whole if is_repaired else gone)
 
 
