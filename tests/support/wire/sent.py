@@ -65,7 +65,7 @@ def _topic_group_as_sent(record_group: EncodedTopicRecordGroup) -> TopicRecordGr
 
 def topic_frame_as_sent(frame: TopicFrame) -> TopicFrame:
     record_groups = list(map(_topic_group_as_sent, frame.record_groups))
-    *fields, options = astuple(replace(frame, record_groups=record_groups))
+    *fields, options, _age_ms = astuple(replace(frame, record_groups=record_groups))
     return TopicFrame(*fields) if options is None else TopicFrameWithOptions(*fields, options)
 
 

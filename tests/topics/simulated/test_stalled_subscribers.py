@@ -30,7 +30,7 @@ async def test_decorated_subscriber_has_after_gap_on_the_event_after_the_gap(mes
     await b.serve(collect)
     topic = a.topic("data", tuple[int, bytes])
     for number in range(200):
-        await topic.publish((number, bytes(10_000)))
+        await topic.publish((number, bytes(30_000)))  # Together they exceed the history.
     resumed.set()
     for number in range(200, 220):
         await asyncio.sleep(0.2)

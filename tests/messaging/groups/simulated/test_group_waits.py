@@ -264,7 +264,7 @@ async def miss_some(
     if group is not None:
         await nine.join_group(group)
     for number in range(400):
-        payload = number_payload(number, 2 * KIB)
+        payload = number_payload(number, 16 * KIB)  # Together they exceed the history.
         await (seven.broadcast(payload) if group is None else seven.publish(group, payload))
     feed = groups_at(b).subscriptions.feed("a", topic_of(group))
     await until(lambda: feed.subscriber.known_end > 400, "all has been published, and b knows")
