@@ -101,9 +101,8 @@ async def register(end):
         await end.handle(message.payload)
 
     agent = await (await node_of(end)).register_agent(end.port, [name_of(end)], handler, concurrency=1)
-    gaps = []
-    agent.on_missed(gaps.append)
-    end.count_dropped = lambda: sum(gap.count for gap in gaps)
+    gaps = end.new_gap_list()
+    agent.on_missed(lambda missed: gaps.append(missed.count))
     return agent
 
 

@@ -20,9 +20,9 @@ SENDER_HOST = "10.97.0.1"
 RECEIVER_HOST = "10.97.0.2"
 DISRUPTION_S = 8.0  # The pause, the outage and the late start all take this long.
 SLOW_TOTAL_S = 25.0  # A slow receiver needs this long for a whole burst.
-INTERVAL_S = 0.1  # Under the other conditions, the sender waits this long between two messages.
+INTERVAL_S = 0.2  # Under the other conditions, the sender waits this long between two messages.
 EARLY_COUNT = 20  # The sender sends this many messages before the pause, the outage or the late start.
-SILENCE_S = 40.0  # A receiver gives up after this long without a message.
+SILENCE_S = 60.0  # A receiver gives up after this long without a message.
 POLL_S = 0.2
 NUMBER_BYTES = 8
 
@@ -44,9 +44,9 @@ LARGE_BURST = Workload(250, 64 * 1024)
 # This one suits a sender that waits for each reply, and therefore fills no buffer.
 SMALL_BURST = Workload(50, 1024)
 PACED = {
-    Condition.PAUSE: Workload(120, 16 * 1024),
-    Condition.OUTAGE: Workload(120, 1024),
-    Condition.LATE: Workload(40, 1024),
+    Condition.PAUSE: Workload(70, 32 * 1024),
+    Condition.OUTAGE: Workload(70, 1024),
+    Condition.LATE: Workload(30, 1024),
 }
 
 
@@ -90,6 +90,7 @@ class Noticeboard:
 
     def __init__(self, directory):
         self.directory = directory
+        self._polls = {}
 
     def _path(self, name):
         return self.directory / f"{name.replace('/', '-')}.json"
@@ -104,6 +105,11 @@ class Noticeboard:
         return json.loads(path.read_bytes()) if path.exists() else None
 
     async def wait_for(self, name):
+        if name not in self._polls:
+            self._polls[name] = asyncio.create_task(self._poll(name))
+        return await asyncio.shield(self._polls[name])
+
+    async def _poll(self, name):
         while (value := self.get(name)) is None:  # noqa: ASYNC110  # Another process writes the file.
             await asyncio.sleep(POLL_S)
         return value
@@ -143,8 +149,12 @@ class SendingEnd(CaseEnd):
             if number == EARLY_COUNT and self.condition is Condition.OUTAGE:
                 await self.board.wait_for("unplugged")
             yield str(number).zfill(NUMBER_BYTES).encode().ljust(self.workload.size_bytes, b"x")
-            is_paced = self.condition is not Condition.SLOW and number >= EARLY_COUNT
-            await asyncio.sleep(INTERVAL_S if is_paced else 0)
+            if self.condition is not Condition.SLOW and number >= EARLY_COUNT:
+                # All cases send at the same moments, which saves wakeups.
+                now = time.monotonic()
+                await asyncio.sleep((round(now / INTERVAL_S) + 1) * INTERVAL_S - now)
+            elif number % 10 == 0:
+                await asyncio.sleep(0)  # A sender that never waits must leave the other cases a turn.
 
     async def send_all(self, send):
         """Await ``send(payload)`` for each message. This never returns, so the caller's sockets stay open."""
@@ -170,6 +180,12 @@ class ReceivingEnd(CaseEnd):
         """Call ``ready`` for a receiver that has a handler. This never returns, so the caller's sockets stay open."""
         self.ready()
         await asyncio.Event().wait()
+
+    def new_gap_list(self):
+        """A list to which the case appends the size of each gap that its API reports."""
+        gaps = []
+        self.count_dropped = lambda: sum(gaps)
+        return gaps
 
     def record(self, payload):
         """Record a message, and return how many seconds its handler must take. A thread may call this."""

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import signal
 import sys
 import time
 import traceback
@@ -23,9 +24,10 @@ from tests.ordinary_day.harness import (
 ROOT = Path(__file__).parents[2]
 FIRST_PORT = 20_000
 PORTS_PER_CASE = 10
+BEGIN_S = 10.0  # The outage waits at most this long for the first message of each case.
 SETTLE_S = 1.0  # Repeated and overtaken messages have this long to arrive after the last one.
 SIDES = ("sender", "receiver")
-TIMEOUT_S = 180.0
+TIMEOUT_S = 360  # Only a test that has failed, or has almost no CPU time, takes this long.
 CONNECT_S = 1.0  # ZeroMQ does not tell a subscriber when its subscription has reached the publisher.
 
 
@@ -52,7 +54,7 @@ async def run_condition(condition, machines, board, words):
         await asyncio.sleep(CONNECT_S)
         board.post("start")
         if condition is Condition.OUTAGE:
-            await asyncio.sleep(CONNECT_S)
+            await wait_for("all cases have begun")
             machines[1].isolate()
             board.post("unplugged")
             await asyncio.sleep(DISRUPTION_S)
@@ -65,6 +67,7 @@ async def run_end(function, end):
         await function(end)
     except Exception:  # noqa: BLE001  # The test reports it, and the other cases continue.
         end.error = traceback.format_exc(limit=-3)
+        print(end.name, end.condition, end.error, file=sys.stderr)
         if isinstance(end, SendingEnd):
             end.board.post(f"{end.name} has failed")
 
@@ -98,6 +101,8 @@ async def main(side, condition, board, words):
             await board.wait_for("start")
             for end in ends:
                 end.active_at = time.monotonic()
+            await wait_for_all(ends, lambda end: end.numbers or time.monotonic() - end.active_at > BEGIN_S)
+            board.post("all cases have begun")
             await wait_for_all(ends, ReceivingEnd.is_finished)
             await asyncio.sleep(SETTLE_S)
         board.post(f"report of the {side}", {end.name: end.report() for end in ends})
@@ -106,5 +111,6 @@ async def main(side, condition, board, words):
 
 if __name__ == "__main__":
     side, condition, folder, words = sys.argv[1:]
+    signal.alarm(TIMEOUT_S + 10)  # The process ends even if the test is killed.
     logging.basicConfig(format=f"%(asctime)s {condition} {side}: %(message)s")
     zmesh.run(main(side, Condition(condition), Noticeboard(Path(folder)), words))

@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import AsyncExitStack
 
+import zmq
+
 import zmesh
 from tests.ordinary_day.harness import SENDER_HOST, Condition
 from zmesh.base.model import now_ms
@@ -53,14 +55,19 @@ async def _start_node(end, mesh):
     await enter(accepting_clients(network))
     if join is None:
         end.board.post(f"invitation to {mesh}", network.invite())
-
-    tokens = Tokens(home / network.info().mesh)
-    secret_key, entry = tokens.make_key(None, now_ms(), 3600)
-    gateway = {
-        "url": await enter(serving(network, ServerSettings(host=end.host))),
-        "token": tokens.make(None, now_ms(), valid_s=3600)[0],
-        "endpoint": await enter(serving_zeromq(network, end.host, 0)),
-        "keys": [tokens.server_keys()[0].hex(), entry.digest.hex(), secret_key.encode().hex()],
-    }
-    end.board.post(f"gateway of {mesh} {side}", gateway)
+    if mesh == "shared" or "ZeroMQ" in end.name:
+        end.board.post(f"gateway of {mesh} {side}", await _start_frontends(network, end.host))
     return network
+
+
+async def _start_frontends(network, host):
+    enter = _never_closed.enter_async_context
+    tokens = Tokens(network.config.home / network.info().mesh)
+    public_key, secret_key = zmq.curve_keypair()
+    tokens.register_key(public_key.decode(), None, now_ms(), valid_s=3600)
+    return {
+        "url": await enter(serving(network, ServerSettings(host=host))),
+        "token": tokens.make(None, now_ms(), valid_s=3600)[0],
+        "endpoint": await enter(serving_zeromq(network, host, 0)),
+        "keys": [key.hex() for key in (tokens.server_keys()[0], public_key, secret_key)],
+    }
