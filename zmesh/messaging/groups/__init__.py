@@ -10,6 +10,7 @@ By default, each member of a group gets every message. In a *queue group*, each 
 - ``groups``: the entry point, and the checks of a publication.
 - ``memberships``: joining and leaving.
 - ``publisher``: all published topics, and their subscribers.
+- ``topic_admission``: backpressure and limits for new topics.
 - ``topics``: one published topic, from ``append`` to the frame, and its rate.
 - ``broadcast_topic``: the topic of broadcasts, with its history.
 - ``subscriber``: the subscriptions to peers, and the replay of retained messages.

@@ -1,0 +1,150 @@
+"""``TopicAdmission``: limits how many topics a publisher has, and how fast it creates them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from itertools import islice
+from math import inf
+from typing import Final
+
+from zmesh.errors import NetworkError, UsageError
+from zmesh.messaging.groups.publisher import Publisher
+from zmesh.messaging.runtime import NodeRuntime
+
+# A subscriber sets up this many topics well before the publisher would remind it of them, which happens after 0.2 s.
+BATCH_TOPICS: Final = 256
+# Creating a topic and sending its first frame takes about 0.3 ms, so the event loop runs after this many of a batch.
+TOPICS_PER_ITERATION: Final = 32
+# A batch ends after this long even without acknowledgements, so that a stalled subscriber cannot block new topics.
+BATCH_TIMEOUT_S: Final = 1.0
+# A publisher that has reached its limit tries to evict unused topics at this interval, and gives up after the timeout.
+ROOM_INTERVAL_S: Final = 0.1
+ROOM_TIMEOUT_S: Final = 2.0
+
+
+class TopicAdmission:
+    """Applies backpressure to publications that need a new topic.
+
+    Each topic has its own flow control window, so no window slows down a program that publishes once to each of many
+    topics. Every unacknowledged topic causes reminders and retransmissions, which would slow the subscribers further.
+    Topics are therefore created in batches, and each batch waits until the previous one is acknowledged.
+
+    One task waits and evicts on behalf of all publications, and admits them in the order of their arrival.
+    """
+
+    def __init__(self, runtime: NodeRuntime, publisher: Publisher, max_topics: int, spare_topics: int = 0) -> None:
+        """``max_topics`` is the documented limit, which these publications may exceed by ``spare_topics``."""
+        # This is awaited when the limit is reached, to make topics idle that could not be evicted otherwise.
+        self.release_topics: Callable[[], Awaitable[None]] | None = None
+        self._runtime = runtime
+        self._publisher = publisher
+        self._max_topics = max_topics
+        self._spare_topics = spare_topics
+        # This maps each group of the current batch to the number of its first message.
+        self._batch: dict[str, int] = {}
+        self._batch_ends_at = -inf
+        # Once the batch has this many groups, further publications wait.
+        self._yield_at = TOPICS_PER_ITERATION
+        self._waiting: OrderedDict[str, list[asyncio.Future[None]]] = OrderedDict()
+        # These publications are waiting, or were admitted and have yet to run. No later one may overtake them.
+        self._queued = 0
+        self._task: asyncio.Task[None] | None = None
+
+    @property
+    def has_waiters(self) -> bool:
+        return self._queued > 0
+
+    @property
+    def _room(self) -> int:
+        return self._max_topics + self._spare_topics - len(self._publisher.published)
+
+    async def admit(self, group: str) -> None:
+        """Wait until the caller may create a group's topic, which it must do at once.
+
+        Raises ``UsageError`` if the publisher has too many topics.
+        """
+        if self._runtime.clock() >= self._batch_ends_at:
+            self._begin_batch()
+        must_yield = len(self._batch) >= self._yield_at
+        if self._queued or must_yield or self._room <= 0 or self._publisher.is_crowded:
+            admitted: asyncio.Future[None] = self._runtime.loop.create_future()
+            self._waiting.setdefault(group, []).append(admitted)
+            if self._task is None:
+                self._task = self._runtime.tasks.spawn(self._admit_waiting())
+            self._queued += 1
+            try:
+                await admitted
+            finally:
+                self._queued -= 1
+        self._batch.setdefault(group, self._publisher.next_number(group))
+
+    def close(self, error: NetworkError) -> None:
+        """Raise ``error`` in the publications that are waiting."""
+        if self._task is not None:
+            self._task.cancel()
+        self._wake(len(self._waiting), error)
+
+    async def _admit_waiting(self) -> None:
+        try:
+            while self._waiting:
+                # Unsent messages can neither be acknowledged, nor can their topics be evicted.
+                self._publisher.flush()
+                if len(self._batch) >= BATCH_TOPICS:
+                    await self._finish_batch()
+                # Publications that arrive during this attempt get another one, with the full timeout.
+                groups = len(self._waiting)
+                await self._make_room()
+                if self._room > 0:
+                    self._yield_at = min(BATCH_TOPICS, len(self._batch) + TOPICS_PER_ITERATION)
+                    self._wake(min(self._room, self._yield_at - len(self._batch)))
+                else:
+                    reason = (
+                        f"a node can publish to at most {self._max_topics} groups that have subscribers or retained "
+                        "messages: reuse group names, or use names with fewer tokens"
+                    )
+                    self._wake(groups, UsageError(reason))
+                # Let the admitted publications create their topics.
+                await asyncio.sleep(0)
+        finally:
+            self._task = None
+
+    def _wake(self, groups: int, error: NetworkError | None = None) -> None:
+        """Resume the publications of the groups that have waited longest, or raise ``error`` in them."""
+        for group in list(islice(self._waiting, groups)):
+            for admitted in self._waiting.pop(group):
+                if admitted.cancelled():
+                    continue
+                if error is None:
+                    admitted.set_result(None)
+                else:
+                    admitted.set_exception(type(error)(*error.args))
+
+    def _begin_batch(self) -> None:
+        self._batch = {}
+        self._yield_at = TOPICS_PER_ITERATION
+        self._batch_ends_at = self._runtime.clock() + BATCH_TIMEOUT_S
+
+    async def _finish_batch(self) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._batch_ends_at - self._runtime.clock()):
+                for group, first in list(self._batch.items()):
+                    topic = self._publisher.published.get(group)
+                    if topic is not None and topic.is_sent(first):
+                        await topic.acknowledged(first)
+        self._begin_batch()
+
+    async def _make_room(self) -> None:
+        if self._room > 0 and not self._publisher.is_crowded:
+            return
+        self._publisher.forget_idle()
+        if self._room <= 0 and self.release_topics is not None:
+            await self.release_topics()
+            self._publisher.forget_idle()
+        until = self._runtime.clock() + ROOM_TIMEOUT_S
+        while self._room <= 0 and self._runtime.clock() < until:
+            # A topic cannot be evicted while its messages are unacknowledged.
+            await asyncio.sleep(ROOM_INTERVAL_S)
+            self._publisher.forget_idle()
