@@ -27,7 +27,7 @@ from zmesh.messaging.groups.local_members import (
 from zmesh.messaging.groups.observers import Observer, Observers
 from zmesh.messaging.groups.publisher import PublishedRecord, Publisher
 from zmesh.messaging.groups.queue_groups import Queues
-from zmesh.messaging.groups.subscriber import Subscriptions
+from zmesh.messaging.groups.subscriber import RetainedReplay, Subscriptions
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.validation import (
@@ -44,6 +44,8 @@ logger = logging.getLogger("zmesh.publish")
 GROUP_TIMEOUT_S: Final = 2.0
 # During a node's first moments, joining a group waits until the node knows its peers, so that they can confirm.
 STARTUP_WAIT_S: Final = 1.0
+# No event marks that a replay of retained messages has paused, so joining checks for that at this interval.
+REPLAY_CHECK_S: Final = 0.05
 
 
 class GroupMember(Protocol):
@@ -179,16 +181,27 @@ class Memberships:
                 for feed in feeds:
                     await feed.answered.wait()
                 for replay in replays.of(agent_id):
-                    await replay.done.wait()
+                    await self._wait_for_replay(replay)
         except TimeoutError:
             waited_for = [feed.node_id for feed in feeds if not feed.answered.is_set()]
-            waited_for += [replay.node_id for replay in replays.of(agent_id)]
             # Warn only if a confirmation is really missing. After a stall of the event loop, the timeout can fire
-            # although all confirmations have arrived.
+            # although all confirmations have arrived. A replay may only be long, and reports its own failure.
             if topic[0] == PATTERN and (reason := self._members.check_patterns()):
                 logger.warning("publish/subscribe group %r: %s", group, reason)
             else:
                 _warn_unconfirmed(group, waited_for, wait_s, "still retrying")
+
+    async def _wait_for_replay(self, replay: RetainedReplay) -> None:
+        """Wait until a replay has ended, or cannot continue before the program that is joining reads its messages."""
+        mailbox = self._mailboxes.get(replay.agent_id)
+        has_handler = mailbox is not None and mailbox.has_handler
+        while not replay.done.is_set():
+            is_paused = replay.machine.held_bytes > 0 and replay.machine.next_deadline() is None
+            if is_paused and not has_handler:
+                return
+            with suppress(TimeoutError):
+                async with asyncio.timeout(REPLAY_CHECK_S):
+                    await replay.done.wait()
 
     async def _subscribe(self, agent_id: int, group: str, last: int, is_conflated: bool) -> None:
         """Subscribe to a group, without waiting for the publishers.
