@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable
 from contextlib import suppress
 from contextvars import copy_context
@@ -50,6 +50,11 @@ HELD_UP_S: Final = 10.0  # until an agent that holds up an urgent move is report
 HAND_OVER_S: Final = 300.0  # until its handler is cancelled
 MAX_IDLE_STOPS: Final = 128  # at a time: each may write its state, and a flood of writes would time out
 MAX_WAITING: Final = 4096  # requests for one key; the senders of further ones try again
+# While more keys than this are busy, only a few turns start in each iteration of the event loop. Thousands of turns
+# that advance together would make each iteration so long that the lease could not be renewed in time.
+BURST_KEYS: Final = 256
+STARTS_PER_ITERATION: Final = 32
+MIN_STARTS_PER_S: Final = 500  # If other code makes the iterations long, more turns start in each.
 
 # the first byte of an answer from an agent, and the whole answer that says "ask again"
 SERVED = b"\0"
@@ -138,6 +143,7 @@ class KeyedRunner:
         self._request_clock = runtime.clock
         self._slots = [ServedSlot() for _ in range(SLOTS)]
         self._busy: dict[RunningKey, Turn] = {}
+        self._starting: deque[asyncio.Future[None]] = deque()
         self._stopping = 0  # turns of ``stop()``
         self._term: Lock | None = None
         self._held_until = 0.0  # the lease can be relied on at least until then
@@ -225,6 +231,8 @@ class KeyedRunner:
         if turn is None:
             return NOT_HERE
         try:
+            if len(self._busy) > BURST_KEYS:
+                await self._wait_to_start()
             while self._term is not None and not turn.is_interrupted:
                 term = self._term
                 held_until = term.held_until
@@ -241,6 +249,24 @@ class KeyedRunner:
             return NOT_HERE
         finally:
             self._end_turn(running, turn)
+
+    def _wait_to_start(self) -> asyncio.Future[None]:
+        """Queue a turn of a burst. It never waits for other turns to end, because those may be waiting for it."""
+        loop = asyncio.get_running_loop()
+        if not self._starting:
+            loop.call_soon(self._start_turns, self._clock())
+        self._starting.append(loop.create_future())
+        return self._starting[-1]
+
+    def _start_turns(self, scheduled_at: float) -> None:
+        now = self._clock()
+        starts = max(STARTS_PER_ITERATION, int((now - scheduled_at) * MIN_STARTS_PER_S))
+        for _ in range(min(starts, len(self._starting))):
+            started = self._starting.popleft()
+            if not started.cancelled():
+                started.set_result(None)
+        if self._starting:
+            asyncio.get_running_loop().call_soon(self._start_turns, now)
 
     async def _watch_lease(self, term: Lock, renewed: asyncio.Event) -> None:
         """Wait for a renewal on behalf of all keys. If thousands polled for it themselves, they would delay it."""

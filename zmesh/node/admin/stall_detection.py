@@ -271,8 +271,8 @@ class LoopWatch:
             reason = (
                 f"the event loop was blocked for {min(blocked_s, LOOP_WINDOW_S):.0f} of the last {LOOP_WINDOW_S:.0f} "
                 f"s, for up to {max((late_s for _, late_s in self._blocks)):.2f} s at a time, which delays all "
-                "messages: move slow calls into 'await asyncio.to_thread(...)' (PYTHONASYNCIODEBUG=1 logs them), or "
-                "reduce the load on the machine"
+                "messages: move slow calls into 'await asyncio.to_thread(...)' (PYTHONASYNCIODEBUG=1 logs them), start "
+                "fewer operations at once, or reduce the load on the machine"
             )
             reason += replica_warning(self._registry.table.nodes[own].record)
             self._runtime.incidents.begin(IncidentKind.BLOCKED, source=own, reason=reason)
