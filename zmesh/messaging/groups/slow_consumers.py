@@ -167,6 +167,8 @@ class SlowConsumers:
         # These consumers have a backlog, or had one at the last check.
         self.holding: dict[Consumer, None] = {}
         self._check_at = 0.0
+        # These are called with the time, after each periodic check.
+        self.on_checked: list[Callable[[float], None]] = []
 
     def credit_for(
         self, agent_id: int, source: GroupSource, topic: bytes, urgent_bytes: int = 0
@@ -275,6 +277,8 @@ class SlowConsumers:
                 self._check_slow_consumer(consumer)
             if not consumer.lagged_bytes:
                 self._check(consumer, now)
+        for callback in self.on_checked:
+            callback(now)
         return self._check_at if self.holding else inf
 
     def _check(self, consumer: Consumer, now: float) -> None:

@@ -79,18 +79,12 @@ class ThrottleRequests:
         self._unicast = unicast
         self._away = away
         self._agents: dict[int, _SlowAgent] = {}
-        self._check_at = 0.0
         unicast.register(ThrottleGrant, self._receive_grant)
         unicast.register(BacklogQuery, self._answer_query)
 
-    def tick(self, now: float) -> float:
-        """Begin, renew and end throttles. Returns when to call this again."""
+    def update(self, now: float) -> None:
+        """Begin, renew and end throttles. Call this whenever ``SlowConsumers`` has measured the agents' progress."""
         holding = self._consumers.holding
-        if not holding and not self._agents:
-            return inf
-        if now < self._check_at:
-            return self._check_at
-        self._check_at = now + CHECK_INTERVAL_S
         for consumer in holding:
             self._add_targets(consumer, now)
         for agent_id, agent in list(self._agents.items()):
@@ -103,7 +97,6 @@ class ThrottleRequests:
                 agent.reported_at = consumer.worked_at
                 agent.reported_bytes = consumer.released_bytes
                 self._send(agent, int(ALLOWANCE_SHARE * handled_bytes / len(agent.targets)))
-        return self._check_at
 
     def _add_targets(self, consumer: Consumer, now: float) -> None:
         """Find the publishers that an agent is blocking, or whose messages it is missing."""
