@@ -161,11 +161,21 @@ class _HttpConnection(H11Protocol):
 
 
 class _WebSocket(WebSocketsSansIOProtocol):
-    """Limits the memory for a client that has not sent a token yet."""
+    """Limits the memory for a client that has not sent a token yet, and keeps a slow client connected."""
 
     _before_hello: int | None = 0  # bytes received so far; None after the first message
+    _heard_at = 0.0
+
+    def keepalive_timeout(self) -> None:
+        """A ping waits behind all that a slow client has yet to read, so any data from the client counts as a pong."""
+        left_s = self._heard_at + (self.ping_timeout or 0.0) - self.loop.time()
+        if left_s > 0:
+            self.pong_timer = self.loop.call_later(left_s, self.keepalive_timeout)
+        else:
+            super().keepalive_timeout()
 
     def data_received(self, data: bytes) -> None:
+        self._heard_at = self.loop.time()
         super().data_received(data)
         if self._before_hello is None or self.read_paused:  # reading pauses after each message until it is handled
             self._before_hello = None

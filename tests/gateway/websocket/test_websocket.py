@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import aiohttp
 import pytest
+import uvicorn
 from websockets.asyncio.client import connect
 from websockets.exceptions import ConnectionClosed
 
@@ -166,6 +168,24 @@ async def test_a_slow_client_learns_what_it_missed_and_others_miss_nothing(tmp_p
                 assert (await slow.next())["text"] == payload
             await python.publish("news", b"again")
             assert (await slow.next())["text"] == "again"
+
+
+@in_loop
+async def test_a_client_that_answers_no_ping_stays_connected_until_it_is_silent(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(uvicorn, "Config", partial(uvicorn.Config, ws_ping_interval=0.1, ws_ping_timeout=3.0))
+    async with (
+        desk(tmp_path) as (network, url),
+        aiohttp.ClientSession(url) as session,
+        session.ws_connect("/v1/socket", autoping=False) as socket,
+    ):
+        await socket.send_json({"op": "hello", "token": new_token(network)})
+        kinds = {(await socket.receive(PATIENCE_S)).type for _ in range(2)}
+        assert kinds == {aiohttp.WSMsgType.TEXT, aiohttp.WSMsgType.PING}
+        for _ in range(20):
+            await socket.send_json({"op": "ack", "count": 0})
+            with pytest.raises(TimeoutError):
+                await socket.receive(0.2)
+        assert (await socket.receive(PATIENCE_S)).data == 1011
 
 
 @in_loop
