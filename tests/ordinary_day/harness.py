@@ -143,6 +143,7 @@ class SendingEnd(CaseEnd):
         """Yield each payload when it is due. A payload is ASCII, and begins with its number."""
         self.is_ready = True
         await self.board.wait_for("start")
+        due_at = None
         for number in range(self.workload.count):
             if number == EARLY_COUNT and self.condition is Condition.LATE:
                 await self.board.wait_for(f"{self.name} is ready")
@@ -150,9 +151,9 @@ class SendingEnd(CaseEnd):
                 await self.board.wait_for("unplugged")
             yield str(number).zfill(NUMBER_BYTES).encode().ljust(self.workload.size_bytes, b"x")
             if self.condition is not Condition.SLOW and number >= EARLY_COUNT:
-                # All cases send at the same moments, which saves wakeups.
-                now = time.monotonic()
-                await asyncio.sleep((round(now / INTERVAL_S) + 1) * INTERVAL_S - now)
+                # A sender that has had to wait catches up.
+                due_at = (due_at or time.monotonic()) + INTERVAL_S
+                await asyncio.sleep(due_at - time.monotonic())
             elif number % 10 == 0:
                 await asyncio.sleep(0)  # A sender that never waits must leave the other cases a turn.
 
