@@ -24,6 +24,8 @@ from zmesh.messaging.protocol.frames import (
     DurableBatchAck,
     DurableOutcome,
     Kind,
+    LetterAck,
+    LetterReport,
     SequencePosition,
     SequenceSpan,
     encode_durable,
@@ -32,6 +34,7 @@ from zmesh.messaging.runtime import NodeRuntime
 
 # Before a handler starts that may kill this process, wait up to this long for the sender to learn of the attempt.
 REPORT_TIMEOUT_S: Final = 1.0
+LETTERS_PER_ACK: Final = 48  # Even with the longest errors, this many reports take less than 1 MiB.
 OUTCOMES_S: Final = 0.002  # Outcomes may wait this long to share an ack, if more messages follow or the sender allows.
 
 
@@ -173,14 +176,22 @@ class DurableBatchAcks:
         if ack.handled and not self._locator.supports_spans(node_id):
             ack = replace(ack, handled=_one_by_one(ack.handled))
         for part in _parts(ack):
-            payload = encode_durable(part)
-            if len(payload) > INLINE_BYTES:
-                self._runtime.tasks.spawn(_send_large(route, payload))
-            elif link.closed is None:
-                # An ack is sent even without credit, because it is small and frees space at the sender.
-                link.append(route, payload)
+            self._transmit(route, encode_durable(part))
         if ack.acked:
             link.flush_soonest()  # otherwise the ack would wait for the handlers of its messages
+
+    def send_letters(self, node_id: str, journal_id: bytes, reports: list[LetterReport]) -> None:
+        """Send reports about dead letters to another node now."""
+        route = Route(self._link_to(node_id), Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
+        for at in range(0, len(reports), LETTERS_PER_ACK):
+            self._transmit(route, encode_durable(LetterAck(journal_id, letters=reports[at : at + LETTERS_PER_ACK])))
+
+    def _transmit(self, route: Route, payload: bytes) -> None:
+        if len(payload) > INLINE_BYTES:
+            self._runtime.tasks.spawn(_send_large(route, payload))
+        elif route.outbox.closed is None:
+            # An ack is sent even without credit, because it is small and frees space at the sender.
+            route.outbox.append(route, payload)
 
 
 async def _send_large(route: Route, payload: bytes) -> None:
@@ -213,28 +224,46 @@ class WorkProgress:
     """Reports the progress of work items to their sender, which keeps a copy of each until it has ended.
 
     A dead letter counts as ended only once it is committed. Until then, the sender's copy is the only safe one.
+
+    On an ephemeral machine, this applies to all messages, and the sender must also have copied the dead letter.
     """
 
-    def __init__(self, machine: DurableReceiver, acks: DurableBatchAcks) -> None:
+    def __init__(self, machine: DurableReceiver, acks: DurableBatchAcks, *, is_ephemeral: bool) -> None:
         self._machine = machine
         self._acks = acks
         self._uncommitted: dict[tuple[int, int], SequenceKey] = {}  # dead letters, by row and number
+        self._uncopied: dict[
+            SequenceKey, set[int]
+        ] = {}  # the numbers of dead letters that their sender has yet to copy
+        self.is_ephemeral = is_ephemeral
 
     def report_attempts(self, stored: StoredSpan, first: int, last: int, attempts: int) -> None:
         """Report the attempts of work items, so that their sender can pass the count on if this node is lost."""
-        if stored.is_reassignable:
+        if stored.is_reassignable or self.is_ephemeral:
             sequence = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
             self._acks.add_attempts(sequence, stored.producer_id, first, last, attempts)
 
     def report_ended(self, sequence: SequenceKey) -> None:
         """Report up to which number the sender may delete its copies."""
-        before_letters = [number - 1 for number in self.uncommitted_letters(sequence)]
+        letters = self.uncommitted_letters(sequence)
         last = self._machine.last_ended(sequence)
-        self._acks.add_ended(sequence, min([last, *before_letters]), has_more=last < self._machine.last(sequence))
+        ended = min(last, min(letters) - 1) if letters else last
+        self._acks.add_ended(sequence, ended, has_more=last < self._machine.last(sequence))
 
     def uncommitted_letters(self, sequence: SequenceKey) -> list[int]:
-        """The numbers of the sequence's dead letters that are not on the disk yet."""
-        return [number for (_, number), key in self._uncommitted.items() if key == sequence]
+        """The numbers of the sequence's dead letters that are not on a permanent disk yet."""
+        numbers = [number for (_, number), key in self._uncommitted.items() if key == sequence]
+        return [*numbers, *self._uncopied.get(sequence, ())]
+
+    def await_copy(self, sequence: SequenceKey, number: int) -> None:
+        self._uncopied.setdefault(sequence, set()).add(number)
+
+    def stop_awaiting_copy(self, sequence: SequenceKey, number: int) -> None:
+        if number in self._uncopied.get(sequence, ()):
+            self._uncopied[sequence].remove(number)
+            if not self._uncopied[sequence]:
+                del self._uncopied[sequence]
+            self.report_ended(sequence)
 
     def add_dead_letter(self, span: ReceivedSpan) -> None:
         self._uncommitted[span.row, span.first] = span.sequence

@@ -120,6 +120,12 @@ class AgentLocator(Protocol):
     def may_serve(self, node_id: str) -> bool:
         """Whether a node is trusted to keep the messages of ephemeral machines."""
 
+    def keeps_copies(self, sender: str, receiver: str) -> bool:
+        """Whether a node keeps its messages until the receiving node, which is ephemeral, has handled them."""
+
+    def incarnation_of(self, node_id: str) -> int:
+        """The number of a node's present process; 0 if it has none."""
+
     def is_known(self, node_id: str) -> bool:
         """Whether a node is up, or has not been gone for long."""
 

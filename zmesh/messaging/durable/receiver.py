@@ -20,6 +20,7 @@ from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_origin, has_proof, ticket_of
+from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
 from zmesh.messaging.durable.locator import AgentLocator, address_of
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
 from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates, expiry_of
@@ -110,7 +111,7 @@ class Deduplicator:
             else:
                 checked.append((sequence, new))
             if new is not None:
-                if stored.is_reassignable and new > stored.first:
+                if (stored.is_reassignable or self._progress.is_ephemeral) and new > stored.first:
                     self._progress.report_ended(sequence)
                 self._runtime.statistics.durable_duplicates += new - stored.first
                 stored.drop_before(new)
@@ -161,6 +162,7 @@ class DurableInbox:
         signer: BroadcastSigning,
         on_room: Callable[[], object],
         take_over: Callable[[StoredSpan, int], Awaitable[object]],
+        is_ephemeral: bool,
     ) -> None:
         """Reads the journal, which blocks. ``on_room`` is called when ``held_bytes`` has decreased."""
         self._runtime = runtime
@@ -178,7 +180,8 @@ class DurableInbox:
         rng = random.Random(f"{runtime.node_id} {runtime.incarnation}")
         self.machine = DurableReceiver(rng, attempts)
         self.spans = InboxSpans(self.table, self.machine)
-        self._progress = WorkProgress(self.machine, acks)
+        self._progress = WorkProgress(self.machine, acks, is_ephemeral=is_ephemeral)
+        self.reporter = LetterReporter(runtime, locator, acks, self._progress) if is_ephemeral else None
         self._updates = InboxUpdates(runtime.loop, self.table, self._incidents, self._progress)
         self._deduplicator = Deduplicator(runtime, self.machine, self.table, locator, acks, self._progress)
         self._dispatcher = InboxDispatcher(runtime, mailboxes, self._advance, silence_s)
@@ -196,6 +199,7 @@ class DurableInbox:
         self._is_leaving = False
         self._forget_at = 0.0
         self._restored = self.table.load_now()
+        self._restored_letters = self.table.letter_heads_now() if is_ephemeral else []
 
     def start(self) -> None:
         """Begin to deliver the messages that an earlier process has left in the journal."""
@@ -203,6 +207,10 @@ class DurableInbox:
         wall_ms = self._runtime.wall_ms()
         restored = [part for stored in self._restored for part in self._restore(stored, now, wall_ms)]
         self._restored = []
+        if self.reporter is not None:
+            for _, stored, failure in self._restored_letters:
+                self.reporter.add(stored, [stored.first], failure)
+        self._restored_letters = []
         self._apply(self.machine.restore(now, self.table.last_numbers, restored))
 
     def _restore(self, stored: StoredSpan, now: float, wall_ms: int) -> list[ReceivedSpan]:
@@ -335,6 +343,8 @@ class DurableInbox:
             self._apply(self.machine.handle_timeout(now))
         self.work.handle_timeout(now)
         due = self._dispatcher.handle_timeout(now)
+        if self.reporter is not None:
+            due = min(due, self.reporter.handle_timeout(now))
         if now >= self._forget_at:
             self._forget_at = now + FORGET_IDLE_S
             self.machine.forget_idle()
@@ -410,7 +420,8 @@ class DurableInbox:
         self._progress.report_attempts(stored, counted.first, counted.last, effect.attempt)
         counting = self._updates.count_first(stored, counted, effect.attempt)
         _, is_intact = await asyncio.gather(counting, self.spans.load(span, stored))
-        if effect.must_count_first and stored.is_reassignable and self._locator.is_up(stored.from_node):
+        has_copy = stored.is_reassignable or self._progress.is_ephemeral
+        if effect.must_count_first and has_copy and self._locator.is_up(stored.from_node):
             await self._acks.wait_until_received(stored.from_node)
         part, may_send = self._permitted(counted)
         if not may_send:  # the policy has changed meanwhile
@@ -545,6 +556,11 @@ class DurableInbox:
         stored = self.spans.by_row[span.row]
         if failure is None and stored.attempts.get(span.first, 0) >= self._attempts:
             self._has_ended_at_last_attempt = True
+        if self.reporter is not None:
+            if failure is not None:
+                self.reporter.add(stored, range(span.first, span.last + 1), failure)
+            elif stored.first == stored.last:  # A replayed dead letter is a span by itself.
+                self.reporter.resolve(stored.journal_id, stored.letter_key(span.first))
         is_over = stored.end(span.first, span.last)
         self.held_bytes -= MESSAGE_BYTES * span.length
         if is_over:
@@ -554,7 +570,7 @@ class DurableInbox:
             self.held_bytes -= stored.payload_bytes
             self._on_room()
         self._updates.ended(stored, span, failure, is_over=is_over)
-        if stored.is_reassignable:
+        if stored.is_reassignable or self._progress.is_ephemeral:
             if failure is not None:
                 self._progress.add_dead_letter(span)
             self._progress.report_ended(span.sequence)
@@ -623,6 +639,11 @@ class DurableInbox:
     async def purge(self, letters: list[int] | None) -> int:
         """Delete these dead letters, or all. Returns how many there were."""
         await self._updates.written()
+        if self.reporter is not None:
+            chosen = set(letters or ())
+            for each in await self.written_dead_letters():
+                if letters is None or each.letter in chosen:
+                    self.reporter.resolve(each.message.journal_id, each.message.key)
         return await wait_for_callback(lambda done: self.table.purge(letters, done))
 
     # -- what became of messages, for ``why`` and for incidents --------------------------------------------------------

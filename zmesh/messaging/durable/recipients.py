@@ -168,6 +168,16 @@ class Recipients:
         is_permanent = not is_ephemeral(self._registry.certificate_of(node_id))
         return is_permanent and self._runtime.access.may_replicate_state(node_id)
 
+    def keeps_copies(self, sender: str, receiver: str) -> bool:
+        nodes = self._registry.table.nodes
+        if sender not in nodes or receiver not in nodes or not is_ephemeral(nodes[receiver].record.certificate):
+            return False
+        is_supported = nodes[sender].record.is_revision_9 and nodes[receiver].record.is_revision_9
+        return is_supported and not is_ephemeral(nodes[sender].record.certificate)
+
+    def incarnation_of(self, node_id: str) -> int:
+        return self._registry.incarnation_of(node_id)
+
     def is_known(self, node_id: str) -> bool:
         return node_id in self._registry.table.nodes
 

@@ -31,6 +31,7 @@ from zmesh.base.model import (
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
+from zmesh.base.records import VoterPreference
 from zmesh.base.sqlite.files import JournalLoss, holds_messages
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
@@ -38,6 +39,7 @@ from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.batches import size_of
 from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
+from zmesh.messaging.durable.letter_copies.copies import LetterCopies
 from zmesh.messaging.durable.locator import AgentLocator, encode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox, new_producer_id
 from zmesh.messaging.durable.outbox.submission import resent_span, unsent_span
@@ -67,6 +69,8 @@ from zmesh.messaging.protocol.frames import (
     DurableGroup,
     ForwardedBatch,
     Kind,
+    LetterAck,
+    LetterKey,
     MessageReport,
     RecordGroup,
     decode_durable_ack,
@@ -141,6 +145,7 @@ class DurableMessages:
         self._signer = signer
         self._forwarder: Forwarder | None = None  # Only an ephemeral machine has one.
         self._server: ForwardingServer | None = None
+        self._copies: LetterCopies | None = None  # Only a permanent machine has them.
         self._logged_counts = [0, 0, 0]  # of ``REMAINING``
         self._silence_s = silence_s
         self._takeover_s = takeover_s
@@ -196,7 +201,10 @@ class DurableMessages:
                     "durable messages need a data directory, and this node has none (a client node never has one)",
                     ": send without durable=True",
                 ).with_case("no_journal")
-            self._journal, outbox, inbox = await in_thread(self._read, self._storage)
+            on_ephemeral = is_ephemeral(self._registry.certificate_of(self._runtime.node_id))
+            self._journal, outbox, inbox = await in_thread(self._read, self._storage, on_ephemeral)
+            if not on_ephemeral:
+                self._copies = LetterCopies(self._runtime, self._registry, outbox, inbox)
             self.outbox = outbox
             self.inbox = inbox
         self._watchers = (
@@ -209,14 +217,14 @@ class DurableMessages:
         for agent_id in self._agents:
             inbox.serve(agent_id, is_present=True)
         outbox.start()
-        if is_ephemeral(self._registry.certificate_of(self._runtime.node_id)):
+        if on_ephemeral:
             parts = self._runtime, self._registry, self._peers, self._signer
             self._forwarder = Forwarder(*parts, outbox, self.locator, self._link_to)
             outbox.divert = self._forwarder.take
         self._take_pending()
         return outbox, inbox
 
-    def _read(self, storage: MessageStorage) -> tuple[MessageJournal, DurableOutbox, DurableInbox]:
+    def _read(self, storage: MessageStorage, on_ephemeral: bool) -> tuple[MessageJournal, DurableOutbox, DurableInbox]:
         journal = storage.open(self._runtime.tasks.caller(self._runtime.loop, "journal of messages"), self._on_loss)
         acks = DurableBatchAcks(self._runtime, self.locator, self._link_to, self._receive_own_ack)
         try:
@@ -241,6 +249,7 @@ class DurableMessages:
                 signer=self._signer,
                 on_room=self._room_made,
                 take_over=outbox.take_over,
+                is_ephemeral=on_ephemeral,
             )
         except BaseException:
             journal.close()
@@ -269,7 +278,17 @@ class DurableMessages:
                     await self.outbox.assigner.drain_and_transfer()
 
     async def hand_over(self, timeout_s: float) -> None:
-        """Before an ephemeral node leaves, give a permanent machine the messages that wait. Log those that remain."""
+        """Before an ephemeral node leaves, give a permanent machine the messages that wait. Log those that remain.
+
+        A program that is no server may not run again for days. It would not learn that an ephemeral receiver has
+        handled its last messages, and would repeat them after each deploy. So it leaves them to that receiver.
+        """
+        own = self._registry.table.nodes.get(self._runtime.node_id)
+        if self.outbox is not None and own is not None and own.record.voter_preference != VoterPreference.STAYS:
+            self.outbox.kept.release_own()
+        if self.inbox is not None and self.inbox.reporter is not None:
+            with suppress(TimeoutError):
+                await asyncio.wait_for(self.inbox.reporter.wait_for_answers(), timeout_s)
         if self._forwarder is not None:
             await self._forwarder.finish(timeout_s)
             await self._log_remaining()
@@ -280,19 +299,25 @@ class DurableMessages:
             await self._log_remaining()
 
     async def _log_remaining(self) -> None:
-        if self.outbox is None or self.inbox is None:
+        if self.outbox is None or self.inbox is None or (reporter := self.inbox.reporter) is None:
             return
-        # The senders of reassignable messages have copies of them.
-        received = (span for span in self.inbox.spans.by_row.values() if not span.is_reassignable)
+        received = filter(self._may_be_only_copy, self.inbox.spans.by_row.values())
         counts = [self.outbox.count_unstored(), sum(len(span.senders) - span.ended_behind for span in received), 0]
         with suppress(JournalError):
-            counts[2] = len(await self.inbox.written_dead_letters())
+            messages = [letter.message for letter in await self.inbox.written_dead_letters()]
+            counts[2] = len([each for each in messages if not reporter.is_copied(each.journal_id, each.key)])
         if counts != self._logged_counts:
             self._logged_counts = counts
             if any(counts):
                 logger.warning(REMAINING, *counts, self._storage)
             else:
                 logger.warning("the durable messages that existed only on this machine are safe now")
+
+    def _may_be_only_copy(self, received: StoredSpan) -> bool:
+        """A sender's copy of a sealed message does not count, because only this machine can decrypt it."""
+        sender = received.from_node
+        is_kept = self.locator.is_up(sender) and self.locator.keeps_copies(sender, self._runtime.node_id)
+        return not (received.is_reassignable or (is_kept and received.message_type < SEALED))
 
     def stop_delivering(self) -> None:
         """Stop delivering before the handlers are cancelled, so that their interrupted attempts do not count."""
@@ -419,6 +444,8 @@ class DurableMessages:
         if self.outbox is not None and self.inbox is not None and not self._is_closed:
             self.outbox.mesh_changed()
             self.inbox.work.mesh_changed()
+            if self._copies is not None:
+                self._copies.mesh_changed()
             if self._forwarder is not None:
                 self._forwarder.mesh_changed()
 
@@ -465,15 +492,25 @@ class DurableMessages:
     def _receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process an ack about messages of this node's journal, or from a node that has sent messages here."""
         if self._journal is None or self.outbox is None or self.inbox is None:
-            if ack.asked and self._storage is not None and not self._storage.exists():
+            is_question = ack.asked or (isinstance(ack, LetterAck) and ack.letters)
+            if is_question and self._storage is not None and not self._storage.exists():
                 self._runtime.tasks.spawn(self._open_and_answer(node_id, ack))
             return
-        if ack.journal_id == self._journal.journal_id:
+        if isinstance(ack, LetterAck) and ack.letters:
+            self._receive_letters(node_id, ack, self.inbox)
+        elif ack.journal_id == self._journal.journal_id:
             if self._forwarder is not None:
                 self._forwarder.receive_outcomes(node_id, ack.handled)
             self.outbox.receive_ack(node_id, ack)
         else:
             self.inbox.receive_ack(node_id, ack)
+
+    def _receive_letters(self, node_id: str, ack: LetterAck, inbox: DurableInbox) -> None:
+        if inbox.reporter is not None:
+            if obsolete := inbox.reporter.receive(node_id, ack.journal_id, ack.letters):
+                self._runtime.tasks.spawn(_purge_originals(inbox, ack.journal_id, obsolete))
+        elif self._copies is not None and self.locator.keeps_copies(self._runtime.node_id, node_id):
+            self._runtime.tasks.spawn(self._copies.receive(node_id, ack.journal_id, ack.letters))
 
     async def _open_and_answer(self, node_id: str, ack: DurableBatchAck) -> None:
         """Answer a question about messages in a journal that is gone. A new journal says that it has none."""
@@ -542,7 +579,11 @@ class DurableMessages:
     async def dead_letters(self) -> list[DeadLetter]:
         """The messages that no handler of this node could handle, the oldest first. Raises ``JournalError``."""
         _, inbox = await self._open()
-        return await inbox.dead_letters()
+        return self._listed(await inbox.dead_letters())
+
+    def _listed(self, letters: list[DeadLetter]) -> list[DeadLetter]:
+        """Leave out the copies of dead letters that an ephemeral machine still lists."""
+        return [each for each in letters if self._copies is None or not self._copies.is_hidden(each)]
 
     async def replay(self, letters: Iterable[int], to: int | Capability | None) -> int:
         """Give dead letters to handlers again, or send them to another agent. Returns how many there were.
@@ -560,20 +601,20 @@ class DurableMessages:
         await asyncio.gather(*sent)
         inbox.record_outcome([letter.message_id for letter in found], 0)
         # After a crash before this purge, the other agent may get the messages twice, with the same ids.
-        await inbox.purge(numbers)
+        await self.purge(numbers)
         return len(found)
 
     async def _send_unsent(self, outbox: DurableOutbox, inbox: DurableInbox, letters: list[int]) -> int:
-        """Send the copies that the policy had withheld from members of groups, if it allows them now."""
+        """Send the dead letters that belong in the outbox, unless the policy withholds them from a group's member."""
         found = await asyncio.gather(*(inbox.letters([letter]) for letter in letters))
         allowed = {
             letter: span
             for letter, spans in zip(letters, found, strict=True)
             for span in spans
-            if span.node and self.locator.may_hear(span.to_agent, span.group, span.target)
+            if span.node and (not span.group or self.locator.may_hear(span.to_agent, span.group, span.target))
         }
         await asyncio.gather(*map(outbox.send_unsent, allowed.values()))
-        return await inbox.purge(list(allowed)) if allowed else 0
+        return await self.purge(list(allowed)) if allowed else 0
 
     def _resend_dead_letters(
         self, outbox: DurableOutbox, letter: StoredSpan, to: int | Capability
@@ -589,7 +630,7 @@ class DurableMessages:
         """Delete dead letters, all for None. Returns how many there were. Raises ``JournalError``, ``UsageError``."""
         doomed = None if letters is None else checked_letters(letters)
         _, inbox = await self._open()
-        return await inbox.purge(doomed)
+        return await (self._copies or inbox).purge(doomed)
 
     # -- reports on messages -------------------------------------------------------------------------------------------
 
@@ -621,7 +662,11 @@ class DurableMessages:
         # Wait for unwritten dead letters only if this message has ended, because a full disk can delay them for long.
         has_ended = past is not None or self._runtime.losses.log.find("", 0, message_id) is not None
         letters = await (inbox.dead_letters() if has_ended else inbox.written_dead_letters())
-        return _dead_letter_of(letters, message_id) or past or self._report_store_error(message_id, store_error)
+        return (
+            _dead_letter_of(self._listed(letters), message_id)
+            or past
+            or self._report_store_error(message_id, store_error)
+        )
 
     def _report_store_error(self, message_id: str, store_error: str) -> MessageReport | None:
         """The report for a message that this node does not know, while it cannot store messages for its agent."""
@@ -659,6 +704,13 @@ class DurableMessages:
         return report_with(
             MessageState.DELIVERED, f"{text}; this node's record of lost messages does not go back that far"
         )
+
+
+async def _purge_originals(inbox: DurableInbox, journal_id: bytes, keys: set[LetterKey]) -> None:
+    """Delete dead letters whose copies their sender has replayed or purged."""
+    with suppress(JournalError):  # They stay listed, which loses nothing.
+        of_sender = (each for each in await inbox.dead_letters() if each.message.journal_id == journal_id)
+        await inbox.purge([each.letter for each in of_sender if each.message.key in keys])
 
 
 # -- batches that cannot be stored yet ---------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from zmesh.errors import JournalError
 from zmesh.messaging.durable.acks import WorkProgress
 from zmesh.messaging.durable.forwarding.proofs import has_proof
 from zmesh.messaging.durable.tables import FailedAttempts, InboxTable, NewDeadLetter, OutboxTable, SpanTable, StoredSpan
-from zmesh.messaging.protocol.durable import COUNTED_AT_START, ENDED, DurableReceiver, ReceivedSpan, SentSpan
+from zmesh.messaging.protocol.durable import COUNTED_AT_START, ENDED, DurableReceiver, OutboxKey, ReceivedSpan, SentSpan
 
 CACHED_BYTES: Final = 16 * 1024 * 1024
 RETRY_S: Final = 1.0  # the interval between attempts to use a failing disk
@@ -63,6 +63,8 @@ class OutboxSpans:
         self.table = table
         self.stored: dict[SentSpan, StoredSpan] = {}
         self.held_bytes = 0  # Payloads count from their submission, which comes before ``add``.
+        # These spans stay only because their receiver is ephemeral. They count against its limit, not this node's.
+        self.kept: dict[OutboxKey, dict[SentSpan, None]] = {}
         self._cached_bytes = 0
         self._to_delete: list[StoredSpan] = []  # These spans are deleted at the end of this tick.
         # Acknowledged spans, to be deleted when ``GATHER_S`` has passed. None while no such timer runs.
@@ -78,11 +80,25 @@ class OutboxSpans:
 
     def remove(self, span: SentSpan) -> StoredSpan:
         """Drop a span from memory. Its row stays until it is deleted."""
+        if self.kept:
+            self.unmark_kept(span)
         stored = self.stored.pop(span)
         if stored.payloads is not None:
             self._cached_bytes -= stored.payload_bytes
         self.held_bytes -= stored.payload_bytes
         return stored
+
+    def mark_kept(self, span: SentSpan) -> None:
+        self.kept.setdefault(span.sequence, {})[span] = None
+        self.held_bytes -= self.stored[span].payload_bytes
+
+    def unmark_kept(self, span: SentSpan) -> None:
+        """The inverse of ``mark_kept``. Does nothing for other spans."""
+        if span in self.kept.get(span.sequence, ()):
+            self.held_bytes += self.stored[span].payload_bytes
+            del self.kept[span.sequence][span]
+            if not self.kept[span.sequence]:
+                del self.kept[span.sequence]
 
     def cached_payloads(self, spans: Iterable[SentSpan]) -> Payloads | None:
         """The payloads of the spans that are still here; None if some must be read from the journal."""

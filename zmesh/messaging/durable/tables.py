@@ -25,6 +25,7 @@ from zmesh.base.sqlite.files import JOURNAL_ID_BYTES, META_TABLE, JournalLoss, S
 from zmesh.base.sqlite.journal import BulkStatement, Done, Journal, Row, Sink
 from zmesh.errors import JournalError, check
 from zmesh.messaging.durable.sender_epochs import UNKNOWN, ProducerHistory
+from zmesh.messaging.protocol.frames import LetterKey
 
 T = TypeVar("T")
 K = TypeVar("K", bound=tuple[object, ...])
@@ -144,6 +145,9 @@ class StoredSpan(Struct):
     def ids_from(self, number: int) -> Iterator[str]:
         """Lazily generate the ids of the messages from this number on."""
         return consecutive_ids(self.message_id, 1 + self.last - self.first, number - self.first)
+
+    def letter_key(self, number: int) -> LetterKey:
+        return LetterKey(self.to_agent, self.priority, number, next(self.ids_from(number)))
 
     def has_ids(self, ids: list[str]) -> bool:
         """Whether the span's consecutive ids equal the given ids."""
@@ -312,6 +316,10 @@ class InboxEntry(NamedTuple):
     attempts: int
     encoding: Encoding = Encoding.BYTES
 
+    @property
+    def key(self) -> LetterKey:
+        return LetterKey(self.to_agent, self.priority, self.number, self.message_id)
+
 
 @exported_from("zmesh")
 class DeadLetter(NamedTuple):
@@ -455,6 +463,14 @@ class InboxTable(SpanTable):
         """Read all dead letters, oldest first, without payloads."""
         self.journal.submit(self._list, done)
 
+    def letter_heads(self, done: Done[list[tuple[int, StoredSpan, FailedAttempts]]]) -> None:
+        """Like ``dead_letters``, but with each letter's number, span and failure."""
+        self.journal.submit(self._heads, done)
+
+    def letter_heads_now(self) -> list[tuple[int, StoredSpan, FailedAttempts]]:
+        """Like ``letter_heads``. Blocks."""
+        return self.journal.run(self._heads)
+
     def letters(self, letters: Iterable[int], done: Done[list[StoredSpan]]) -> None:
         """Read these dead letters with their payloads, to send them to another agent. They are not removed."""
         requested = list(letters)
@@ -534,6 +550,12 @@ class InboxTable(SpanTable):
             alone = pack_row(row >> NUMBER_BITS, message)
             connection.execute("DELETE FROM attempts WHERE row = ?", (span.row_of(number),))
             self._letters.add(connection, *alone, failure)
+
+    def _heads(self, connection: sqlite3.Connection) -> list[tuple[int, StoredSpan, FailedAttempts]]:
+        heads = self._letters.all(connection)
+        for _, span, _ in heads:
+            span.journal_id = self._journal_id_of(span.row)
+        return heads
 
     def _list(self, connection: sqlite3.Connection) -> list[DeadLetter]:
         return [

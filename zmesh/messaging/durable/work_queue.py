@@ -57,6 +57,7 @@ CHECK_S: Final = 0.5  # the interval between checks of which agents are away, an
 POLL_S: Final = 5.0  # the interval between polls of a node's progress
 MAX_QUEUE_SPAN: Final = 8  # Spans to a queue are short, because a whole span goes to one member.
 MOVED_AT_ONCE: Final = 16  # One transaction moves this many spans, of up to 1 MiB each.
+SUSPECTED_SPANS: Final = 16  # If a message has killed its node, it is among this many of the oldest unfinished spans.
 MAX_MOVED_AWAY: Final = 10_000  # the limit for the sequences in ``WorkQueue._moved_away``
 # Half of the messages behind a slow item are reclaimed, but at least this many, and at most ``MAX_PREFETCH``. The rest
 # stay, as the item may end soon.
@@ -118,7 +119,7 @@ class WorkQueue:
 
     @property
     def has_work(self) -> bool:
-        return bool(self._backlog.spans or self._moved_away)
+        return bool(self._backlog.spans or self._moved_away or self._spans.kept)
 
     def begin_check(self, now: float) -> bool:
         """Start the periodic check, and return True, if it is due."""
@@ -291,7 +292,7 @@ class WorkQueue:
             return  # it has just expired
         node_id = "" if self.is_unsent(before) else self._locator.home_of(before.to_agent) or stored.node
         self._shipper.receipts.forget(before._replace(first=parts[0].first))
-        self._end_parts(before, [(part.first, part.last) for part in parts])
+        self.end_parts(before, [(part.first, part.last) for part in parts])
         if node_id:
             last, _ = self._moved_away.get(before.sequence, (0, ""))
             self._moved_away[before.sequence] = max(before.last, last), node_id
@@ -303,7 +304,7 @@ class WorkQueue:
     def remove(self, span: SentSpan) -> None:
         """Delete a span that another node delivers now. Its receipts stay in use."""
         if span in self._spans.stored:
-            self._end_parts(span, [(span.first, span.last)])
+            self.end_parts(span, [(span.first, span.last)])
 
     def end_reassignment(self, plan: Reassignment) -> None:
         """Call this when a plan has been carried out, or has failed."""
@@ -311,7 +312,7 @@ class WorkQueue:
             self._moving.pop(span, None)
             self._backlog.unreserve(new_agent, span.length)
 
-    def _end_parts(self, span: SentSpan, parts: Iterable[tuple[int, int]]) -> None:
+    def end_parts(self, span: SentSpan, parts: Iterable[tuple[int, int]]) -> None:
         """Record that the agent of a span is done with these numbers. Deletes the span if no others are left."""
         attempts = self._spans.stored[span].attempts
         for first, last in parts:
@@ -349,10 +350,10 @@ class WorkQueue:
     def receive_progress(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process which work items a node has attempted, has ended, or no longer has."""
         for report in ack.attempts:
-            if self._can_report_on(node_id, report.to_agent):
+            if self._can_report_on(node_id, report.to_agent) or self._has_kept(node_id, report):
                 self._receive_attempts(report)
         for position in ack.ended:
-            if self._can_report_on(node_id, position.to_agent):
+            if self._can_report_on(node_id, position.to_agent) or self._has_kept(node_id, position):
                 self._receive_ended(position)
         if ack.gone:
             self._receive_gone(report for report in ack.gone if self._can_report_on(node_id, report.to_agent))
@@ -360,6 +361,11 @@ class WorkQueue:
     def _can_report_on(self, node_id: str, agent_id: int) -> bool:
         """Whether to trust a node's report on an agent. The agent's former node may have let messages expire."""
         return self._locator.home_of(agent_id) in (node_id, None)
+
+    def _has_kept(self, node_id: str, report: SequencePosition | SequenceSpan) -> bool:
+        """Whether a node has a sequence's kept messages. It may finish one after its agent's id has moved."""
+        sequence = report.to_agent, report.priority
+        return sequence in self._spans.kept and self._assigned.first_node(*sequence) == node_id
 
     def _receive_attempts(self, report: SequenceSpan) -> None:
         sequence = report.to_agent, report.priority
@@ -385,7 +391,7 @@ class WorkQueue:
             end = max(last for ranges in by_producer.values() for _, last in ranges)
             for span in self._backlog.spans_of(*sequence, end):
                 if span in self._spans.stored and not self.is_unsent(span):
-                    self._end_parts(span, by_producer.get(self._spans.stored[span].producer_id, ()))
+                    self.end_parts(span, by_producer.get(self._spans.stored[span].producer_id, ()))
 
     def resend_lost(self, node_id: str, position: SequencePosition) -> bool:
         """Send work again if a node has less than it had acknowledged: its disk was rolled back or replaced.
@@ -402,6 +408,9 @@ class WorkQueue:
         for span in self._assigned.beyond(position.to_agent, position.priority, position.last):
             stored = self._spans.stored[span]
             stored.attempts |= dict.fromkeys(range(span.first, self._assigned.first_left(span)), ENDED)
+            if not stored.target and len(lost) < SUSPECTED_SPANS:
+                stored.is_poison_candidate = True
+            self._spans.unmark_kept(span)
             lost.append((span, stored.payload_bytes, expiry_of(stored, now, wall_ms)))
         for span, _, _ in lost:
             self._assigned.remove(span)

@@ -1406,8 +1406,43 @@ class DurableBatchAck(msgspec.Struct, array_like=True, frozen=True, gc=False):
     released: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
+class LetterKey(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Identifies a dead letter by its message's place in the sender's journal."""
+
+    to_agent: _AgentId
+    priority: _Priority
+    number: _SequenceNumber
+    message_id: Annotated[str, Meta(max_length=MESSAGE_ID_BYTES)]
+
+
+class LetterState(enum.IntEnum):
+    """What an ephemeral receiver and its sender tell each other about a dead letter."""
+
+    FAILED = 0  # The receiver has the dead letter.
+    COPIED = 1  # The sender has committed a copy.
+    UNKNOWN = 2  # The sender cannot make a copy.
+    RESOLVED = 3  # Neither side needs the dead letter any more.
+
+
+class LetterReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The state of one dead letter. Only FAILED has an ``error`` and ``attempts``."""
+
+    key: LetterKey
+    state: LetterState
+    error: Annotated[str, Meta(max_length=MAX_ERROR_CHARS)] = ""
+    attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
+
+
+class LetterAck(DurableBatchAck, frozen=True):
+    """An ack with reports about dead letters. Only nodes of revision 9 read them."""
+
+    letters: Annotated[list[LetterReport], Meta(max_length=MAX_DURABLE_BATCH)] = []
+
+
 _batch_decoder = LateDecoder(_ReceivedDurableBatch)
 _ack_decoder = LateDecoder(DurableBatchAck)
+_letter_ack_decoder = LateDecoder(LetterAck)
+_PLAIN_ACK: Final = bytes([0x90 + len(DurableBatchAck.__struct_fields__)])  # MessagePack's header of such an array
 
 
 def encode_durable(post: DurableBatch | DurableBatchAck) -> bytes:
@@ -1455,7 +1490,7 @@ def _is_countable(message_id: str, count: int) -> bool:
 def decode_durable_ack(data: bytes) -> DurableBatchAck:
     """Decode the payload of a DURABLE_ACK record. Raises only ``ProtocolViolation``."""
     try:
-        return _ack_decoder.decode(data)
+        return _ack_decoder.decode(data) if data[:1] == _PLAIN_ACK else _letter_ack_decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolViolation("malformed_post", str(error)) from None
 

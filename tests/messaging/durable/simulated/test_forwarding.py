@@ -406,6 +406,7 @@ async def test_count_is_logged_before_the_grace_period_and_again_if_it_changes(m
 @directed
 async def test_node_that_stops_counts_the_dead_letters_that_only_it_has(mesh, caplog):
     server = await mesh.node("server")
+    await server.call(node_of(server.network).own_record.change, protocol_revision=8)
     worker = await ephemeral(mesh, "worker", durable_attempts=1)
     await worker.agent(7, handler=lambda _: 1 / 0)
     await server.call((await server.agent()).send, 7, b"", durable=True)

@@ -21,6 +21,7 @@ from zmesh.errors import JournalError, NetworkError
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of, is_in_backlog, is_queue
 from zmesh.messaging.durable.outbox.assignment import Assigner
+from zmesh.messaging.durable.outbox.kept import KeptMessages
 from zmesh.messaging.durable.outbox.renumbering import Renumberer
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.outbox.submission import SubmittedSpan, resent_span, unsent_span
@@ -96,6 +97,7 @@ class DurableOutbox:
         # On an ephemeral machine, this is offered each new span, and returns whether it will store the span elsewhere.
         self.divert: Callable[[SubmittedSpan], bool] | None = None
         self._work = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
+        self.kept = KeptMessages(self._spans, self._shipper, self._work, locator)
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self.producer_id)
         self._submitted: list[SubmittedSpan] = []  # the spans that were submitted in this tick
         self._open: dict[OutboxKey, SubmittedSpan] = {}  # each sequence's last span in ``_submitted``
@@ -445,6 +447,7 @@ class DurableOutbox:
         has_work = bool(self.backlogs.all) or self._work.has_work
         if has_work and self._work.begin_check(now):
             self._work.reclaim()
+            self.kept.resend_stranded(now)
             self._backlog.update_prefetch()
             self._work.poll_assigned_work(now)
             self.assigner.mesh_changed()  # The directory and the members' reports change without notice.
@@ -530,6 +533,7 @@ class DurableOutbox:
     def absent_receivers(self) -> list[int]:
         """The agents that are not present, and for which messages wait, and the addresses of stalled backlogs."""
         waited_for = [agent_id for agent_id in self.machine.agents if not self.machine.is_all_acked(agent_id)]
+        waited_for += [agent_id for agent_id, _ in self._spans.kept]
         stalled = [address for (address, _), backlog in self.backlogs.all.items() if backlog.is_stalled]
         return list(filter(self.assigner.is_away, dict.fromkeys((*waited_for, *self._backlog.unfinished, *stalled))))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import islice
 from typing import Final
@@ -67,7 +67,7 @@ class Shipper:
     The machine knows only numbers and sizes, and decides which spans go to which node. This class loads their payloads,
     builds the batches, and sends those of each node in order. When a connection is lost, it informs the machine, which
     then sends the unacknowledged spans again. When a span is acknowledged or expires, this class updates its receipts
-    and deletes it, unless it is a work item, which stays until it is handled.
+    and deletes it, unless it is a work item or its receiver is ephemeral. It then stays until it is handled.
 
     Callers give inputs to ``machine``, and pass the effects to ``apply``.
     """
@@ -187,8 +187,9 @@ class Shipper:
     def _forget(self, effect: ForgetMessages, assignee: str) -> None:
         """Remove messages that the receiving node has acknowledged, or that have expired."""
         is_acked = effect.cause is RemovalCause.ACKED
+        is_kept = self._locator.keeps_copies(self._runtime.node_id, assignee)
         for span in effect.spans:
-            if is_acked and assignee and self._spans.stored[span].target:
+            if is_acked and assignee and (is_kept or self._spans.stored[span].target):
                 self._assign(span, assignee)
                 continue
             stored = self.remove(span)
@@ -206,10 +207,12 @@ class Shipper:
                 )
 
     def _assign(self, span: SentSpan, node_id: str) -> None:
-        """Record that the node of the chosen agent has stored these work items."""
+        """Record that the node of the agent has stored these messages, which stay here until they have ended."""
         stored = self._spans.stored[span]
         self.backlog.assigned.stored(span, node_id)
         stored.node = node_id
+        if not stored.target:
+            self._spans.mark_kept(span)
         self._spans.evict(stored)  # the payloads are needed again only if that node is lost
         self.receipts.acked(span)
 
@@ -350,39 +353,32 @@ class Shipper:
             while (span.to_agent, span.priority, after) in self._damaged:
                 after = self._damaged[span.to_agent, span.priority, after]
             ttl_ms = max(1, stored.expires_ms - wall_ms) if stored.expires_ms else 0
-            span_payloads = payloads[span]
-            first = span.first
-            # If the span is being resent, skip its messages that have already ended.
-            while first < span.last and stored.attempts.get(first) == ENDED:
-                first += 1
-            if first > span.first:
-                stored = stored.part(first, span.last, span_payloads)
-                stored.earlier_attempts = max(0, stored.earlier_attempts)
-                span_payloads = span_payloads[first - span.first :]
-            target = stored.target if len(stored.target) <= MAX_TARGET_CHARS else ""
-            of_work = target, stored.earlier_attempts, stored.is_poison_candidate, stored.origin
-            needed = span.to_agent, span.priority, stored.producer_id, of_work, stored.encoding
-            if in_force != needed:
-                in_force = needed
-                oldest = self.oldest(span.to_agent, span.priority)
-                options.append(DurableBatchOptions(len(spans), stored.producer_id, oldest, *of_work, stored.encoding))
-            spans.append(
-                DurableSpan(
-                    span.to_agent,
-                    span.priority,
-                    first,
-                    after,
-                    stored.senders,
-                    stored.message_type,
-                    stored.timestamp_ms,
-                    ttl_ms,
-                    stored.message_id,
-                    span_payloads,
-                    stored.group,
-                    bool(stored.target),
-                    stored.trace,
+            for part in _parts_to_resend(stored, payloads[span]) if stored.attempts else (stored,):
+                target = part.target if len(part.target) <= MAX_TARGET_CHARS else ""
+                of_work = target, part.earlier_attempts, part.is_poison_candidate, part.origin
+                needed = span.to_agent, span.priority, part.producer_id, of_work, part.encoding
+                if in_force != needed:
+                    in_force = needed
+                    oldest = self.oldest(span.to_agent, span.priority)
+                    options.append(DurableBatchOptions(len(spans), part.producer_id, oldest, *of_work, part.encoding))
+                spans.append(
+                    DurableSpan(
+                        span.to_agent,
+                        span.priority,
+                        part.first,
+                        after,
+                        part.senders,
+                        part.message_type,
+                        part.timestamp_ms,
+                        ttl_ms,
+                        part.message_id,
+                        payloads[span][part.first - span.first : 1 + part.last - span.first],
+                        part.group,
+                        bool(part.target),
+                        part.trace,
+                    )
                 )
-            )
+                after = part.last
         if not spans:
             return None
         return DurableBatch(self._journal_id, [], self._producer_id, options, spans, self.receipts.ignores_outcomes)
@@ -393,3 +389,23 @@ class Shipper:
         self.lose_damaged(span, stored)
         self.remove(span)
         self.apply(self.machine.withdraw(self._runtime.clock(), span))
+
+
+def _parts_to_resend(stored: StoredSpan, payloads: list[bytes]) -> Iterator[StoredSpan]:
+    """Skip the messages that have ended, and give each attempted one a span of its own, which carries its count.
+
+    The last message is always sent, because its acknowledgement stands for the span.
+    """
+    first = stored.first
+    for number, attempts in sorted(stored.attempts.items()):
+        if not attempts:
+            continue
+        if first < number:
+            yield stored.part(first, number - 1, payloads)
+        if attempts != ENDED or number == stored.last:
+            part = stored.part(number, number, payloads)
+            part.earlier_attempts = max(0, attempts)
+            yield part
+        first = number + 1
+    if first <= stored.last:
+        yield stored.part(first, stored.last, payloads)

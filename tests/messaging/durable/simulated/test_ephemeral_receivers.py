@@ -1,0 +1,247 @@
+"""A permanent machine keeps what an ephemeral receiver has not handled, and its dead letters."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import zmesh
+from tests.support.directed import directed, ephemeral
+from tests.support.real_meshes import node_of
+
+
+def collect(got, handling_s=0):
+    async def handle(message):
+        await asyncio.sleep(handling_s)
+        got.append((message.payload[0], message.sender_node))
+
+    return handle
+
+
+def fail(_message):
+    raise ValueError("cannot bill")
+
+
+def in_outbox(node):
+    return sum(len(span.senders) for span in node_of(node.network).durable.outbox.all_stored())
+
+
+async def send(node, numbers, to=7, **options):
+    agent = await node.agent()
+    return await node.call(
+        lambda: asyncio.gather(*(agent.send(to, bytes([n]), durable=True, **options) for n in numbers))
+    )
+
+
+async def letters(node):
+    return await node.call(node.network.dead_letters)
+
+
+async def replay(node):
+    return await node.call(node.network.replay_dead_letters, [each.letter for each in await letters(node)])
+
+
+async def with_dead_letters(mesh, handler=fail, count=2):
+    server = await mesh.node("server")
+    old = await ephemeral(mesh, "old", durable_attempts=1)
+    old.restarts_ephemeral = True
+    await old.agent(7, handler=handler)
+    await send(server, range(count))
+    await mesh.until(lambda: not in_outbox(server), 2)
+    return server, old
+
+
+@pytest.mark.parametrize(("sender", "end"), [("server", "stop"), ("server", "kill"), ("web", "stop")])
+@directed
+async def test_unhandled_messages_survive_two_deploys_in_order(mesh, caplog, sender, end):
+    server = await mesh.node("server")
+    node = server if sender == "server" else await ephemeral(mesh)
+    await send(node, range(15))
+    got = []
+    for name in ("first", "second"):
+        container = await ephemeral(mesh, name)
+        await container.agent(7, handler=collect(got, 1))
+        goal = len(got) + 2
+        await mesh.until(lambda goal=goal: len(got) == goal, 25)
+        await asyncio.sleep(0.5)
+        if end == "stop":
+            await container.leave()
+        else:
+            mesh.power_off(name)
+    await (await ephemeral(mesh, "third")).agent(7, handler=collect(got))
+    await send(node, range(15, 20))
+    await mesh.until(lambda: not in_outbox(server), 25)
+    assert got == [(number, sender) for number in range(20)]
+    assert server.statistics.durable_outbox_bytes == 0
+    assert "exist only in" not in caplog.text
+
+
+@pytest.mark.parametrize("is_server", [True, False])
+@directed
+async def test_only_a_server_keeps_messages_beyond_its_graceful_exit(mesh, is_server):
+    await mesh.node("hub")
+    sender = await mesh.node("sender", voter=is_server)
+    await (await ephemeral(mesh)).agent(7, handler=collect([], 100))
+    (receipt,) = await send(sender, [1])
+    await sender.call(receipt.delivered)
+    await sender.leave()
+    await sender.start()
+    assert in_outbox(sender) == (1 if is_server else 0)
+
+
+@pytest.mark.parametrize("receiver", ["permanent", "earlier", "ephemeral"])
+@directed
+async def test_only_messages_for_ephemeral_machines_are_kept_and_they_take_no_room(mesh, receiver):
+    server = await mesh.node("server")
+    node = await (mesh.node("worker") if receiver == "permanent" else ephemeral(mesh))
+    if receiver == "earlier":
+        await node.call(node_of(node.network).own_record.change, protocol_revision=8)
+    await node.agent(7, handler=collect([], 100))
+    (receipt,) = await send(server, [1])
+    await server.call(receipt.delivered)
+    assert in_outbox(server) == (1 if receiver == "ephemeral" else 0)
+    assert server.statistics.durable_outbox_bytes == 0
+
+
+@directed
+async def test_messages_of_a_container_without_a_successor_expire_or_are_reported(mesh):
+    server = await mesh.node("server")
+    old = await ephemeral(mesh)
+    await old.agent(7, handler=collect([], 100))
+    await send(server, [1])
+    (receipt,) = await send(server, [2], ttl_ms=8000)
+    await server.call(receipt.delivered)
+    await old.leave()
+    with pytest.raises(zmesh.MessageFailed, match="expired"):
+        await server.call(receipt.handled, 10)
+    await mesh.until(lambda: server.incidents("messages_waiting"), 20)
+
+
+@directed
+async def test_message_that_kills_its_containers_becomes_a_dead_letter(mesh):
+    server = await mesh.node("server")
+    await send(server, range(3))
+    started = []
+
+    async def handle(message):
+        started.append(message.payload[0])
+        await asyncio.sleep(100 if message.payload[0] == 1 else 0)
+
+    for count, name in enumerate(("first", "second"), 1):
+        await (await ephemeral(mesh, name, durable_attempts=2)).agent(7, handler=handle)
+        await mesh.until(lambda count=count: started.count(1) == count, 25)
+        await asyncio.sleep(0.1)
+        mesh.power_off(name)
+    last = await ephemeral(mesh, "third", durable_attempts=2)
+    await last.agent(7, handler=handle)
+    await mesh.until(lambda: 2 in started, 25)
+    assert started == [0, 1, 1, 2]
+    assert len(await letters(last)) == 1
+
+
+@directed
+async def test_dead_letters_are_listed_once_and_outlast_their_container(mesh, caplog):
+    server, old = await with_dead_letters(mesh, count=60)
+    originals = await letters(old)
+    assert await letters(server) == []
+    assert await server.call(server.network.purge_dead_letters) == 0
+    await old.leave()
+    await mesh.until(lambda: server.incidents("dead_letter"), 5)
+    copies = await letters(server)
+    assert [(each.message_id, each.error, each.attempts) for each in copies] == [
+        (each.message_id, each.error, each.attempts) for each in originals
+    ]
+    await (await ephemeral(mesh, "new")).agent(7, handler=collect(got := []))
+    assert await replay(server) == 60
+    await mesh.until(lambda: not in_outbox(server), 5)
+    assert got == [(number, "server") for number in range(60)]
+    assert await letters(server) == []
+    assert "exist only in" not in caplog.text
+
+
+@directed
+async def test_event_that_old_code_cannot_decode_is_replayed_to_the_new_code(mesh):
+    server = await mesh.node("server")
+    old = await ephemeral(mesh, "old")
+    new = await ephemeral(mesh, "new")
+    got = []
+
+    @zmesh.subscriber("orders", queue="billing", durable=True)
+    async def bill_old(order: int) -> None: ...
+
+    @zmesh.subscriber("orders", queue="billing", durable=True)
+    async def bill_new(event: zmesh.Event[str]) -> None:
+        got.append((event.value, event.publisher))
+
+    await old.call(old.network.serve, bill_old)
+    await new.call(new.network.topic("orders", str).publish, "voucher", durable=True)
+    await mesh.until(lambda: old.incidents("dead_letter"), 5)
+    await old.leave()
+    await new.call(new.network.serve, bill_new)
+    await mesh.until(lambda: server.incidents("dead_letter"), 5)
+    assert await replay(server) == 1
+    await mesh.until(lambda: got and not in_outbox(server), 5)
+    assert got == [("voucher", "new")]
+
+
+@pytest.mark.parametrize(("action", "left"), [("purge", 0), ("handle", 0), ("fail", 2), ("hang", 2)])
+@directed
+async def test_copy_stays_until_its_original_is_handled_or_purged(mesh, action, left):
+    handlers = [fail]
+
+    async def handle(message):
+        await handlers[-1](message)
+
+    server, old = await with_dead_letters(mesh, handle)
+    mesh.power_off("server")
+    handlers.append(fail if action == "fail" else collect([], 100 if action == "hang" else 0))
+    await (old.call(old.network.purge_dead_letters) if action == "purge" else replay(old))
+    await server.start()
+    await asyncio.sleep(5)
+    assert await letters(server) == []
+    mesh.power_off("old")
+    await mesh.until(lambda: not server.network.registry.is_alive("old"), 20)
+    assert len(await letters(server)) == left
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@directed
+async def test_failure_while_the_server_is_down_is_copied_later(mesh, restarts):
+    async def fail_later(message):
+        await asyncio.sleep(2)
+        fail(message)
+
+    server = await mesh.node("server")
+    old = await ephemeral(mesh, "old", durable_attempts=1)
+    old.restarts_ephemeral = True
+    await old.agent(7, handler=fail_later)
+    (receipt,) = await send(server, [1])
+    await server.call(receipt.delivered)
+    mesh.power_off("server")
+    await asyncio.sleep(5)
+    if restarts:
+        await old.start()
+        await old.agent(7, handler=fail)
+    await server.start()
+    await mesh.until(lambda: not in_outbox(server), 10)
+    await old.leave()
+    await mesh.until(lambda: server.incidents("dead_letter"), 5)
+    assert [each.message_id for each in await letters(server)] == [receipt.message_id]
+
+
+@pytest.mark.parametrize("absence", ["restart", "partition"])
+@directed
+async def test_container_that_returns_drops_the_dead_letters_that_were_purged_meanwhile(mesh, absence):
+    server, old = await with_dead_letters(mesh)
+    if absence == "restart":
+        await old.leave()
+    with mesh.partition("old"):
+        await mesh.until(lambda: server.incidents("dead_letter"), 20)
+        first, second = await letters(server)
+        await server.call(server.network.purge_dead_letters, [first.letter])
+    if absence == "restart":
+        await old.start()
+    await asyncio.sleep(10)
+    assert [each.message_id for each in await letters(old)] == [second.message_id]
+    assert await letters(server) == []

@@ -1,0 +1,166 @@
+"""``LetterCopies``: a sender's copies of the dead letters that its messages have become on ephemeral machines."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import NamedTuple
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.process.loop import wait_for_callback
+from zmesh.errors import JournalError
+from zmesh.messaging.durable.outbox.sender import DurableOutbox
+from zmesh.messaging.durable.receiver import DurableInbox
+from zmesh.messaging.durable.tables import MAX_DEAD_LETTERS, DeadLetter, FailedAttempts
+from zmesh.messaging.protocol.frames import LetterKey, LetterReport, LetterState
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.registry.registry import Registry
+from zmesh.security.policy.enforcer import machine_of
+
+# The names and incarnations of a machine's nodes. While one of them runs, the machine still has its disk.
+Processes = tuple[tuple[str, int], ...]
+
+
+class LetterCopy(NamedTuple):
+    letter: int  # its number among this node's dead letters
+    node_id: str  # the node that has the original
+
+
+class LetterCopies:
+    """Stores, hides and deletes the copies, as the receivers report.
+
+    A copy is an unsent dead letter of this node, so a replay puts it into the outbox. It is hidden while the machine
+    with the original is up. The mesh thus lists each dead letter once, and replaying all of them delivers it once.
+    """
+
+    def __init__(self, runtime: NodeRuntime, registry: Registry, outbox: DurableOutbox, inbox: DurableInbox) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self._outbox = outbox
+        self._inbox = inbox
+        self._table = inbox.table
+        self._copies: dict[LetterKey, LetterCopy] = {}
+        self._is_loaded = False
+        self._originals: dict[LetterKey, Processes] = {}
+        self._holders: dict[Processes, str] = {}  # These machines were last seen up. The values are their names.
+        self._resolved: dict[LetterKey, str] = {}  # for each copy that was replayed or purged, the original's node
+        self._to_notify: dict[str, None] = {}  # These nodes get their part of ``_resolved`` when they return.
+        self._lock = asyncio.Lock()
+
+    def is_hidden(self, letter: DeadLetter) -> bool:
+        return self._is_up(self._originals.get(letter.message.key, ()))
+
+    def _is_up(self, processes: Processes) -> bool:
+        registry = self._registry
+        return any(registry.incarnation_of(name) == number and registry.is_alive(name) for name, number in processes)
+
+    async def receive(self, node_id: str, journal_id: bytes, reports: list[LetterReport]) -> None:
+        """Commit what a receiver reports, and answer. After a failure, the receiver repeats its reports."""
+        if journal_id != self._table.journal.journal_id:  # This node's disk was replaced.
+            self._outbox.acks.send_letters(node_id, journal_id, list(map(_without_copy, reports)))
+            return
+        machine = machine_of(node_id)
+        records = (each for each in self._registry.records_up() if machine_of(each.node_id) == machine)
+        processes = tuple((each.node_id, each.incarnation) for each in records)
+        distinct = {report.key: report for report in reports}
+        source = "copies of dead letters"
+        try:
+            async with self._lock:
+                await self._load()
+                self._holders[processes] = machine
+                states = await asyncio.gather(*(self._apply(node_id, processes, each) for each in distinct.values()))
+        except JournalError as error:
+            reason = f"cannot store the dead letters of the ephemeral node {node_id} yet: {error}"
+            self._runtime.incidents.begin(IncidentKind.JOURNAL_FAILED, source=source, reason=reason)
+            return
+        self._runtime.incidents.end(IncidentKind.JOURNAL_FAILED, source=source)
+        self._send(node_id, list(map(LetterReport, distinct, states)))
+
+    async def _load(self) -> None:
+        if not self._is_loaded:
+            for letter, span, _ in await wait_for_callback(self._table.letter_heads):
+                if span.node:
+                    self._copies[span.letter_key(span.first)] = LetterCopy(letter, span.node)
+            self._is_loaded = True
+
+    async def _apply(self, node_id: str, processes: Processes, report: LetterReport) -> LetterState:
+        key = report.key
+        copy = self._copies.get(key)
+        if report.state is LetterState.RESOLVED or key in self._resolved:
+            if copy is not None and copy.node_id == node_id:
+                await wait_for_callback(partial(self._table.purge, [copy.letter]))
+                self._forget(key)
+            return LetterState.RESOLVED
+        copy = copy or await self._store(node_id, report)
+        if copy is None or copy.node_id != node_id:
+            return LetterState.UNKNOWN
+        self._originals[key] = processes
+        self._outbox.kept.end(key)
+        return LetterState.COPIED
+
+    async def _store(self, node_id: str, report: LetterReport) -> LetterCopy | None:
+        message = await self._outbox.kept.read(node_id, report.key)
+        if message is None:
+            return None
+        message.from_node = self._runtime.node_id
+        message.node = node_id
+        message.earlier_attempts = 0
+        message.is_poison_candidate = False
+        failure = FailedAttempts(report.error, self._runtime.wall_ms(), report.attempts)
+        letter: int = await wait_for_callback(partial(self._table.dead_letter_unsent, message, failure))
+        if not letter:  # The table has no room for refused messages, and has reported that.
+            return None
+        copy = self._copies[report.key] = LetterCopy(letter, node_id)
+        if len(self._copies) > MAX_DEAD_LETTERS:  # The table has dropped the oldest.
+            self._forget(next(iter(self._copies)))
+        return copy
+
+    def _forget(self, key: LetterKey) -> None:
+        self._copies.pop(key, None)
+        self._originals.pop(key, None)
+
+    async def purge(self, letters: list[int] | None) -> int:
+        """Like ``DurableInbox.purge``, but None spares the hidden copies. Raises ``JournalError``."""
+        async with self._lock:
+            await self._load()
+            if letters is None and self._copies:
+                letters = [each.letter for each in await self._inbox.dead_letters() if not self.is_hidden(each)]
+            count = await self._inbox.purge(letters)
+            self._resolve(set(letters or ()))
+        return count
+
+    def _resolve(self, letters: set[int]) -> None:
+        """Have the originals of deleted copies deleted too."""
+        for key, copy in list(self._copies.items()):
+            if copy.letter in letters:
+                self._forget(key)
+                self._resolved[key] = copy.node_id
+                self._to_notify[copy.node_id] = None
+                if len(self._resolved) > MAX_DEAD_LETTERS:
+                    del self._resolved[next(iter(self._resolved))]
+        self.mesh_changed()
+
+    def mesh_changed(self) -> None:
+        """Report the copies whose originals are gone, and tell nodes that are back which copies were resolved."""
+        for processes in [each for each in self._holders if not self._is_up(each)]:
+            machine = self._holders.pop(processes)
+            if count := list(self._originals.values()).count(processes):
+                reason = (
+                    f"the ephemeral machine {machine} is gone, and this node has kept its dead letters ({count:,}): "
+                    "inspect them with 'zmesh dead-letters list' or network.dead_letters(), then replay or purge them"
+                )
+                self._runtime.incidents.report(IncidentKind.DEAD_LETTER, source=machine, reason=reason)
+        for node_id in list(self._to_notify):
+            if node_id not in self._registry.table.nodes:
+                del self._to_notify[node_id]
+            elif self._registry.incarnation_of(node_id) and self._registry.is_alive(node_id):
+                del self._to_notify[node_id]
+                keys = (key for key, holder in self._resolved.items() if holder == node_id)
+                self._send(node_id, [LetterReport(key, LetterState.RESOLVED) for key in keys])
+
+    def _send(self, node_id: str, answers: list[LetterReport]) -> None:
+        self._outbox.acks.send_letters(node_id, self._table.journal.journal_id, answers)
+
+
+def _without_copy(report: LetterReport) -> LetterReport:
+    return report if report.state is LetterState.RESOLVED else LetterReport(report.key, LetterState.UNKNOWN)

@@ -1,0 +1,144 @@
+"""``LetterReporter``: tells senders about the dead letters of an ephemeral machine, so that they keep copies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from itertools import islice
+from math import inf
+from typing import Final
+
+from zmesh.messaging.durable.acks import LETTERS_PER_ACK, DurableBatchAcks, WorkProgress
+from zmesh.messaging.durable.locator import AgentLocator
+from zmesh.messaging.durable.tables import MAX_DEAD_LETTERS, FailedAttempts, StoredSpan
+from zmesh.messaging.protocol.durable import SequenceKey
+from zmesh.messaging.protocol.frames import MAX_ERROR_CHARS, LetterKey, LetterReport, LetterState
+from zmesh.messaging.runtime import NodeRuntime
+
+REPEAT_S: Final = 2.0  # A report that has not been answered is repeated at this interval.
+
+
+class ReportedLetters:
+    """The dead letters of the messages from one sender's journal."""
+
+    def __init__(self, node_id: str) -> None:
+        self.node_id = node_id
+        self.incarnation = 0  # of the sender's process that has got the reports
+        self.unresolved: dict[LetterKey, LetterReport] = {}  # These are dead letters, or were replayed and still wait.
+        self.unanswered: dict[LetterKey, LetterReport] = {}
+        self.copied: set[LetterKey] = set()
+        self.repeat_at = 0.0
+
+
+class LetterReporter:
+    """Reports each dead letter to its sender until that node answers, and again when the letter is resolved.
+
+    A failed message does not count as ended before the answer. The sender therefore keeps it in its outbox until the
+    copy is committed, even if reports are lost or either node restarts.
+    """
+
+    def __init__(
+        self, runtime: NodeRuntime, locator: AgentLocator, acks: DurableBatchAcks, progress: WorkProgress
+    ) -> None:
+        self._runtime = runtime
+        self._locator = locator
+        self._acks = acks
+        self._progress = progress
+        self._senders: dict[bytes, ReportedLetters] = {}  # by journal id
+        self._answered = asyncio.Event()
+
+    def add(self, stored: StoredSpan, numbers: Iterable[int], failure: FailedAttempts) -> None:
+        """Record that these messages of a span are dead letters."""
+        if self._keeps_no_copies(stored.from_node):
+            return
+        sender = self._senders.setdefault(stored.journal_id, ReportedLetters(stored.from_node))
+        for key in map(stored.letter_key, numbers):
+            report = LetterReport(key, LetterState.FAILED, failure.error[:MAX_ERROR_CHARS], failure.attempts)
+            sender.unresolved[key] = sender.unanswered[key] = report
+            self._progress.await_copy(_sequence_of(stored.journal_id, key), key.number)
+        while len(sender.unresolved) > MAX_DEAD_LETTERS:  # The journal has no room for more either.
+            oldest = next(iter(sender.unresolved))
+            del sender.unresolved[oldest]
+            sender.copied.discard(oldest)
+        self._runtime.loop.call_soon(self._send, stored.journal_id, sender)
+
+    def resolve(self, journal_id: bytes, key: LetterKey) -> None:
+        """Record that a message needs no copy any more, because it was purged, or has ended after a replay."""
+        sender = self._senders.get(journal_id)
+        if sender is not None and sender.unresolved.pop(key, None) is not None:
+            sender.copied.discard(key)
+            sender.unanswered[key] = LetterReport(key, LetterState.RESOLVED)
+            self._runtime.loop.call_soon(self._send, journal_id, sender)
+
+    def is_copied(self, journal_id: bytes, key: LetterKey) -> bool:
+        return journal_id in self._senders and key in self._senders[journal_id].copied
+
+    def receive(self, node_id: str, journal_id: bytes, answers: Iterable[LetterReport]) -> set[LetterKey]:
+        """Process a sender's answers. Returns the dead letters to delete, because their copies were resolved."""
+        obsolete: set[LetterKey] = set()
+        sender = self._senders.get(journal_id)
+        if sender is None or sender.node_id != node_id:
+            return obsolete
+        for answer in answers:
+            key = answer.key
+            if answer.state is LetterState.RESOLVED:
+                sender.copied.discard(key)
+                if sender.unresolved.pop(key, None) is not None:
+                    obsolete.add(key)
+            elif key not in sender.unresolved and _is_resolution(sender.unanswered.get(key)):
+                continue  # The answer is to the earlier report of the failure.
+            elif answer.state is LetterState.COPIED and key in sender.unresolved:
+                sender.copied.add(key)
+            sender.unanswered.pop(key, None)
+            self._progress.stop_awaiting_copy(_sequence_of(journal_id, key), key.number)
+        sender.repeat_at = 0.0
+        self._send(journal_id, sender)
+        self._answered.set()
+        return obsolete
+
+    async def wait_for_answers(self) -> None:
+        """Return when the senders that are up have answered all reports."""
+        while any(each.unanswered and self._locator.is_up(each.node_id) for each in self._senders.values()):
+            self._answered.clear()
+            await self._answered.wait()
+
+    def handle_timeout(self, _now: float) -> float:
+        """Repeat the reports that are due. Returns when to call this again."""
+        due = inf
+        for journal_id, sender in list(self._senders.items()):
+            if self._keeps_no_copies(sender.node_id) or not (sender.unresolved or sender.unanswered):
+                del self._senders[journal_id]
+                for key in sender.unanswered:
+                    self._progress.stop_awaiting_copy(_sequence_of(journal_id, key), key.number)
+                continue
+            self._send(journal_id, sender)
+            if sender.unanswered and self._locator.is_up(sender.node_id):
+                due = min(due, sender.repeat_at)
+        return due
+
+    def _keeps_no_copies(self, node_id: str) -> bool:
+        return self._locator.is_known(node_id) and not self._locator.keeps_copies(node_id, self._runtime.node_id)
+
+    def _send(self, journal_id: bytes, sender: ReportedLetters) -> None:
+        """Send the oldest unanswered reports, unless some are on their way."""
+        if not self._locator.is_up(sender.node_id):
+            return
+        incarnation = self._locator.incarnation_of(sender.node_id)
+        if sender.incarnation != incarnation:  # A new process does not know that this node has the originals.
+            sender.incarnation = incarnation
+            sender.unanswered |= sender.unresolved
+            sender.repeat_at = 0.0
+        now = self._runtime.clock()
+        if sender.unanswered and now >= sender.repeat_at:
+            sender.repeat_at = now + REPEAT_S
+            self._runtime.timers.wake()
+            reports = list(islice(sender.unanswered.values(), LETTERS_PER_ACK))
+            self._acks.send_letters(sender.node_id, journal_id, reports)
+
+
+def _sequence_of(journal_id: bytes, key: LetterKey) -> SequenceKey:
+    return SequenceKey(journal_id, key.to_agent, key.priority)
+
+
+def _is_resolution(report: LetterReport | None) -> bool:
+    return report is not None and report.state is LetterState.RESOLVED
