@@ -25,8 +25,9 @@ HANDLED: Final = "handled"
 STORED: Final = "stored"
 DECLINED: Final = "declined"
 DELIVERED: Final = "delivered"
-RETURNED: Final = "returned"  # This outcome and the next answer a recall.
+RETURNED: Final = "returned"  # This outcome and the next two answer a recall.
 KEPT: Final = "kept"
+PAUSED: Final = "paused"
 SENT, ACKED, ENDED = range(3)  # the stages that a receipt can wait for
 
 

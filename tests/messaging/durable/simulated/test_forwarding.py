@@ -161,6 +161,63 @@ async def test_order_survives_a_change_of_the_server_and_the_first_one_repeats_n
     assert values(got) == list(range(20))
 
 
+@pytest.mark.parametrize("laptop_votes", [False, None])
+@directed
+async def test_containers_store_their_messages_on_a_voter(mesh, laptop_votes):
+    laptop = await mesh.node("laptop", voter=laptop_votes)
+    server = await mesh.node("server", voter=True)
+    for name in ("web", "shop", "api"):
+        container = await ephemeral(mesh, name)
+        await container.call((await container.agent()).send, 7, b"", durable=True)
+    assert (waiting(server), waiting(laptop)) == (3, 0)
+
+
+@pytest.mark.parametrize("handling_s", [None, 0, 0.02])
+@directed
+async def test_container_returns_to_the_voter_with_its_backlog_and_repeats_nothing(mesh, handling_s):
+    laptop = await mesh.node("laptop", voter=False)
+    server = await mesh.node("server", voter=True)
+    worker = await ephemeral(mesh, "worker")
+    web = await ephemeral(mesh)
+    await create_group(worker)
+    got = []
+    if handling_s is not None:
+        await subscribe(worker, got, handling_s)
+    for first in (0, 100):
+        await server.leave()
+        await publish(web, range(first, first + 90))
+        assert waiting(laptop) or handling_s == 0
+        await server.start()
+        await mesh.until(lambda: not waiting(laptop), 1)
+        await asyncio.sleep(3)
+        stored = laptop.statistics.durable_stored
+        await publish(web, range(first + 90, first + 100))
+        assert laptop.statistics.durable_stored == stored
+        await asyncio.sleep(1)
+    mesh.power_off("web")
+    mesh.power_off("laptop")
+    if handling_s is None:
+        await subscribe(worker, got)
+    await mesh.until(lambda: len(got) >= 200, 10)
+    assert values(got) == list(range(200))
+
+
+@directed
+async def test_backlog_stays_on_the_fallback_while_the_voter_is_full(mesh):
+    server = await mesh.node("server", voter=True, durable_limit_bytes=2**20)
+    laptop = await mesh.node("laptop", voter=False)
+    web = await ephemeral(mesh)
+    sender = await web.agent()
+    receipt = await web.call(sender.send, 7, bytes(600_000), durable=True)
+    await asyncio.sleep(35)
+    assert laptop.statistics.durable_stored == 1
+    await server.agent(7, handler=lambda _: None)
+    await web.call(receipt.handled, 5)
+    await asyncio.sleep(1)
+    await web.call(sender.send, 8, b"", durable=True)
+    assert waiting(server) == 1
+
+
 @directed
 async def test_slow_receiver_gets_messages_in_order_across_all_paths(mesh):
     server = await mesh.node("server")

@@ -7,18 +7,20 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import count, islice, takewhile
+from math import inf
 from typing import Final
 from zlib import crc32
 
 from msgspec import Struct, structs
 
-from zmesh.base.records import NodeRecord
+from zmesh.base.records import NodeRecord, StrongPart, VoterPreference
 from zmesh.errors import JournalError, NetworkError, PeerLost
 from zmesh.messaging.durable.batches import stored_span
 from zmesh.messaging.durable.forwarding.proofs import check_origin, headers_for_handler, signed_headers, ticket_of
 from zmesh.messaging.durable.forwarding.wire import (
     ANSWER_S,
     COPIES,
+    PAUSE,
     WINDOW_BYTES,
     add_span,
     cost_of,
@@ -28,7 +30,7 @@ from zmesh.messaging.durable.forwarding.wire import (
 from zmesh.messaging.durable.locator import HELD, AgentLocator, GroupQueue, decode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.outbox.submission import SubmittedSpan
-from zmesh.messaging.durable.receipts import DECLINED, KEPT, RETURNED, STORED, SpanProgress
+from zmesh.messaging.durable.receipts import DECLINED, KEPT, PAUSED, RETURNED, STORED, SpanProgress
 from zmesh.messaging.durable.spans import RETRY_S, sent_span
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.durable.work_queue import CHECK_S
@@ -45,6 +47,7 @@ from zmesh.messaging.protocol.frames import (
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
+from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import BroadcastSigning
 
@@ -80,6 +83,9 @@ class Forwarder:
     new path again, ahead of the later ones. When that server returns, its copies are *recalled*.
     The present server's are recalled too if a node of an earlier version appears that could get them. It first
     sends copies of those that are not in memory, because they are too many, or an earlier process has sent them.
+
+    Machines that are meant to stay up are preferred. The node returns to one in the same way as it replaces a lost
+    server, but first asks the present server to pause, so that no message is delivered by both.
     """
 
     def __init__(
@@ -105,6 +111,10 @@ class Forwarder:
         self._times_forgotten = 0  # of that link, when it was chosen
         self._avoided: dict[str, float] = {}  # until when each server is not used
         self._overdue = ""  # This server is used again as soon as it answers.
+        self._better = ""  # a server that is more likely to stay up than the present one
+        self._declining: set[str] = set()  # These servers have declined messages, so no backlog is moved to them.
+        self._move_at = 0.0  # The present server is not asked to pause before this time.
+        self._is_paused = False  # whether the present server has agreed to that
         self._has_earlier_nodes = False
         self._has_mesh_changed = True
         self._may_have_new_receivers = False  # since the undelivered spans were last checked
@@ -217,7 +227,7 @@ class Forwarder:
 
     async def _step(self) -> None:
         self._check_server()
-        if self._link is None and self._avoided and min(self._avoided.values()) <= self._runtime.clock():
+        if self._avoided and min(self._avoided.values()) <= self._runtime.clock():
             self._avoided = {name: until for name, until in self._avoided.items() if until > self._runtime.clock()}
             self._has_mesh_changed = True
         if self._has_mesh_changed:
@@ -231,10 +241,35 @@ class Forwarder:
         while self._queue:
             await (self._store_here() if self._stays_here(self._queue[0]) else self._send(self._queue))
             await self._take_back()
+        may_move = self._may_move()
+        if may_move:
+            await self._wait_for_answers()
         if self._link is not None and not self._unconfirmed:
             for server in list(filter(self._locator.is_up, self._recalls)):
                 with suppress(PeerLost):  # The server then delivers duplicates, which have the same ids.
                     await self._send_recall(self._link_to(server), list(self._recalls.pop(server).values()))
+            if may_move:
+                await self._leave_fallback(self._link)
+
+    def _may_move(self) -> bool:
+        if not self._better:
+            return False
+        can_move_backlog = self._better not in self._declining and self._runtime.clock() >= self._move_at
+        return can_move_backlog or all(each.is_unreported for each in self._undelivered.values())
+
+    async def _leave_fallback(self, link: Outbox) -> None:
+        """Give up the present server for a better one, unless it cannot hold back the messages that it has."""
+        if not all(each.is_unreported for each in self._undelivered.values()):
+            ticket = self._new_ticket()
+            self._is_paused = False
+            self._move_at = self._runtime.clock() + AVOID_S
+            await self._ask(link, {f"{PAUSE}{ticket}": []})
+            if not self._is_paused:
+                return
+            # A recall ends the pause, so there must be one even if all messages have been delivered.
+            self._recalls.setdefault(self._server, {})[ticket, 0] = ticket
+        self._give_up_server()
+        self._wakeup.set()
 
     def _stays_here(self, each: ForwardedSpan) -> bool:
         return not each.is_in_journal and (self._link is None or not self._can_forward(each.stored))
@@ -296,24 +331,36 @@ class Forwarder:
             self._wakeup.clear()
             await self._wait(has_deadline=True)
             self._check_server()
-        if self._has_mesh_changed:
+        if self._has_mesh_changed or self._queue:
             self._wakeup.set()
 
     def _connect(self) -> None:
-        """Choose a server if there is none. All nodes of a machine prefer the same ones, also after a restart."""
+        """Choose a server, or note a better one. All nodes of a machine prefer the same ones, also after a restart."""
         records = [node.record for node in self._registry.table.nodes.values() if not node.record.client]
         self._has_earlier_nodes = not all(record.is_revision_8 for record in records)
         machine = self._runtime.node_id.partition("/")[0]
+        tiers = {machine_of(record.node_id): _tier(record) for record in sorted(records, key=_tier, reverse=True)}
 
-        def rank(record: NodeRecord) -> tuple[bool, int]:
+        def rank(record: NodeRecord) -> tuple[object, ...]:
             # The node with the machine's name is the most likely to keep running.
-            return "/" in record.node_id, crc32(f"{machine} {record.node_id}".encode())
+            return (
+                tiers[machine_of(record.node_id)],
+                "/" in record.node_id,
+                crc32(f"{machine} {record.node_id}".encode()),
+            )
 
-        if self._link is None and (best := min(filter(self._can_serve, records), key=rank, default=None)):
+        best = min(filter(self._can_serve, records), key=rank, default=None)
+        self._better = ""
+        if best is None:
+            return
+        if self._link is None:
             self._server = best.node_id
             self._link = self._link_to(best.node_id)
             self._times_forgotten = self._link.times_forgotten
             self._may_have_new_receivers = True
+            self._move_at = 0.0
+        elif tiers[machine_of(best.node_id)] < tiers[machine_of(self._server)]:
+            self._better = best.node_id
 
     def _can_serve(self, record: NodeRecord) -> bool:
         is_usable = self._locator.is_up(record.node_id) and record.node_id not in self._avoided
@@ -427,9 +474,10 @@ class Forwarder:
         for report in outcomes if node_id == self._server and self._link is not None else ():
             key = report.to_agent, report.priority, report.number
             if report.outcome == DECLINED:
+                self._declining.add(node_id)
                 self._avoided[node_id] = self._runtime.clock() + AVOID_S
                 self._wake()
-            elif report.outcome in (RETURNED, KEPT):
+            elif report.outcome in (RETURNED, KEPT, PAUSED):
                 self._recall_answered(report)
             elif report.outcome != STORED:
                 self._forget(key)
@@ -450,6 +498,7 @@ class Forwarder:
     def _evict(self) -> None:
         while self._undelivered_bytes > WINDOW_BYTES:
             each = next(iter(self._undelivered.values()))
+            self._move_at = inf  # Spans that are not in memory cannot move, and later ones must not overtake them.
             if self._evicted is not None:
                 self._evicted[each.stored.target or each.stored.to_agent] = structs.replace(each.stored, payloads=None)
             self._forget(each.key)
@@ -471,6 +520,8 @@ class Forwarder:
             self._wakeup.set()
 
     def _recall_answered(self, report: DurableOutcome) -> None:
+        if report.outcome == PAUSED:
+            self._is_paused = True
         for each in self._asked_back.pop(report.error, ()):
             if report.outcome == RETURNED:
                 each.ticket = ""
@@ -494,6 +545,12 @@ class Forwarder:
                 for future in each.futures:
                     if not future.done():
                         future.set_exception(type(error)(*error.args))
+
+
+def _tier(record: NodeRecord) -> tuple[bool, bool, bool]:
+    """Lower for a node that is more likely to stay up. The mesh already depends on its voters."""
+    preference = record.voter_preference
+    return preference == VoterPreference.NO_VOTE, preference != VoterPreference.STAYS, record.strong is StrongPart.NONE
 
 
 def _identity(stored: StoredSpan) -> tuple[str, int]:

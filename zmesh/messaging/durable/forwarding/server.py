@@ -14,7 +14,9 @@ from zmesh.errors import JournalError, PeerLost
 from zmesh.messaging.durable.batches import size_of, stored_span
 from zmesh.messaging.durable.forwarding.proofs import check_origin, ticket_of
 from zmesh.messaging.durable.forwarding.wire import (
+    ANSWER_S,
     COPIES,
+    PAUSE,
     SPAN_COST_BYTES,
     WINDOW_BYTES,
     add_span,
@@ -24,7 +26,7 @@ from zmesh.messaging.durable.forwarding.wire import (
 )
 from zmesh.messaging.durable.locator import HELD, AgentLocator, decode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
-from zmesh.messaging.durable.receipts import DECLINED, KEPT, RETURNED, STORED, SpanProgress
+from zmesh.messaging.durable.receipts import DECLINED, KEPT, PAUSED, RETURNED, STORED, SpanProgress
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.outbox import Outbox, Route
 from zmesh.messaging.protocol.durable import BATCH_BYTES, ReceivedSpan, SequenceKey
@@ -52,6 +54,7 @@ class ForwardingServer:
         self._locator = locator
         # For the link of each sender, this keeps alive the progress of the spans that have not ended.
         self._watched: dict[Outbox, dict[SpanProgress, None]] = {}
+        self._pauses: dict[str, asyncio.Event] = {}  # for each sender that is moving away, the end of its pause
 
     async def store(self, link: Outbox, batch: ForwardedBatch, outbox: DurableOutbox | None) -> None:
         """Store a batch, and answer it. ``outbox`` is None if the journal cannot be opened."""
@@ -75,10 +78,40 @@ class ForwardingServer:
                 if outbox is not None:
                     await self._send_copies(link, batch, outbox)
                 await transmit(self._runtime, link, structs.replace(batch, options=[], spans=[]))
+        elif batch.recalled and outbox is not None and batch.recalled[0].startswith(PAUSE):
+            if node_id not in self._pauses:
+                self._pauses[node_id] = asyncio.Event()
+                self._runtime.tasks.spawn(self._pause(node_id, batch.journal_id, batch.recalled[0], outbox))
         elif batch.recalled and outbox is not None:
+            if node_id in self._pauses:
+                self._pauses[node_id].set()
             removed = await _recall(outbox, node_id, set(batch.recalled))
             reports = [DurableOutcome(0, 0, 1, RETURNED if each in removed else KEPT, each) for each in batch.recalled]
             outbox.acks.send(node_id, DurableBatchAck(batch.journal_id, handled=reports))
+
+    async def _pause(self, node_id: str, journal_id: bytes, ticket: str, outbox: DurableOutbox) -> None:
+        """Deliver none of a node's waiting messages while it stores them on another server, or both servers would."""
+
+        def answer(outcome: str) -> None:
+            # The answer must not overtake the reports about messages that were delivered.
+            outbox.acks.senders.setdefault(journal_id, node_id)
+            outbox.acks.add_outcome(
+                ReceivedSpan(SequenceKey(journal_id, 0, 0), 1, 1), outcome, ticket, 0, may_wait=False
+            )
+
+        try:
+            if not any(link.origin.node_id == node_id and spans for link, spans in self._watched.items()):
+                answer(KEPT)  # A node without messages here must not hold up those of others.
+                return
+            async with outbox.assigner.paused() as in_transit:
+                if any(span.origin == node_id for span in in_transit):
+                    answer(KEPT)
+                    return
+                answer(PAUSED)
+                with suppress(TimeoutError):
+                    await asyncio.wait_for(self._pauses[node_id].wait(), self._runtime.with_min_wait(ANSWER_S))
+        finally:
+            del self._pauses[node_id]
 
     async def _send_copies(self, link: Outbox, request: ForwardedBatch, outbox: DurableOutbox) -> None:
         """Send a node its waiting spans, so that it can recall those that it no longer knows."""

@@ -20,6 +20,7 @@ ANSWER_S: Final = 10.0  # A server that confirms nothing for this long is given 
 SPAN_COST_BYTES: Final = 1024  # about the size of a proof, and of a span's objects
 WINDOW_BYTES: Final = 32 * 1024 * 1024  # the most that a sender keeps in memory of what the server has stored
 COPIES: Final = "*"  # A recalled ticket that begins with this asks for copies of the sender's spans.
+PAUSE: Final = "!"  # One that begins with this asks the server to assign no messages until the sender's next recall.
 
 
 def cost_of(stored: StoredSpan) -> int:

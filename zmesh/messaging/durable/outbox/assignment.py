@@ -233,6 +233,18 @@ class Assigner:
             finally:
                 self._runtime.loop.call_soon(self.assign_soon)
 
+    @asynccontextmanager
+    async def paused(self) -> AsyncIterator[list[StoredSpan]]:
+        """Assign nothing while the block runs. Yields the spans that present agents may get nevertheless."""
+        async with self._removal:
+            try:
+                await self._wait_for_assignments()
+                await self._wait_for_present_agents()
+                unacked = (span for span in self._spans.stored if span not in self._backlog.assigned)
+                yield [self._spans.stored[span] for span in unacked if not self._gets_nothing(span.to_agent)]
+            finally:
+                self._runtime.loop.call_soon(self.assign_soon)
+
     async def _wait_for_present_agents(self) -> None:
         """Messages that are on their way must arrive before later ones that take another path."""
         with suppress(TimeoutError):
@@ -242,6 +254,9 @@ class Assigner:
                 ):
                     self._ack_arrived.clear()
                     await self._ack_arrived.wait()
+        await self._wait_for_assignments()
+
+    async def _wait_for_assignments(self) -> None:
         while self._is_assigning:
             self._ack_arrived.clear()
             await self._ack_arrived.wait()
