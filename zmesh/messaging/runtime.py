@@ -8,8 +8,10 @@ from collections.abc import Callable, Sequence
 from math import inf
 from typing import Final
 
+from zmesh.base.clock_steps import ClockSteps
 from zmesh.base.function_history import HistoryRecorder
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.lazy import cached_property
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.timers import IDLE_INTERVAL_S, Timers
 from zmesh.base.statistics import Counters, DurationCounter
@@ -85,6 +87,11 @@ class NodeRuntime:
     def wall_ms(self) -> int:
         """The wall clock, in ms since the epoch."""
         return self.wall_ns() // 1_000_000
+
+    @cached_property
+    def clock_steps(self) -> ClockSteps:
+        """The changes of the wall clock since the first use. Get this before storing a time that it must protect."""
+        return ClockSteps(self.wall_ms, self.transports.lease_clock)
 
     def with_min_wait(self, wait_s: float) -> float:
         """Return the timeout ``wait_s``, raised to the configured minimum ``least_wait_s``."""

@@ -16,9 +16,9 @@ from tests.support.directed import directed
 from tests.support.real_meshes import node_of
 from zmesh.base.sqlite.journal import wait_for
 from zmesh.errors import JournalError
-from zmesh.messaging.durable.receiver import FORGET_IDLE_S, received_span
+from zmesh.messaging.durable.receiver import FORGET_IDLE_S
 from zmesh.messaging.durable.tables import FailedAttempts, InboxTable, NewDeadLetter, OutboxTable
-from zmesh.messaging.protocol.durable import DurableReceiver, Gap, SequenceKey
+from zmesh.messaging.protocol.durable import DurableReceiver, Gap, ReceivedSpan, SequenceKey
 
 pytestmark = pytest.mark.computes
 
@@ -34,7 +34,9 @@ def use_inbox(journal, agents):
     spans = [replace(incoming(NUMBER, to_agent=agent, follows=0), producer_id=PRODUCER) for agent in agents]
     inbox.store(spans)
     for stored in spans:
-        span = received_span(stored, 0.0, 0)._replace(expires_at=None)
+        span = ReceivedSpan(
+            SequenceKey(stored.journal_id, stored.to_agent, stored.priority), stored.first, stored.last, stored.row
+        )
         machine.serve(0.0, stored.to_agent, 1)
         machine.first_new(span.sequence, NUMBER, NUMBER, 0)
         machine.stored(0.0, [span])

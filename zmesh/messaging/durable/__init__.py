@@ -31,6 +31,7 @@ The modules, in the order of a message's path:
 - ``takeover``: work items whose sender is gone too, and incidents about messages that wait
 - ``locator``: targets, and lookups of the mesh's nodes and agents
 - ``spans``: the spans that the outbox and the inbox hold in memory, and their write-back to the journal
+- ``expiry``: TTLs, which do not change when the clock is set
 - ``tables``: the journal's tables and row format
 - ``sender_epochs``: which process numbered which part of a sequence
 

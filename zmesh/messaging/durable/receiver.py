@@ -19,11 +19,12 @@ from zmesh.errors import JournalError, Refused
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
+from zmesh.messaging.durable.expiry import expiry_of, start_ttl
 from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_origin, has_proof, ticket_of
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
 from zmesh.messaging.durable.locator import AgentLocator, address_of
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
-from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates, expiry_of
+from zmesh.messaging.durable.spans import MAX_UNCOMMITTED, InboxSpans, InboxUpdates
 from zmesh.messaging.durable.tables import DeadLetter, FailedAttempts, InboxTable, MessageJournal, StoredSpan
 from zmesh.messaging.durable.work_queue import ReceivedWork
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
@@ -57,14 +58,14 @@ SENDER_UNKNOWN: Final = "the mesh policy cannot be checked, because the sender's
 Checked = list[tuple[SequenceKey, int | None]]  # results of ``DurableReceiver.first_new``
 
 
-def received_span(stored: StoredSpan, now: float, wall_ms: int) -> ReceivedSpan:
+def received_span(stored: StoredSpan, now: float, runtime: NodeRuntime) -> ReceivedSpan:
     """A stored span as the state machine sees it."""
     return ReceivedSpan(
         SequenceKey(stored.journal_id, stored.to_agent, stored.priority),
         stored.first,
         stored.last,
         stored.row,
-        expiry_of(stored, now, wall_ms),
+        expiry_of(stored, now, runtime),
         stored.attempts.get(stored.first, 0) if stored.first == stored.last else 0,
         stored.is_reassignable,
         stored.is_poison_candidate,
@@ -204,8 +205,7 @@ class DurableInbox:
     def start(self) -> None:
         """Begin to deliver the messages that an earlier process has left in the journal."""
         now = self._runtime.clock()
-        wall_ms = self._runtime.wall_ms()
-        restored = [part for stored in self._restored for part in self._restore(stored, now, wall_ms)]
+        restored = [part for stored in self._restored for part in self._restore(stored, now)]
         self._restored = []
         if self.reporter is not None:
             for _, stored, failure in self._restored_letters:
@@ -213,11 +213,11 @@ class DurableInbox:
         self._restored_letters = []
         self._apply(self.machine.restore(now, self.table.last_numbers, restored))
 
-    def _restore(self, stored: StoredSpan, now: float, wall_ms: int) -> list[ReceivedSpan]:
+    def _restore(self, stored: StoredSpan, now: float) -> list[ReceivedSpan]:
         self.spans.add(stored)
         self._acks.senders[stored.journal_id] = stored.from_node
         self.work.track(stored)
-        parts = parts_by_attempts(received_span(stored, now, wall_ms), stored.attempts)
+        parts = parts_by_attempts(received_span(stored, now, self._runtime), stored.attempts)
         unended = [part for part in parts if part.attempts != ENDED]
         stored.ended_behind = len(parts) - len(unended)
         self.held_bytes += stored.payload_bytes + MESSAGE_BYTES * (len(stored.senders) - stored.ended_behind)
@@ -252,6 +252,8 @@ class DurableInbox:
         self._acks.senders[batch.journal_id] = node_id
         checked, fresh = self._deduplicator.check(node_id, batch)
         for stored in fresh:
+            if stored.expires_ms:
+                start_ttl(stored, self._runtime)
             if stored.origin and node_id != self._runtime.node_id and has_proof(stored):
                 check_origin(stored, self._signer, is_from_server=self._locator.may_serve(node_id))
         size = sum(stored.payload_bytes + MESSAGE_BYTES * (1 + stored.last - stored.first) for stored in fresh)
@@ -270,8 +272,7 @@ class DurableInbox:
             reason = f"cannot store incoming durable messages, so their senders will retry: {error}"
             self._incidents.begin(IncidentKind.JOURNAL_FAILED, source="new messages", reason=reason)
             now = self._runtime.clock()
-            wall_ms = self._runtime.wall_ms()
-            self.machine.undo(now, [received_span(stored, now, wall_ms) for stored in fresh])
+            self.machine.undo(now, [received_span(stored, now, self._runtime) for stored in fresh])
             self.held_bytes -= size
             self._on_room()
 
@@ -290,14 +291,13 @@ class DurableInbox:
 
     def _committed(self, checked: Checked, fresh: list[StoredSpan]) -> None:
         now = self._runtime.clock()
-        wall_ms = self._runtime.wall_ms()
         for stored in fresh:
             self.spans.add(stored)
             self.work.track(stored)
             if stored.earlier_attempts:
                 stored.attempts[stored.first] = stored.earlier_attempts
             self._runtime.statistics.durable_kept += 1 + stored.last - stored.first
-        admitted = [self._admit(received_span(stored, now, wall_ms), now) for stored in fresh]
+        admitted = [self._admit(received_span(stored, now, self._runtime), now) for stored in fresh]
         deliveries = self.machine.stored(now, admitted)
         # Acknowledge before delivering, because the sender is waiting and handlers may be slow.
         self._apply(self.machine.answers(checked))
@@ -625,8 +625,7 @@ class DurableInbox:
         await self._updates.written()
         found: list[StoredSpan] = await wait_for_callback(lambda done: self.table.replay(letters, done))
         now = self._runtime.clock()
-        wall_ms = self._runtime.wall_ms()
-        spans = [span for stored in found for span in self._restore(stored, now, wall_ms)]
+        spans = [span for stored in found for span in self._restore(stored, now)]
         self.record_outcome([stored.message_id for stored in found], 0)
         self._apply(self.machine.readmit(now, spans))
         return len(found)

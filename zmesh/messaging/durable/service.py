@@ -37,6 +37,7 @@ from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.batches import size_of
+from zmesh.messaging.durable.expiry import StoredExpiries
 from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
 from zmesh.messaging.durable.letter_copies.copies import LetterCopies
@@ -157,7 +158,8 @@ class DurableMessages:
         self._journal: MessageJournal | None = None
         self.outbox: DurableOutbox | None = None
         self.inbox: DurableInbox | None = None
-        self._watchers: tuple[OrphanedWork, WaitingMessages] | tuple[()] = ()
+        self._watchers: tuple[OrphanedWork, WaitingMessages, StoredExpiries] | tuple[()] = ()
+        self._expiries: StoredExpiries | None = None
         self._open_error = ""  # why the journal cannot be opened for the batches that have arrived
         self._opening = asyncio.Lock()
         self._is_closed = False
@@ -207,9 +209,13 @@ class DurableMessages:
                 self._copies = LetterCopies(self._runtime, self._registry, outbox, inbox)
             self.outbox = outbox
             self.inbox = inbox
+        self._expiries = StoredExpiries(
+            self._runtime, {outbox.table: outbox.all_stored(), inbox.table: inbox.spans.by_row.values()}
+        )
         self._watchers = (
             OrphanedWork(self._runtime, self.locator, inbox, outbox),
             WaitingMessages(self._runtime, inbox, outbox),
+            self._expiries,
         )
         self._runtime.timers.add(self._tick)
         self._incidents.end(IncidentKind.JOURNAL_FAILED, source=str(self._storage))
@@ -336,6 +342,8 @@ class DurableMessages:
 
     async def close(self) -> None:
         """Commit everything, and close the file. The node's next process continues with the messages in it."""
+        if self._expiries is not None:
+            await self._expiries.correct()
         if self.inbox is not None:
             await asyncio.sleep(0)  # let handlers that were just stopped, or have just returned, report that
             self.inbox.flush()

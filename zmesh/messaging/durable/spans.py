@@ -41,13 +41,6 @@ async def read_payloads(table: SpanTable, rows: list[int]) -> dict[int, list[byt
             await asyncio.sleep(RETRY_S)
 
 
-def expiry_of(stored: StoredSpan, now: float, wall_ms: int) -> float | None:
-    """When a span expires, on the node's monotonic clock; None for never."""
-    if not stored.expires_ms:
-        return None
-    return now + (stored.expires_ms - wall_ms) / 1000
-
-
 # -- the outbox --------------------------------------------------------------------------------------------------------
 
 

@@ -116,6 +116,7 @@ class StoredSpan(Struct):
     is_poison_candidate: bool = False  # A node was lost while it had these messages.
     may_defer_outcome: bool = False  # The sender is unlikely to wait for the outcome (inbox only, and not stored).
     encoding: Encoding = Encoding.BYTES
+    expires_at: float | None = None  # ``expires_ms`` on the lease clock (see ``expiry.py``; not stored)
 
     @property
     def sender_node(self) -> str:
@@ -203,6 +204,18 @@ class SpanTable:
         """Read the payloads of rows. Rows missing from the result were deleted, or are damaged and reported."""
         requested = list(rows)
         self.journal.submit(lambda connection: self._table.payloads(connection, requested), done)
+
+    def store_expiries(self, spans: Iterable[StoredSpan], done: Done[None]) -> None:
+        """Write the ``expires_ms`` of these spans to their rows, if those still exist."""
+        expiries = {span.row: span.expires_ms for span in spans}
+
+        def write(connection: sqlite3.Connection) -> None:
+            for row, expires_ms in expiries.items():
+                if (span := self._table.undamaged_span(connection, row)) is not None:
+                    span.expires_ms = expires_ms
+                    self._table.replace(connection, span)
+
+        self.journal.submit(write, done)
 
 
 # -- outgoing messages, until the receiving node has stored them -------------------------------------------------------
@@ -1031,7 +1044,7 @@ class MessageTable:
         return span
 
     def replace(self, connection: sqlite3.Connection, span: StoredSpan) -> None:
-        """Store a span again that has become shorter."""
+        """Store a span again that has changed."""
         row, head, payload = pack_row(span.row >> NUMBER_BITS, span)
         connection.execute(self._update, (head, payload, row))
 

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.dispatch import STALLED_S, InboxDispatcher
+from zmesh.messaging.durable.expiry import expiry_of
 from zmesh.messaging.durable.locator import (
     AgentLocator,
     GroupQueue,
@@ -28,7 +29,7 @@ from zmesh.messaging.durable.locator import (
 )
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
-from zmesh.messaging.durable.spans import InboxSpans, InboxUpdates, OutboxSpans, expiry_of
+from zmesh.messaging.durable.spans import InboxSpans, InboxUpdates, OutboxSpans
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.protocol.durable import (
     ENDED,
@@ -403,7 +404,6 @@ class WorkQueue:
         if not self._can_report_on(node_id, position.to_agent):
             return False
         now = self._runtime.clock()
-        wall_ms = self._runtime.wall_ms()
         lost = []
         for span in self._assigned.beyond(position.to_agent, position.priority, position.last):
             stored = self._spans.stored[span]
@@ -411,7 +411,7 @@ class WorkQueue:
             if not stored.target and len(lost) < SUSPECTED_SPANS:
                 stored.is_poison_candidate = True
             self._spans.unmark_kept(span)
-            lost.append((span, stored.payload_bytes, expiry_of(stored, now, wall_ms)))
+            lost.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
         for span, _, _ in lost:
             self._assigned.remove(span)
         self._shipper.apply(self._machine.put_back(now, lost))

@@ -444,7 +444,7 @@ class Forwarder:
             each.ticket = self._new_ticket()
             self._unconfirmed[each.key] = each
             headers = signed_headers(stored, each.ticket, certificate, self._signer)
-            add_span(batch, stored, self._runtime.node_id, headers, self._runtime.wall_ms())
+            add_span(batch, stored, self._runtime.node_id, headers, self._runtime)
         if batch.spans and self._link is not None:
             await transmit(self._runtime, self._link, batch)
 

@@ -125,7 +125,7 @@ class ForwardingServer:
             room = BATCH_BYTES
             while spans and (cost_of(spans[0]) <= room or not batch.spans):
                 room -= cost_of(spans[0])
-                add_span(batch, spans[0], node_id, spans.popleft().trace, self._runtime.wall_ms())
+                add_span(batch, spans[0], node_id, spans.popleft().trace, self._runtime)
             if not await transmit(self._runtime, link, batch):
                 raise PeerLost(f"node {node_id} does not read the copies of its durable messages")
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Final
 
 from zmesh.base.limits import INLINE_BYTES
+from zmesh.messaging.durable.expiry import ttl_ms_of
 from zmesh.messaging.durable.spans import read_payloads
 from zmesh.messaging.durable.tables import OutboxTable, StoredSpan
 from zmesh.messaging.durable.work_queue import MOVED_AT_ONCE
@@ -37,11 +38,11 @@ async def with_payloads(table: OutboxTable, rows: list[StoredSpan]) -> AsyncIter
 
 
 def add_span(
-    batch: ForwardedBatch, stored: StoredSpan, origin: str, headers: dict[str, str] | None, wall_ms: int
+    batch: ForwardedBatch, stored: StoredSpan, origin: str, headers: dict[str, str] | None, runtime: NodeRuntime
 ) -> None:
     work = stored.target, stored.earlier_attempts, stored.is_poison_candidate, origin
     batch.options.append(DurableBatchOptions(len(batch.spans), batch.producer_id, 0, *work, stored.encoding))
-    ttl_ms = max(1, stored.expires_ms - wall_ms) if stored.expires_ms else 0
+    ttl_ms = ttl_ms_of(stored, runtime) if stored.expires_ms else 0
     place = stored.to_agent, stored.priority, stored.first, 0, stored.senders
     message = stored.message_type, stored.timestamp_ms, ttl_ms, stored.message_id, stored.payloads or []
     batch.spans.append(DurableSpan(*place, *message, stored.group, trace=headers))

@@ -13,8 +13,9 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.sqlite.journal import Done
 from zmesh.errors import JournalError, ProtocolViolation
+from zmesh.messaging.durable.expiry import expiry_of
 from zmesh.messaging.durable.outbox.shipping import Shipper
-from zmesh.messaging.durable.spans import RETRY_S, OutboxSpans, expiry_of, read_payloads, sent_span
+from zmesh.messaging.durable.spans import RETRY_S, OutboxSpans, read_payloads, sent_span
 from zmesh.messaging.durable.tables import MAX_NUMBER, StoredSpan
 from zmesh.messaging.protocol.durable import OutboxKey, SentSpan
 from zmesh.messaging.runtime import NodeRuntime
@@ -128,7 +129,6 @@ class Renumberer:
     def _replace(self, sequence: OutboxKey, moved: dict[SentSpan, StoredSpan]) -> None:
         """Bring the spans in memory into line with the committed rows."""
         now = self._runtime.clock()
-        wall_ms = self._runtime.wall_ms()
         shipper = self._shipper
         self._set_paused(sequence, is_paused=True)
         for before, stored in moved.items():
@@ -141,4 +141,6 @@ class Renumberer:
             self._spans.held_bytes += removed.payload_bytes  # the same payloads stay, under their new numbers
             shipper.apply(self._machine.withdraw(now, before))
             span = shipper.add(stored)
-            shipper.apply(self._machine.append(now, [(span, stored.payload_bytes, expiry_of(stored, now, wall_ms))]))
+            shipper.apply(
+                self._machine.append(now, [(span, stored.payload_bytes, expiry_of(stored, now, self._runtime))])
+            )

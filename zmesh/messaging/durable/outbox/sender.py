@@ -19,6 +19,7 @@ from zmesh.base.model import MessageState, message_sources
 from zmesh.base.process.timers import earliest
 from zmesh.errors import JournalError, NetworkError
 from zmesh.messaging.durable.acks import DurableBatchAcks
+from zmesh.messaging.durable.expiry import expiry_of, start_ttl, update_expires_ms
 from zmesh.messaging.durable.locator import HELD, AgentLocator, address_of, is_in_backlog, is_queue
 from zmesh.messaging.durable.outbox.assignment import Assigner
 from zmesh.messaging.durable.outbox.kept import KeptMessages
@@ -27,7 +28,7 @@ from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.outbox.submission import SubmittedSpan, resent_span, unsent_span
 from zmesh.messaging.durable.receipts import STORED, OnSpanOutcome, SpanProgress
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
-from zmesh.messaging.durable.spans import OutboxSpans, expiry_of, sent_span
+from zmesh.messaging.durable.spans import OutboxSpans, sent_span
 from zmesh.messaging.durable.tables import MessageJournal, OutboxTable, StoredSpan
 from zmesh.messaging.durable.work_queue import MAX_QUEUE_SPAN, WorkQueue
 from zmesh.messaging.links.receipts import Receipt
@@ -116,11 +117,10 @@ class DurableOutbox:
     def start(self) -> None:
         """Begin to send the messages that an earlier process has left in the journal."""
         now = self._runtime.clock()
-        wall_ms = self._runtime.wall_ms()
         spans = []
         for stored in self._restored:
             span = self._shipper.add(stored)
-            spans.append((span, stored.payload_bytes, expiry_of(stored, now, wall_ms)))
+            spans.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
         self._restored = []
         self._shipper.apply(self.machine.restore(now, spans, self.table.last_numbers))
         self.mesh_changed()
@@ -286,6 +286,8 @@ class DurableOutbox:
     def _submit(self, span: SubmittedSpan) -> None:
         if not self._submitted:
             self._runtime.loop.call_soon(self.store)
+        if span.stored.expires_ms:
+            start_ttl(span.stored, self._runtime)
         self._submitted.append(span)
 
     def store(self, *, may_wait: bool = True) -> None:
@@ -333,6 +335,8 @@ class DurableOutbox:
         self.table.last_numbers[sequence] = stored.last
         stored.payload_bytes = sum(map(len, payloads))
         stored.producer_id = self.producer_id
+        if stored.expires_ms:
+            update_expires_ms(stored, self._runtime)
         stored.oldest = self._shipper.oldest(*sequence) or stored.first
         if stored.target:
             stored.node = self._locator.home_of(stored.to_agent) or ""
@@ -368,7 +372,6 @@ class DurableOutbox:
         self, committed: list[SubmittedSpan], now: float
     ) -> tuple[list[tuple[SentSpan, int, float | None]], list[tuple[SubmittedSpan, SpanProgress]]]:
         """Keep committed spans in memory. Returns the state machine's input, and the spans that need new receipts."""
-        wall_ms = self._runtime.wall_ms()
         new = []
         accepted = []
         replaced: dict[SentSpan, list[SentSpan]] = {}  # spans, and their parts that are stored for other agents now
@@ -397,7 +400,7 @@ class DurableOutbox:
                 self.backlogs.add(stored)
             else:
                 self._shipper.add(stored)
-                new.append((span, stored.payload_bytes, expiry_of(stored, now, wall_ms)))
+                new.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
             self._runtime.statistics.durable_stored += span.length
         for before, parts in replaced.items():
             self._work.reassigned(before, parts)

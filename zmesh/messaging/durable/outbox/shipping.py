@@ -13,6 +13,7 @@ from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost
 from zmesh.messaging.durable.batches import as_records
+from zmesh.messaging.durable.expiry import ttl_ms_of
 from zmesh.messaging.durable.forwarding.proofs import has_proof
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.receipts import HANDLED, SPARE, DurableReceipts
@@ -338,7 +339,6 @@ class Shipper:
 
     def _build_batch(self, effect: SendDurableBatch, payloads: Payloads) -> DurableBatch | None:
         """Build a batch for the wire. Returns None if all its messages have been acknowledged or have expired."""
-        wall_ms = self._runtime.wall_ms()
         spans: list[DurableSpan] = []
         options: list[DurableBatchOptions] = []
         in_force = None  # Options are added only when they differ from the previous options.
@@ -352,7 +352,7 @@ class Shipper:
             self.receipts.sent(span)
             while (span.to_agent, span.priority, after) in self._damaged:
                 after = self._damaged[span.to_agent, span.priority, after]
-            ttl_ms = max(1, stored.expires_ms - wall_ms) if stored.expires_ms else 0
+            ttl_ms = ttl_ms_of(stored, self._runtime) if stored.expires_ms else 0
             for part in _parts_to_resend(stored, payloads[span]) if stored.attempts else (stored,):
                 target = part.target if len(part.target) <= MAX_TARGET_CHARS else ""
                 of_work = target, part.earlier_attempts, part.is_poison_candidate, part.origin

@@ -1,0 +1,50 @@
+"""``ClockSteps``: tells time that has passed from time that the wall clock has skipped because it was set."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+MIN_STEP_MS: Final = 1000  # A smaller difference may come from a pause between the readings of the two clocks.
+MAX_STEPS: Final = 64  # This many steps are remembered. A machine usually has one, soon after it has booted.
+
+
+class ForwardStep(NamedTuple):
+    noticed_at: float  # by the steady clock
+    size_ms: int
+
+
+class ClockSteps:
+    """Notices when the wall clock is set, by comparing it with a steady clock.
+
+    Stored times must use the wall clock, because no other clock survives a reboot. But a machine without a real-time
+    clock starts hours or years behind, and whatever it has stored before NTP sets the clock then looks that old.
+    """
+
+    def __init__(self, wall_ms: Callable[[], int], steady_clock: Callable[[], float]) -> None:
+        """``steady_clock`` gives seconds, cannot be set, and continues while the machine sleeps."""
+        self._wall_ms = wall_ms
+        self._steady_clock = steady_clock
+        self._origin_ms = wall_ms() - round(1000 * steady_clock())
+        self._forward: deque[ForwardStep] = deque(maxlen=MAX_STEPS)
+        self._count = 0
+
+    def count(self) -> int:
+        """How often the clock has been set, in either direction."""
+        self._compare()
+        return self._count
+
+    def skipped_ms(self, within_ms: float) -> int:
+        """How far the clock was set forwards in the last ``within_ms``. Add this to an age limit of that length."""
+        self._compare()
+        since = self._steady_clock() - within_ms / 1000
+        return sum(step.size_ms for step in self._forward if step.noticed_at >= since)
+
+    def _compare(self) -> None:
+        step_ms = self._wall_ms() - round(1000 * self._steady_clock()) - self._origin_ms
+        if abs(step_ms) >= MIN_STEP_MS:
+            self._origin_ms += step_ms
+            self._count += 1
+            if step_ms > 0:
+                self._forward.append(ForwardStep(self._steady_clock(), step_ms))

@@ -1,0 +1,90 @@
+"""The TTLs of durable messages, which do not change when the clock is set.
+
+A running node counts a TTL on the lease clock, which cannot be set and continues while the machine sleeps. The journal
+has the expiry by the wall clock, for the next process. ``StoredExpiries`` corrects that when the wall clock is set.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+from functools import partial
+from math import inf
+from typing import Final
+
+from zmesh.base.limits import MAX_TTL_MS
+from zmesh.base.process.loop import wait_for_callback
+from zmesh.errors import JournalError
+from zmesh.messaging.durable.tables import SpanTable, StoredSpan
+from zmesh.messaging.runtime import NodeRuntime
+
+CORRECTED_AT_ONCE: Final = 256  # One transaction rewrites this many rows, so that other commits need not wait long.
+
+
+def start_ttl(stored: StoredSpan, runtime: NodeRuntime) -> float:
+    """Put the expiry of a span with a TTL on the lease clock, unless that was done before. Returns that time."""
+    if stored.expires_at is None:
+        left_ms = min(stored.expires_ms - runtime.wall_ms(), MAX_TTL_MS)  # The clock may be years behind after a boot.
+        stored.expires_at = runtime.transports.lease_clock() + left_ms / 1000
+    return stored.expires_at
+
+
+def _left_s(stored: StoredSpan, runtime: NodeRuntime) -> float:
+    return start_ttl(stored, runtime) - runtime.transports.lease_clock()
+
+
+def ttl_ms_of(stored: StoredSpan, runtime: NodeRuntime) -> int:
+    """What is left of the TTL of a span that has one. The result is never 0, which would mean "never"."""
+    return max(1, round(1000 * _left_s(stored, runtime)))
+
+
+def expiry_of(stored: StoredSpan, now: float, runtime: NodeRuntime) -> float | None:
+    """When a span expires, on the node's monotonic clock; None for never."""
+    return now + _left_s(stored, runtime) if stored.expires_ms else None
+
+
+def update_expires_ms(stored: StoredSpan, runtime: NodeRuntime) -> None:
+    """Express the expiry of a span with a TTL by the present setting of the wall clock."""
+    stored.expires_ms = max(1, runtime.wall_ms() + round(1000 * _left_s(stored, runtime)))
+
+
+class StoredExpiries:
+    """Rewrites the expiries in the journal after the wall clock was set."""
+
+    def __init__(self, runtime: NodeRuntime, spans: Mapping[SpanTable, Collection[StoredSpan]]) -> None:
+        """``spans`` has a live view of each table's spans."""
+        self._runtime = runtime
+        self._spans = spans
+        self._corrected_steps = runtime.clock_steps.count()
+        self._correcting = asyncio.Lock()
+
+    def handle_timeout(self, now: float) -> float:
+        """Look at the clock while the journal has messages. Returns when to call this again."""
+        if not any(self._spans.values()):
+            return inf
+        if self._runtime.clock_steps.count() != self._corrected_steps and not self._correcting.locked():
+            self._runtime.tasks.spawn(self.correct())
+        return self._runtime.timers.next_idle_check(now)
+
+    async def correct(self) -> None:
+        """Bring the journal up to date, if the clock was set."""
+        async with self._correcting:
+            steps = self._runtime.clock_steps.count()
+            if steps == self._corrected_steps:
+                return
+            try:
+                for table, spans in self._spans.items():
+                    await self._correct_table(table, spans)
+            except JournalError:
+                return  # The next check tries again, and this process does not need the stored times.
+            self._corrected_steps = steps
+
+    async def _correct_table(self, table: SpanTable, spans: Collection[StoredSpan]) -> None:
+        # After this barrier, the spans that were being committed when the clock was set are in the view too.
+        await wait_for_callback(partial(table.payloads, []))
+        expiring = [stored for stored in spans if stored.expires_ms]
+        for start in range(0, len(expiring), CORRECTED_AT_ONCE):
+            some = expiring[start : start + CORRECTED_AT_ONCE]
+            for stored in some:
+                update_expires_ms(stored, self._runtime)
+            await wait_for_callback(partial(table.store_expiries, some))
