@@ -404,7 +404,7 @@ class WorkQueue:
         if not self._can_report_on(node_id, position.to_agent):
             return False
         now = self._runtime.clock()
-        lost = []
+        lost: list[tuple[SentSpan, int, float | None]] = []
         for span in self._assigned.beyond(position.to_agent, position.priority, position.last):
             stored = self._spans.stored[span]
             stored.attempts |= dict.fromkeys(range(span.first, self._assigned.first_left(span)), ENDED)

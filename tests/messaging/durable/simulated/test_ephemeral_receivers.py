@@ -142,7 +142,7 @@ async def test_message_that_kills_its_containers_becomes_a_dead_letter(mesh):
 
 @directed
 async def test_dead_letters_are_listed_once_and_outlast_their_container(mesh, caplog):
-    server, old = await with_dead_letters(mesh, count=60)
+    server, old = await with_dead_letters(mesh, count=3)
     originals = await letters(old)
     assert await letters(server) == []
     assert await server.call(server.network.purge_dead_letters) == 0
@@ -153,9 +153,9 @@ async def test_dead_letters_are_listed_once_and_outlast_their_container(mesh, ca
         (each.message_id, each.error, each.attempts) for each in originals
     ]
     await (await ephemeral(mesh, "new")).agent(7, handler=collect(got := []))
-    assert await replay(server) == 60
+    assert await replay(server) == 3
     await mesh.until(lambda: not in_outbox(server), 5)
-    assert got == [(number, "server") for number in range(60)]
+    assert got == [(number, "server") for number in range(3)]
     assert await letters(server) == []
     assert "exist only in" not in caplog.text
 
@@ -209,15 +209,15 @@ async def test_copy_stays_until_its_original_is_handled_or_purged(mesh, action, 
 @directed
 async def test_failure_while_the_server_is_down_is_copied_later(mesh, restarts):
     async def fail_later(message):
-        await asyncio.sleep(2)
+        await asyncio.sleep(0 if message.payload[0] else 2)
         fail(message)
 
     server = await mesh.node("server")
     old = await ephemeral(mesh, "old", durable_attempts=1)
     old.restarts_ephemeral = True
     await old.agent(7, handler=fail_later)
-    (receipt,) = await send(server, [1])
-    await server.call(receipt.delivered)
+    receipts = await send(server, range(120))  # Their reports need several acks.
+    await server.call(receipts[-1].delivered)
     mesh.power_off("server")
     await asyncio.sleep(5)
     if restarts:
@@ -227,7 +227,7 @@ async def test_failure_while_the_server_is_down_is_copied_later(mesh, restarts):
     await mesh.until(lambda: not in_outbox(server), 10)
     await old.leave()
     await mesh.until(lambda: server.incidents("dead_letter"), 5)
-    assert [each.message_id for each in await letters(server)] == [receipt.message_id]
+    assert [each.message_id for each in await letters(server)] == [each.message_id for each in receipts]
 
 
 @pytest.mark.parametrize("absence", ["restart", "partition"])

@@ -16,6 +16,7 @@ from zmesh.messaging.durable.forwarding.proofs import check_origin, signed_heade
 from zmesh.messaging.durable.groups.directory import signed_part
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.protocol.frames import DurableGroup, GroupState
+from zmesh.testing import Delay, Rule
 
 
 async def subscribe(node, got, handling_s=0):
@@ -172,7 +173,7 @@ async def test_containers_store_their_messages_on_a_voter(mesh, laptop_votes):
     assert (waiting(server), waiting(laptop)) == (3, 0)
 
 
-@pytest.mark.parametrize("handling_s", [None, 0, 0.02])
+@pytest.mark.parametrize("handling_s", [None, 0, 0.05])
 @directed
 async def test_container_returns_to_the_voter_with_its_backlog_and_repeats_nothing(mesh, handling_s):
     laptop = await mesh.node("laptop", voter=False)
@@ -187,8 +188,9 @@ async def test_container_returns_to_the_voter_with_its_backlog_and_repeats_nothi
         await server.leave()
         await publish(web, range(first, first + 90))
         assert waiting(laptop) or handling_s == 0
-        await server.start()
-        await mesh.until(lambda: not waiting(laptop), 1)
+        with mesh.rules(Rule(("web",), ("server",), delay=Delay.fixed(0.2))):
+            await server.start()
+            await mesh.until(lambda: not waiting(laptop), 2)
         await asyncio.sleep(3)
         stored = laptop.statistics.durable_stored
         await publish(web, range(first + 90, first + 100))
