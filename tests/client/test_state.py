@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
@@ -145,6 +146,26 @@ def test_transaction_runs_again_after_a_concurrent_write(api, api_kind, node):
     assert api.state.transact(right) == node.do(stock.get()) == 4
     with pytest.raises(zmesh.UsageError, match="def'"):
         api.state.transact(wrong)
+
+
+@pytest.mark.parametrize("api_kind", ["blocking"])
+def test_threads_retry_their_transactions_in_turn(api):
+    count = 12
+    all_have_read = threading.Barrier(count, timeout=60)
+    runs = []
+
+    def sell(transaction):
+        sold = transaction.get("sold", int) or 0
+        runs.append(sold)
+        if not sold:
+            all_have_read.wait()
+        transaction.put("sold", sold + 1, int)
+
+    with ThreadPoolExecutor(count) as threads:
+        list(threads.map(api.state.transact, [sell] * count))
+    assert api.state.strong("sold", int).get() == count
+    # Two runs each are enough, unless a busy machine delays one of them for a second.
+    assert len(runs) < 4 * count
 
 
 def test_bad_arguments_are_refused_at_the_writer(api):

@@ -29,6 +29,7 @@ from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.security.crypto.sealing import FOR_DATA, Sealer, purpose_of_value, sealed_purpose
 from zmesh.security.policy.rules import Act
 from zmesh.state.api.codec import CodecFactory, converted
+from zmesh.state.api.retries import RetryQueue, TaskSignal
 from zmesh.state.api.shared_state import Seen, SharedState, checked_prefix
 from zmesh.state.api.strong_keys import KeyChange
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
@@ -196,6 +197,7 @@ class LocalState:
         self.strong = strong
         self.versioned = versioned
         self.peers = peers
+        self.retries = RetryQueue(TaskSignal)
         self._levels = levels
         self._sealer = sealer
 

@@ -11,12 +11,13 @@ from msgspec.structs import replace
 
 from zmesh.base.model import ConsistencyLevel, DistributedState, check_state_key
 from zmesh.client.areas.locks import lost_fences
-from zmesh.client.sender import RequestSender
+from zmesh.client.sender import BlockingSender, RequestSender
 from zmesh.errors import ConcurrentWrites, LockLost, MinorityPartition
 from zmesh.node.clients.messages import Op, Request, decode
 from zmesh.node.clients.state_messages import state_request
 from zmesh.node.state_codec import codec_for
 from zmesh.state.api.codec import decode_value
+from zmesh.state.api.retries import RetryQueue, TaskSignal, ThreadSignal
 from zmesh.state.api.shared_state import Seen, SharedState
 from zmesh.state.api.strong_keys import FENCE_FAILED, Fence, KeyChange
 from zmesh.state.api.timeouts import WatchTimeout
@@ -34,6 +35,7 @@ class AttachedState:
 
     def __init__(self, sender: RequestSender) -> None:
         self.strong = AttachedStrongKeys(sender)
+        self.retries = RetryQueue(ThreadSignal if isinstance(sender, BlockingSender) else TaskSignal)
         self._sender = sender
 
     def crdt(self, key: str, kind: ItemKind, consistency: ConsistencyLevel) -> AttachedCrdt:

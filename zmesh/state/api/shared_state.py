@@ -12,6 +12,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.state.api.codec import B, CodecFactory, T, ValueCodec, converted
 from zmesh.state.api.crdts import Counter, CrdtBackend, Flag, MultiRegister, Register, SharedMap, SharedSet
+from zmesh.state.api.retries import RetryQueue
 from zmesh.state.api.strong_keys import Fence, StrongBackend, StrongValue, Transaction, transact
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
 from zmesh.state.protocol.crdt import ItemKind, VectorClock
@@ -22,6 +23,8 @@ Seen = Sequence[DistributedState] | None
 
 class StateBackend(Protocol):
     """The operations of ``SharedState`` on encoded values, with arguments that it has checked."""
+
+    retries: RetryQueue
 
     @property
     def strong(self) -> StrongBackend: ...
@@ -228,7 +231,7 @@ class SharedState:
         """
         check_timeout(timeout_s, is_optional=False)
         with marking_user_timeout(timeout_s):
-            return await transact(self._backend.strong, function, timeout_s, fence, self._codec_for)
+            return await transact(self._backend.strong, self._backend.retries, function, timeout_s, fence, self._codec_for)
 
     async def strong_items(self, prefix: str = "", *, timeout_s: float = TIMEOUT_S) -> dict[str, bytes]:
         """Return all strong keys with a prefix, sorted, with their stored bytes. Raises ``MinorityPartition``."""

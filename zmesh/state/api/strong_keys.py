@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, Final, Generic, Protocol, overload
 
 import msgspec
@@ -13,6 +14,7 @@ from zmesh.base.model import check_state_key, check_timeout
 from zmesh.base.public import exported_from
 from zmesh.errors import MinorityPartition, NetworkError, UsageError
 from zmesh.state.api.codec import UNTYPED, B, CodecFactory, T, ValueCodec, converted
+from zmesh.state.api.retries import Conflict, RetryQueue
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
 from zmesh.state.protocol.chunks import needs_chunks
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, KeyValue, Put, Relation, Txn, TxnDone
@@ -243,6 +245,21 @@ class Transaction:
         """Internal. Whether nothing that was read has changed."""
         return (await self._backend.commit(Txn(self._unchanged(), ()), self._timeout_s, None)).succeeded
 
+    async def _attempt(self, function: Callable[[Transaction], Awaitable[T]], fence: Fence | None) -> T | Conflict:
+        """Run the function once, and try to commit."""
+        began_at = self._backend.clock()
+        try:
+            result = await _run(function, self)
+        except NetworkError:
+            raise
+        except Exception:
+            if await self.is_current():
+                raise
+        else:
+            if await self.commit(fence):
+                return result
+        return Conflict(tuple(self._seen), tuple(self._written), self._backend.clock() - began_at)
+
     def _unchanged(self) -> tuple[Compare, ...]:
         return tuple(
             Compare(key, CompareTarget.MOD_REVISION, Relation.EQUAL, 0 if item is None else item.mod_revision)
@@ -272,6 +289,7 @@ async def _run(function: Callable[[Transaction], Awaitable[T]], transaction: Tra
 
 async def transact(
     client: StrongBackend,
+    retries: RetryQueue,
     function: Callable[[Transaction], Awaitable[T]],
     timeout_s: float,
     fence: Fence | None,
@@ -283,18 +301,18 @@ async def transact(
     change by others, and the next key after it.
     """
     spoilt = 0
+    conflict = None
     while True:
         transaction = Transaction(client, timeout_s, codec_for)
-        try:
-            result = await _run(function, transaction)
-        except NetworkError:
-            raise
-        except Exception:
-            if await transaction.is_current():
-                raise
+        attempt = partial(transaction._attempt, function, fence)
+        # A nested transaction must not wait for the transaction that has started it.
+        if conflict is None or RUNNING.get() is not None:
+            outcome = await attempt()
         else:
-            if await transaction.commit(fence):
-                return result
+            outcome = await retries.run(conflict, attempt)
+        if not isinstance(outcome, Conflict):
+            return outcome
+        conflict = outcome
         spoilt = spoilt + 1 if transaction._spoilt else 0
         if spoilt == MAX_SPOILT:
             raise UsageError(
