@@ -6,7 +6,7 @@ from contextlib import ExitStack
 import pytest
 
 import zmesh
-from tests.support.directed import directed
+from tests.support.directed import directed, hub_of
 from tests.support.real_meshes import node_of
 from zmesh.base.records import RelayAddress
 
@@ -30,3 +30,15 @@ async def test_only_a_new_relayed_node_waits_for_voters_that_it_cannot_hear(mesh
         await asyncio.sleep(5.5)  # longer than the default timeout
     (outcome,) = await asyncio.gather(writing, return_exceptions=True)
     assert isinstance(outcome, zmesh.MinorityPartition) is not waits, outcome
+
+
+@directed
+async def test_a_call_waits_for_relays_that_the_node_finds_after_the_call_began(mesh):
+    server = await hub_of(mesh)
+    laptop = await mesh.node("laptop", voter=False)
+    with mesh.paused(server.name):
+        locking = laptop.call(lambda: laptop.coordinator.lock("door", timeout_s=10).acquire())
+        await asyncio.sleep(0.3)
+        await laptop.call(lambda: node_of(laptop.network).own_record.change(via=(RelayAddress("hub", 8, 1),)))
+        await asyncio.sleep(5.5)  # longer than the default timeout
+    assert (await locking).is_held

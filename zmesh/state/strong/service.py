@@ -156,6 +156,7 @@ class StrongService:
             quorum_monitor.missing,
             lambda: quorum_monitor.absence,
             quorum_monitor.explain_startup,
+            quorum_monitor.relay_setup_s,
         )
         self.watches = WatchClient(
             self._loop, self._send, self.members, self._check, PausedWatches(incidents), self._own

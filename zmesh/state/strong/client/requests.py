@@ -81,13 +81,15 @@ class GroupRequests:
         missing: Callable[[Sequence[str]], Sequence[str]],
         absence: Callable[[], str] = str,
         startup: Callable[[], str] = str,
+        relay_setup_s: Callable[[], float] = float,
     ) -> None:
         """``members`` returns the nodes that may know the leader, the likeliest first. ``send`` may lose a message.
 
         ``missing(voters)`` returns the voters that are gone if the others are no majority, and otherwise nothing.
         ``missing(())`` returns all known members if all of them are gone. A request fails at once if every member that
         is up reports that it lacks a majority, or as soon as ``absence`` returns a reason. ``startup`` returns a
-        reason while the store is being created, or is moving to another process.
+        reason while the store is being created, or is moving to another process. ``relay_setup_s`` returns how much
+        longer this new node may need until answers reach it.
         """
         self._loop = loop
         self._clock = clock
@@ -97,6 +99,7 @@ class GroupRequests:
         self.missing = missing
         self._absence = absence
         self._startup = startup
+        self._relay_setup_s = relay_setup_s
         self._is_store_starting = False
         self.store_started_at = -NEVER  # when a request last had to wait for that
         self._leader = ""
@@ -143,6 +146,9 @@ class GroupRequests:
         at = max(deadline.at, min(deadline.latest, self.store_started_at + TIMEOUT_S))
         if deadline.latest > deadline.at:
             at = max(at, self._progress_at + max(TIMEOUT_S, 2 * self.attempt_s))
+            # A node's first call begins before the node has found out that it is behind a NAT.
+            if at <= self._clock():
+                return self._relay_setup_s()
         return at - self._clock()
 
     def submit(self, kind: Submit, data: bytes, deadline: Deadline, *, has_large_result: bool = False) -> GroupRequest:
