@@ -387,7 +387,7 @@ class StateHost:
             runtime.wall_ms,
             storage.weak if storage is not None else None,
             runtime.incidents,
-            peers.wait,
+            peers,
             runtime.access,
             runtime.timers,
             is_ephemeral=is_on_ephemeral,

@@ -98,7 +98,9 @@ class LocalCrdt:
 
     async def discard(self, name: bytes | None) -> None:
         need = (self._key, name)
-        shard = self._store.writable_now(self._use, need) or await self._store.writable(self._use, self._key, need)
+        shard = self._store.writable_now(self._use, need)
+        if shard is None:
+            shard = await self._store.writable(self._use, self._key, need, is_removal=True)
         if name is None:
             shard.delete(self._key)
         else:

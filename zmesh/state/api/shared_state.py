@@ -231,7 +231,9 @@ class SharedState:
         """
         check_timeout(timeout_s, is_optional=False)
         with marking_user_timeout(timeout_s):
-            return await transact(self._backend.strong, self._backend.retries, function, timeout_s, fence, self._codec_for)
+            return await transact(
+                self._backend.strong, self._backend.retries, function, timeout_s, fence, self._codec_for
+            )
 
     async def strong_items(self, prefix: str = "", *, timeout_s: float = TIMEOUT_S) -> dict[str, bytes]:
         """Return all strong keys with a prefix, sorted, with their stored bytes. Raises ``MinorityPartition``."""

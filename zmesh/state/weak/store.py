@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from math import inf
 from typing import Final
@@ -15,6 +15,7 @@ from zmesh.base.process.threads import in_thread
 from zmesh.base.process.timers import TimerCheck, TimerGroup, Timers
 from zmesh.base.sqlite.files import JournalLoss
 from zmesh.errors import JournalError, MinorityPartition, NetworkError, NotJoined, UsageError
+from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import Act
@@ -79,16 +80,13 @@ class WeakStore:
         wall_ms: Callable[[], int],
         storage: ShardsStorage | None,
         incidents: IncidentLog,
-        others_met: Callable[[], Awaitable[None]],
+        peers: InitialSync,
         access: AccessControl,
         timers: Timers,
         *,
         is_ephemeral: bool = False,
     ) -> None:
-        """``others_met`` waits until this node knows which other nodes there are.
-
-        ``is_ephemeral``: the node is on an ephemeral machine.
-        """
+        """``is_ephemeral`` says whether the node is on an ephemeral machine."""
         self._strong = strong
         self._own = own
         self._is_client = is_client
@@ -98,7 +96,7 @@ class WeakStore:
         self.wall_ms = wall_ms
         self._storage = storage
         self._incidents = incidents
-        self._others_met = others_met
+        self._peers = peers
         self._access = access
         self._timers = timers
         self._loop = asyncio.get_running_loop()
@@ -143,6 +141,9 @@ class WeakStore:
         self._opening: asyncio.Task[None] | None = None
         self._early: list[tuple[str, bytes]] = []  # messages that arrived before the store was open
         self._restarting_until = 0.0  # until then, the first writer of a shard waits for another node's copy
+        # By shard number: the event is set when the write that is waiting for the first copy continues.
+        self._first_writes: dict[int, asyncio.Event] = {}
+        self._late_copies: set[int] = set()  # A write has already waited in vain for the first copy of these shards.
         self._age_needs_at = 0.0
         self._is_closed = False
 
@@ -176,7 +177,7 @@ class WeakStore:
         if self._storage is not None:
             self._disk = await self._open_disk(self._storage)
         # Wait for the other nodes. A node that wrongly thinks it is alone would keep all shards and writes to itself.
-        await self._others_met()
+        await self._peers.wait()
         disk = self._disk
         machine = AntiEntropy(
             self._own,
@@ -245,9 +246,11 @@ class WeakStore:
     def writable_now(self, use: ShardUse, need: Need | None = WHOLE_SHARD) -> Shard | None:
         """Return the copy to write to, or None if ``writable`` must be awaited, as it always must under a policy."""
         self._thread.check()
-        return use.writable if need is None or use.is_following(need) else None
+        return use.writable if need is None or (use.was_read and use.is_following(need)) else None
 
-    async def writable(self, use: ShardUse, key: str, need: Need | None = WHOLE_SHARD) -> Shard:
+    async def writable(
+        self, use: ShardUse, key: str, need: Need | None = WHOLE_SHARD, *, is_removal: bool = False
+    ) -> Shard:
         """The copy to write this key to. Raises ``Refused``.
 
         ``need`` names the values that the write replaces. An addition to a counter replaces none.
@@ -259,6 +262,10 @@ class WeakStore:
         await self.open()
         if need is not None and not use.is_following(need):
             await self._follow(use, need, CATCH_UP_S)
+        while use.number in self._first_writes:
+            await self._first_writes[use.number].wait()
+        if need is not None and not use.was_read:
+            await self._fetch_replaced_values(use, is_removal=is_removal)
         shard = self.shard(use)
         if use.writable is None:
             if self._is_transient or self._clock() < self._restarting_until:
@@ -269,6 +276,24 @@ class WeakStore:
             if self._access.policy is None:
                 use.writable = shard
         return shard
+
+    async def _fetch_replaced_values(self, use: ShardUse, *, is_removal: bool) -> None:
+        """Wait for the first copy of a shard before a write. Later writes wait behind this one, to keep their order.
+
+        A removal from an empty copy would do nothing, so it waits as long as a read. Any other write takes effect even
+        without the copy, and waits only briefly.
+        """
+        if use.number in self._late_copies and not is_removal:
+            return
+        self._first_writes[use.number] = asyncio.Event()
+        use.writable = None
+        try:
+            async with asyncio.timeout(None if is_removal else CATCH_UP_S):
+                await self._merge_first_copy(use, client_wait_s=None)
+        except TimeoutError:
+            self._late_copies.add(use.number)
+        finally:
+            self._first_writes.pop(use.number).set()
 
     async def readable(
         self, use: ShardUse, key: str | None = None, timeout_s: float | None = None, *, need: Need = WHOLE_SHARD
@@ -287,22 +312,39 @@ class WeakStore:
         if not use.is_following(need):
             await self._follow(use, need, wait_s if self._is_client else FIRST_S)
         shard = self.shard(use)
-        is_first = not use.was_read
-        if is_first and self.shard_map.previous_replicas:
-            await self.replicator.merge_all_replicas(use.number, FIRST_S)
-        if self._is_client and not use.is_synchronised and not await use.wait_until_synchronised(wait_s):
-            raise MinorityPartition(
-                f"no replica of this key responded within {wait_s:g} s: start a node that stores it, or try again"
-            )
-        if not use.is_synchronised and not self.shard_map.is_alone(use.number):
-            await self._wait_for_first_copy(use)
-            use.is_synchronised = True  # Even if no replica has answered, no better copy is available.
-        if is_first:
-            await self.replicator.merge_one_replica(use.number, FIRST_S)
-            use.was_read = True
+        if not (use.was_read and use.is_synchronised):
+            await self._merge_first_copy(use, wait_s if self._is_client else None)
         if use.number in self._recovery.unverified:
             return await self._verify_replica_id(use)
         return shard
+
+    async def _merge_first_copy(self, use: ShardUse, client_wait_s: float | None) -> None:
+        """Wait until a shard's copy has the earlier writes of other nodes, as far as those nodes are up.
+
+        With ``client_wait_s``, raises ``MinorityPartition`` if no node answers within that time.
+        """
+        is_first = not use.was_read
+        if is_first:
+            # A new node that lists only some members could take the empty copy of another new node for a replica's.
+            await self._peers.wait_until_complete()
+            self.replicator.update_placement()
+            self.shard(use)
+        if is_first and self.shard_map.previous_replicas:
+            await self.replicator.merge_all_replicas(use.number, FIRST_S)
+        if client_wait_s and not use.is_synchronised and not await use.wait_until_synchronised(client_wait_s):
+            raise MinorityPartition(
+                f"no replica of this key responded within {client_wait_s:g} s: start a node that stores it, or try "
+                "again"
+            )
+        if not use.is_synchronised and not self.shard_map.is_alone(use.number):
+            await self._wait_for_first_copy(use)
+            # Even if no replica has answered, a member has no better copy. A client's reads must still fail.
+            if not self._is_client:
+                use.is_synchronised = True
+        if is_first:
+            await self.replicator.merge_one_replica(use.number, FIRST_S)
+            use.was_read = use.is_synchronised or not self._is_client
+            self._late_copies.discard(use.number)
 
     async def _follow(self, use: ShardUse, need: Need, timeout_s: float) -> None:
         """Ask for the changes that a user needs. If a merged copy has missed some of them, wait until it has them."""
@@ -506,6 +548,7 @@ class WeakStore:
             elif use.shard is not None and now - use.used_at > IDLE_S:
                 use.shard = None
                 use.writable = None
+                self._late_copies.discard(use.number)
                 machine.release(now, use.number)
         return min(now + EXPIRE_S, self._timers.next_idle_check(now))
 
