@@ -252,3 +252,17 @@ def test_the_search_for_a_reserve_relay_continues_until_it_is_on_another_machine
     laptop.suspect_unreachable("a")
     laptop.wait(10)
     assert laptop.relays == ["a", "a/2", "b"]
+
+
+def test_a_new_node_shares_the_relays_of_its_machine_and_reconnects_only_before_the_tunnels_are_up():
+    laptop = Laptop("a", "b")
+    for name in "aab":
+        laptop.do(laptop.selector.share(0.0, contact(name), 8))
+    assert laptop.effects == [OpenTunnel("a", 8), Reconnect(restarts_handshakes=False), OpenTunnel("b", 8)]
+    laptop.wait(1)
+    assert laptop.relays == ["a", "b"]
+    assert len(laptop.told(Reconnect)) == 1
+    assert laptop.selector.share(laptop.now, contact("c"), 8) == []
+    laptop.do(laptop.selector.reset(laptop.now))
+    laptop.wait(1)
+    assert len(laptop.told(Reconnect)) == 2

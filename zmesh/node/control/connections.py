@@ -566,10 +566,11 @@ class PeerRoutes:
         return True
 
     def try_relay(self, to: Contact, host: str, port: int, path: NetworkPath) -> None:
-        """Replace a relayed route from an earlier contact. The handshake that is running may correct it."""
+        """Use a relay for a node without a direct route. The handshake that is running may correct that."""
         before = self.open_links.route_of(to.node_id)
         admitted = self.allowed.by_name(to.node_id)
-        if before is not None and before.path.relay and admitted is not None and self._found.get(to.node_id) != to:
+        is_direct = before is not None and not before.path.relay
+        if not is_direct and admitted is not None and self._found.get(to.node_id) != to:
             self._use(to, ControlAddress(host, port + 1, admitted.curve_public, path))
 
     def connection_failed(self, node_id: str) -> None:

@@ -428,7 +428,7 @@ class MembershipDriver:
         self._meet(contact, is_in_burst=self._join_batcher.is_in_burst(contact.node_id))
 
     def try_relays(self, contact: Contact, paths: Sequence[tuple[str, int, NetworkPath]]) -> None:
-        """Route a member that was relayed before through a relay at once: a handshake takes many round trips."""
+        """Route a member without a direct route through a relay at once: a handshake takes many round trips."""
         member = self.view.members.get(contact.node_id)
         own = self.record.node_id
         current = self._links.connected_route(contact.node_id)

@@ -125,6 +125,8 @@ class NatTraversal:
         self._unheard: dict[str, tuple[int, Contact]] = {}
         # If this node joins from behind a NAT, the peer that answers its handshake becomes the preferred relay.
         self._preferred_relay = ""
+        # The port offsets of the relays that other nodes of this machine use, until each relay answers a handshake.
+        self._shared_offsets: dict[str, int] = {}
         # Until this time, the node counts as having just changed networks (see ``MOVED_S``).
         self._moved_until = 0.0
         # A test connection from each of these relays has already been scheduled.
@@ -139,6 +141,7 @@ class NatTraversal:
         contact = welcome.contact
         own = self._membership.record
         view = self._membership.view
+        self._share_relay(contact)
         if contact.machine == own.machine or len(self.watched) >= MAX_WATCHED:
             return
         is_member = contact.node_id in view.members
@@ -153,6 +156,13 @@ class NatTraversal:
         self.watched.setdefault(contact.node_id, (self._clock() + wait_s, now_ms(), contact))
         if is_behind_nat:
             self._take_relay_early(contact)
+
+    def _share_relay(self, contact: Contact) -> None:
+        """Open a tunnel to a relay of this machine as soon as it knows this node, without waiting for its offer."""
+        offset = self._shared_offsets.pop(contact.node_id, 0)
+        route = self._links.route_of(contact.node_id)
+        if offset and route is not None and not route.path.relay:
+            self._do(self._selector.share(self._clock(), contact, offset))
 
     def _take_relay_early(self, contact: Contact) -> None:
         """Choose ``contact`` as a relay if this node is joining the mesh or has just changed networks.
@@ -186,6 +196,7 @@ class NatTraversal:
                 if own.client and record.machine != own.machine:
                     self._do(self._selector.follow(self._clock(), relay.contact))
             elif record.machine == own.machine and not own.via:
+                self._shared_offsets[via.relay] = via.offset
                 self._do(self._selector.follow(self._clock(), relay.contact))
             elif not view.is_small_mesh and via.relay not in self.known_relays and is_used:
                 # Schedule a check that the relay can dial this node. Heartbeats might not reveal a broken path, because
@@ -377,8 +388,9 @@ class NatTraversal:
                     self._thread.open_tunnel(relay, offset, self._membership.record.incarnation)
                 case CloseTunnel(relay):
                     self._thread.close_tunnel(relay)
-                case Reconnect():
-                    self._handshakes.reset()
+                case Reconnect(restarts_handshakes):
+                    if restarts_handshakes:
+                        self._handshakes.reset()
                     self._membership.reconnect(is_hidden=self._selector.is_active)
                 case AnnounceRelays(via):
                     self._announce(via)

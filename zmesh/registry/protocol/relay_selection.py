@@ -55,6 +55,8 @@ class CloseTunnel(Struct, frozen=True):
 class Reconnect(Struct, frozen=True):
     """Replace all connections that this node has opened: they may lead through a network that is gone."""
 
+    restarts_handshakes: bool = True  # A new node only needs keepalives on its lasting connections.
+
 
 class AnnounceRelays(Struct, frozen=True):
     """Put these relays into the node's record."""
@@ -118,6 +120,7 @@ class RelaySelector:
         self._asked: dict[str, tuple[float, int]] = {}  # when a peer may be asked again, and how often it was
         self._dialling: set[str] = set()  # peers whose dial-back has succeeded: they are no candidates for a reserve
         self._serial = 0
+        self._has_reconnected = False  # ``share`` has already replaced the connections for the first tunnel.
         self._effects: list[RelayEffect] = []
 
     @property
@@ -146,6 +149,18 @@ class RelaySelector:
         """Use this relay without waiting for a dial-back, which is sure to fail."""
         if not self._relays:
             self._ask(now, relay, RelayQuestion.RELAY)
+        return self._take()
+
+    def share(self, now: float, relay: Contact, offset: int) -> list[RelayEffect]:
+        """Open a new node's first tunnel at once, to a relay and port that another node of its machine uses.
+
+        The connections are replaced while the tunnel opens, so that they are ready to announce it.
+        """
+        if not self._serial and relay.node_id not in self._relays:
+            self._offered(now, relay, offset)
+            if not self._has_reconnected:
+                self._has_reconnected = True
+                self._effects.append(Reconnect(restarts_handshakes=False))
         return self._take()
 
     def answered(self, now: float, contact: Contact, answer: DialBack | None, *, is_direct: bool) -> list[RelayEffect]:
@@ -204,8 +219,9 @@ class RelaySelector:
         if is_up and not relay.is_up:
             self._serial += 1
             relay.serial = self._serial  # a new contact makes all peers find a new route at once
-            if not had_tunnel:
+            if not had_tunnel and not self._has_reconnected:
                 self._effects.append(Reconnect())
+            self._has_reconnected = False
         relay.is_up = is_up
         relay.is_busy = is_busy
         relay.failure = failure
