@@ -11,7 +11,7 @@ from msgspec import msgpack
 from tests.ordinary_day import cases_mesh as mesh
 from tests.ordinary_day.cases_bare import PUB_SUB, PUSH_PULL, REQ_REP, new_socket
 from tests.ordinary_day.cases_mesh import name_of
-from tests.ordinary_day.harness import SMALL_BURST, Case
+from tests.ordinary_day.harness import MEDIUM_BURST, SMALL_BURST, Case
 from tests.ordinary_day.nodes import node_of, remote_gateway
 
 ACK_BYTES = 64 * 1024
@@ -155,15 +155,15 @@ async def sse_subscriber(end):
 
 CASES = [
     Case("ZeroMQ subscriber", mesh.publish_bytes, zeromq_subscriber, PUB_SUB),
-    Case("ZeroMQ agent", mesh.send, zeromq_agent, PUSH_PULL),
+    Case("ZeroMQ agent", mesh.send, zeromq_agent, PUSH_PULL, MEDIUM_BURST),
     Case("broadcast to a ZeroMQ agent", mesh.broadcast, zeromq_agent, PUB_SUB),
     Case("WebSocket subscriber", mesh.publish_bytes, websocket_agent, PUB_SUB),
-    Case("WebSocket agent", mesh.send, websocket_agent, PUSH_PULL),
+    Case("WebSocket agent", mesh.send, websocket_agent, PUSH_PULL, MEDIUM_BURST),
     Case("SSE subscriber", mesh.publish_bytes, sse_subscriber, PUB_SUB),
 ]
 for name, kind in {"ZeroMQ": ZeromqProgram, "WebSocket": WebSocketProgram, "HTTP": HttpProgram}.items():
     CASES += [
-        Case(f"{name} send", partial(send_through, kind, "send"), mesh.handle, PUSH_PULL),
-        Case(f"{name} publish", partial(send_through, kind, "publish"), mesh.join_group, PUB_SUB),
+        Case(f"{name} send", partial(send_through, kind, "send"), mesh.handle, PUSH_PULL, MEDIUM_BURST),
+        Case(f"{name} publish", partial(send_through, kind, "publish"), mesh.join_group, PUB_SUB, MEDIUM_BURST),
         Case(f"{name} request", partial(send_through, kind, "request"), mesh.handle, REQ_REP, SMALL_BURST),
     ]

@@ -5,8 +5,9 @@ from functools import partial
 
 import zmesh
 from tests.ordinary_day.cases_bare import PUB_SUB, PUSH_PULL, REQ_REP
-from tests.ordinary_day.harness import SMALL_BURST, Case
+from tests.ordinary_day.harness import EARLY_COUNT, MEDIUM_BURST, NUMBER_BYTES, SMALL_BURST, Case, Condition
 from tests.ordinary_day.nodes import client_of, node_of
+from tests.support.real_meshes import until
 
 LOOKUP_TIMEOUT_S = 120.0
 
@@ -78,6 +79,19 @@ async def publish_bytes(end):
 
 async def publish(end, via=node_of):
     await end.send_all((await via(end)).topic(name_of(end), bytes).publish)
+
+
+async def publish_to_queue(end):
+    network = await node_of(end)
+    first_expected = EARLY_COUNT if end.condition is Condition.LATE else 0
+
+    async def publish_one(payload):
+        # On an overloaded machine, ``subscribe`` returns with a warning before the publisher knows the member.
+        if int(payload[:NUMBER_BYTES]) == first_expected:
+            await until(lambda: network.registry.queues_of(name_of(end)), "the queue group is known")
+        await network.topic(name_of(end), bytes).publish(payload)
+
+    await end.send_all(publish_one)
 
 
 async def publish_durably(end):
@@ -174,16 +188,16 @@ async def serve_subscriber(end):
 
 CASES = [
     Case("send to an agent", send, handle, PUSH_PULL),
-    Case("send to a capability", send_to_capability, read_mailbox, PUSH_PULL, fails_fast=True),
+    Case("send to a capability", send_to_capability, read_mailbox, PUSH_PULL, MEDIUM_BURST, fails_fast=True),
     Case("durable send", send_durably, handle, PUSH_PULL, SMALL_BURST),
     Case("request", request, handle, REQ_REP, SMALL_BURST, fails_fast=True),
     Case("function call", call, serve_function, REQ_REP, SMALL_BURST, fails_fast=True),
-    Case("stream", serve_stream, read_stream, PUSH_PULL, fails_fast=True),
+    Case("stream", serve_stream, read_stream, PUSH_PULL, MEDIUM_BURST, fails_fast=True),
     Case("broadcast", broadcast, handle, PUB_SUB),
     Case("topic of bytes", publish_bytes, join_group, PUB_SUB),
     Case("topic with a loop", publish, subscribe, PUB_SUB),
     Case("topic with a decorated subscriber", publish, serve_subscriber, PUB_SUB),
-    Case("queue group", publish, partial(subscribe, queue="workers"), PUB_SUB),
+    Case("queue group", publish_to_queue, partial(subscribe, queue="workers"), PUB_SUB),
     Case(
         "durable queue group",
         publish_durably,
@@ -192,10 +206,10 @@ CASES = [
         SMALL_BURST,
         may_repeat=True,
     ),
-    Case("client's send", partial(send, via=client_of), handle, PUSH_PULL),
+    Case("client's send", partial(send, via=client_of), handle, PUSH_PULL, MEDIUM_BURST),
     Case("client's request", partial(request, via=client_of), handle, REQ_REP, SMALL_BURST, fails_fast=True),
     Case("client's function call", partial(call, via=client_of), serve_function, REQ_REP, SMALL_BURST, fails_fast=True),
-    Case("client's broadcast", partial(broadcast, via=client_of), handle, PUB_SUB),
+    Case("client's broadcast", partial(broadcast, via=client_of), handle, PUB_SUB, MEDIUM_BURST),
     Case("client's topic", partial(publish, via=client_of), partial(subscribe, via=client_of), PUB_SUB),
     Case("blocking client's topic", publish_from_thread, subscribe_in_thread, PUB_SUB),
 ]

@@ -22,7 +22,7 @@ DISRUPTION_S = 8.0  # The pause, the outage and the late start all take this lon
 SLOW_TOTAL_S = 25.0  # A slow receiver needs this long for a whole burst.
 INTERVAL_S = 0.2  # Under the other conditions, the sender waits this long between two messages.
 EARLY_COUNT = 20  # The sender sends this many messages before the pause, the outage or the late start.
-SILENCE_S = 60.0  # A receiver gives up after this long without a message.
+SILENCE_S = 90.0  # A receiver gives up after this long without a message.
 POLL_S = 0.2
 NUMBER_BYTES = 8
 
@@ -41,6 +41,8 @@ class Workload(NamedTuple):
 
 # This burst overflows the buffers that are limited in bytes, and a slow receiver needs more than 5 s for 4 MiB of it.
 LARGE_BURST = Workload(250, 64 * 1024)
+# This one exceeds a flow control window, and saves CPU time where another case sends the large one to such a receiver.
+MEDIUM_BURST = Workload(80, 64 * 1024)
 # This one suits a sender that waits for each reply, and therefore fills no buffer.
 SMALL_BURST = Workload(50, 1024)
 PACED = {

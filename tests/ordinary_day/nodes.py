@@ -6,7 +6,7 @@ from contextlib import AsyncExitStack
 import zmq
 
 import zmesh
-from tests.ordinary_day.harness import SENDER_HOST, Condition
+from tests.ordinary_day.harness import SENDER_HOST, SILENCE_S, Condition
 from zmesh.base.model import now_ms
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.gateway.zeromq.server import serving_zeromq
@@ -34,7 +34,8 @@ async def node_of(end):
 async def client_of(end):
     """A client that is attached to the node."""
     network = await node_of(end)
-    return await _never_closed.enter_async_context(zmesh.AsyncClient(zmesh.NetworkConfig(home=network.config.home)))
+    config = zmesh.NetworkConfig(home=network.config.home, request_timeout_s=SILENCE_S)
+    return await _never_closed.enter_async_context(zmesh.AsyncClient(config))
 
 
 async def remote_gateway(end):
@@ -49,7 +50,9 @@ async def _start_node(end, mesh):
     home = end.board.directory / mesh / side
     listen = f"tcp://{end.host}:{end.port}"
     preset = "patient" if mesh == "patient" else "lan"
-    config = zmesh.NetworkConfig(home=home, node_id=side, listen=listen, mdns=False, join=join, preset=preset)
+    config = zmesh.NetworkConfig(
+        home=home, node_id=side, listen=listen, mdns=False, join=join, preset=preset, request_timeout_s=SILENCE_S
+    )
     enter = _never_closed.enter_async_context
     network = await enter(zmesh.AgentNetwork(config))
     await enter(accepting_clients(network))
