@@ -26,6 +26,7 @@ from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler, accepts_errors
 from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
+from zmesh.patterns.machine.mismatches import ClientProtocol, has_req_envelope, reject
 from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
@@ -112,7 +113,7 @@ class _BinaryStarServer(Handle[BinaryStarRequest]):
 class BinaryStarServer(_BinaryStarServer, PollableHandle[BinaryStarRequest]):
     """One server of an active-passive pair with automatic failover. Call ``serve`` to handle requests.
 
-    The server sends no heartbeats while it handles a request, so a handler must return within ``Pulse.silence_s``.
+    The server sends no heartbeats while it handles a request, so its peer may take over after ``Pulse.silence_s``.
     """
 
     def serve(
@@ -278,6 +279,19 @@ STATES: Final = StateTable(
 )
 
 
+class _HeldWork(NamedTuple):
+    """The work of a server that has missed its heartbeats, and does not know yet whether its peer has taken over."""
+
+    # The server's fencing token at the time when it stepped down.
+    token: int
+    # The lowest token that a request could have and still be valid at that time.
+    first_token: int
+    # Whether the peer was silent even before. Otherwise, its silence may hide a takeover behind a network partition.
+    was_alone: bool
+    requests: list[BinaryStarRequest]
+    replies: list[tuple[BinaryStarRequest, Frames]]
+
+
 class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     """The state machine of one server of the pair.
 
@@ -286,6 +300,9 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     Set ``holds_data`` if the active server has data that its peer may lack, as in the Clone pattern. The server then
     reclaims the active role after its process was suspended, unless the peer has taken over. If both servers were
     suspended, the one that was active last gets the role.
+
+    A server with unanswered requests reclaims the role too, because a slow handler looks like a suspension. It holds
+    its requests and replies meanwhile, and drops them if the peer has taken over.
     """
 
     def __init__(
@@ -316,11 +333,13 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         self._holds_data = holds_data
         self._claims = False
         self._last_peer_claim = b""
+        self._held: _HeldWork | None = None
 
     def start(self, now: float) -> list[Effect[BinaryStarRequest]]:
         """Announce this server, and give the peer ``silence_s`` to report that it is already active."""
         self.state = STATES.first
         self._claims = False
+        self._drop_held()
         self._started_at = self.peer_heard_at = self._status_sent_at = now
         # This status number is higher than any from before a restart, which lets the peer notice the restart.
         self.token = self._number = self._next_number(now)
@@ -339,7 +358,9 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         effects = self.check_suspended(now)
         if effects or now < self.next_deadline():
             return effects
-        return [*self._send_status(now), *self._reconnect_if_due(now)]
+        if self._held is not None and self._held.was_alone:
+            effects = self.take_over_if_silent(now)
+        return [*effects, *self._send_status(now), *self._reconnect_if_due(now)]
 
     def _reconnect_if_due(self, now: float) -> list[Effect[BinaryStarRequest]]:
         """Reconnect to the peer if its heartbeats have stopped, or if this process was suspended.
@@ -362,9 +383,12 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return self._change_state(now, BinaryStarEvent.REQUEST)
 
     def is_valid(self, request: BinaryStarRequest) -> bool:
-        """Whether the request's token is still current. A stale request is counted as dropped."""
+        """Whether the request's token is still current. Otherwise, the request is held or dropped."""
         if self.state is BinaryStarState.ACTIVE and request.token >= self._number:
             return True
+        if self._held is not None and request.token >= self._held.first_token:
+            self._held.requests.append(request)
+            return False
         self._unanswered -= 1
         self.dropped += 1
         return False
@@ -372,8 +396,13 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
     def reply(self, now: float, request: BinaryStarRequest, body: Frames) -> list[Effect[BinaryStarRequest]]:
         """Answer the client, unless the other server may have taken over while the request was handled."""
         effects = self.check_suspended(now)
-        if not self.is_valid(request):
+        if self._held is not None and request.token >= self._held.first_token:
+            # Copy the frames, because the handler may reuse its buffers.
+            self._held.replies.append((request, body if type(body) is ErrorReply else list(map(bytes, body))))
             return effects
+        return self._answer(request, body) if self.is_valid(request) else effects
+
+    def _answer(self, request: BinaryStarRequest, body: Frames) -> list[Effect[BinaryStarRequest]]:
         self._unanswered -= 1
         if type(body) is ErrorReply and not accepts_errors(request.address):
             return []
@@ -385,16 +414,21 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         return []
 
     def _receive_request(self, now: float, frames: Frames) -> list[Effect[BinaryStarRequest]]:
-        if b"" not in frames[1:-1]:
+        if not has_req_envelope(frames):
             self.refused += 1
-            return []
+            return [*reject(CLIENTS, frames, "BinaryStarServer", ClientProtocol.LAZY_PIRATE)]
         effects = self.take_over_if_silent(now)
-        if self.state is not BinaryStarState.ACTIVE or self._unanswered >= self._max_unanswered:
+        is_accepting = self.state is BinaryStarState.ACTIVE or self._held is not None
+        if not is_accepting or self._unanswered >= self._max_unanswered:
             self.dropped += 1
             return effects
         self._unanswered += 1
         end = frames.index(b"", 1) + 1
-        return [*effects, DeliverItem(BinaryStarRequest(self.token, frames[:end], frames[end:]))]
+        request = BinaryStarRequest(self.token, frames[:end], frames[end:])
+        if self._held is not None:
+            self._held.requests.append(request)
+            return effects
+        return [*effects, DeliverItem(request)]
 
     def _receive_status(self, now: float, frames: Frames) -> list[Effect[BinaryStarRequest]]:
         if len(frames) == 1 and len(frames[0]) == _CLAIM.size and frames[0][:1] == b"C":
@@ -469,9 +503,12 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
         """
         if now < self._status_sent_at + self._pulse.silence_s:
             return []
+        was_alone = self._status_sent_at >= self.peer_heard_at + self._pulse.silence_s
         self.peer_heard_at = now
         self._was_suspended = True
         if self.state is BinaryStarState.ACTIVE:
+            if self._unanswered:
+                self._held = _HeldWork(self.token, self._number, was_alone, [], [])
             return self._change_state(now, BinaryStarEvent.SUSPENDED)
         # Change the status number, so that heartbeats that were queued during the suspension cannot trigger a takeover.
         # They echo the old number, which marks them as stale.
@@ -480,11 +517,32 @@ class BinaryStarMachine(PatternMachine[BinaryStarRequest]):
 
     def _change_state(self, now: float, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
         self.state = STATES.after(self.state, event)
-        self._claims = self._holds_data and event is BinaryStarEvent.SUSPENDED
+        self._claims = event is BinaryStarEvent.SUSPENDED and (self._holds_data or self._held is not None)
         self._number = self._next_number(now)
+        released = self._release_held(event)
         if self.state is BinaryStarState.ACTIVE:
             self.token = self._number
-        return self._send_status(now)
+        return [*self._send_status(now), *released]
+
+    def _drop_held(self) -> None:
+        if self._held is not None:
+            count = len(self._held.requests) + len(self._held.replies)
+            self._unanswered -= count
+            self.dropped += count
+            self._held = None
+
+    def _release_held(self, event: BinaryStarEvent) -> list[Effect[BinaryStarRequest]]:
+        """Continue the held work after a state change, or drop it if the peer may have been active meanwhile."""
+        held = self._held
+        if held is None or event is BinaryStarEvent.SUSPENDED:
+            return []
+        may_continue = event is BinaryStarEvent.PEER_YIELDS or (event is BinaryStarEvent.REQUEST and held.was_alone)
+        if not may_continue or self.token != held.token:
+            self._drop_held()
+            return []
+        self._held = None
+        replies = [effect for request, body in held.replies for effect in self._answer(request, body)]
+        return [*replies, *(DeliverItem(request._replace(token=self._number)) for request in held.requests)]
 
     def _send_status(self, now: float) -> list[Effect[BinaryStarRequest]]:
         self._status_sent_at = now

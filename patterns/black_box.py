@@ -93,6 +93,9 @@ class BlackBoxMachine(PatternMachine[None]):
         # CRC-32 chooses the same worker in every process and language.
         return [SendMessage(self._sockets[zlib.crc32(frames[0]) % len(self._sockets)], frames)]
 
+    def count_lost(self, socket: str, messages: int) -> None:
+        self.dropped[socket] += messages
+
     def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         self.dropped[socket] += 1
         return []

@@ -50,7 +50,7 @@ from zmesh.patterns.machine.protocol import (
     StateTable,
 )
 from zmesh.patterns.machine.settings import Pulse, check_counts, check_times, endpoints_of, setting
-from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
+from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Options, SocketConfig
 
 TIMEOUT_S: Final = 10.0
 REFRESH_S: Final = 600.0
@@ -342,7 +342,9 @@ def _client_sockets(
         configs[snapshot_socket(number)] = SocketConfig(
             zmq.DEALER, [snapshots], options=options, max_frame_bytes=max_frame_bytes
         )
-        configs[change_socket(number)] = SocketConfig(zmq.XPUB, [changes], options=options)
+        configs[change_socket(number)] = SocketConfig(
+            zmq.XPUB, [changes], options=options, defaults={zmq.TCP_MAXRT: STALL_TIMEOUT_MS}
+        )
     return configs
 
 

@@ -19,19 +19,20 @@ import zmq
 
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.public import exported_from
-from zmesh.errors import ConfigurationError, RequestTimeout
-from zmesh.patterns.lazy_pirate import MultiplexedRequest, delayed_requests, outcome_of
+from zmesh.errors import ConfigurationError, HandlerFailed, RequestTimeout
+from zmesh.patterns.lazy_pirate import MultiplexedRequest, ServerConnection, delayed_requests, outcome_of
 from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply, RequestHandler, accepts_errors
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle, Listener, PollableHandle
+from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, protocol_of, reject
 from zmesh.patterns.machine.protocol import (
+    ConnectionHealth,
     DeliverItem,
     Effect,
     Frames,
     PatternMachine,
     Progress,
-    ReopenSocket,
     ReportError,
     SendMessage,
     StateTable,
@@ -121,10 +122,9 @@ class AsyncFreelanceClient(_FreelanceClient, AsyncHandle[list[bytes]]):
 
 
 class FreelanceRequest(NamedTuple):
-    """A request on the server. ``control`` is the client's correlation id, which the reply echoes."""
+    """A request on the server. ``address`` has the routing id and the correlation id, which the reply echoes."""
 
-    routing_id: bytes
-    control: bytes
+    address: Frames
     body: Frames
 
 
@@ -173,7 +173,8 @@ class _FreelanceServer(Listener[FreelanceRequest]):
 class FreelanceServer(_FreelanceServer, PollableHandle[FreelanceRequest]):
     """One of several equivalent servers for a ``FreelanceClient``.
 
-    The server answers no pings while it handles a request, so a handler must return within ``Pulse.silence_s``.
+    The server answers no pings while it handles a request, so clients also ask others after ``Pulse.silence_s``.
+    It serves ``LazyPirateClient``, ``SharedClient`` and REQ sockets too.
     """
 
     def serve(self, handle: Callable[[Body], Body], *, raise_errors: bool = False, for_s: float | None = None) -> None:
@@ -235,7 +236,7 @@ class FreelanceServerState(enum.Enum):
 
 class FreelanceServerEvent(enum.Enum):
     ANSWERS = "answers a ping"
-    SILENT = "silent / reopen, ask others what it was asked"
+    SILENT = "silent / reopen unless busy, ask others what it was asked"
 
 
 STATES: Final = StateTable(
@@ -249,8 +250,10 @@ STATES: Final = StateTable(
 
 
 class _KnownServer:
-    def __init__(self) -> None:
+    def __init__(self, endpoint: str) -> None:
         self.state = STATES.first
+        self.connection = ServerConnection(endpoint)
+        self.silent_since: float | None = None  # The server has been absent on this connection since this time.
         self.pinged_at: float | None = None  # This is the time of the oldest unanswered ping.
         self.answered_sent_at = 0.0  # This is the send time of the newest answered request.
 
@@ -260,12 +263,24 @@ class _OpenRequest(MultiplexedRequest):
         super().__init__(ticket, frames, tries)
         self.asked: dict[str, None] = {}  # These servers are working on the current attempt.
         self.tried: dict[str, None] = {}  # These servers have already been sent the request.
+        self.silent: dict[str, None] = {}  # These servers fell silent during the current attempt, and may be busy.
+        self.mismatched: dict[str, None] = {}  # These servers belong to another pattern.
+        # This is true if the request's last server has crashed or become unreachable.
+        self.has_lost_server = False
         # This stores one server's error reply while the client waits for other servers, which may still succeed.
         self.failure: ReportError | None = None
 
 
 class FreelanceClientMachine(PatternMachine[list[bytes]]):
-    """Sends each request to the first ``at_once`` reachable servers, and retries on other servers after a timeout."""
+    """Sends each request to the first ``at_once`` reachable servers, and retries on other servers after a timeout.
+
+    A blocking server answers no pings while it works. A silent server therefore gets no further requests, but keeps its
+    connection while a reply may still arrive.
+
+    A request is sent at most ``tries`` times, except that it always moves from a failed server to an untried one.
+    """
+
+    wants_health = True
 
     def __init__(
         self,
@@ -281,7 +296,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         if not endpoints:
             raise ConfigurationError("endpoints must contain at least one server")
         self.refused = 0  # Counts unexpected messages, which are mostly duplicate replies.
-        self._servers = {endpoint: _KnownServer() for endpoint in endpoints}
+        self._servers = {endpoint: _KnownServer(endpoint) for endpoint in endpoints}
         self._timeout_s = timeout_s
         self._tries = tries
         self._at_once = at_once
@@ -316,33 +331,64 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
         server = self._servers[socket]
         server.pinged_at = None
-        effects: list[Effect[list[bytes]]] = []
+        is_pong = len(frames) == 1 and frames[0] == PONG
+        effects = [] if is_pong else self._receive_reply(now, socket, frames)
         if server.state is FreelanceServerState.ABSENT:
             server.state = STATES.after(server.state, FreelanceServerEvent.ANSWERS)
-            unsent = [(number, request) for number, request in self._requests.items() if not request.asked]
-            effects = [effect for number, request in unsent for effect in self._send(number, request)]
-        if len(frames) == 1 and frames[0] == PONG:
-            return effects
+            server.silent_since = None
+            for number, request in self._requests.items():
+                if socket in request.silent and server.connection.expects_reply(request):
+                    request.asked[socket] = None
+                elif not request.asked:
+                    effects += self._send(now, number, request)
+        elif server.connection.overflow:
+            for number in server.connection.take_deferred(self._requests):
+                if not self._requests[number].asked:
+                    effects += self._send(now, number, self._requests[number])
+        return effects
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
+        request = self._requests.get(frames[0])
+        if request is not None:
+            request.asked.pop(socket, None)
+            self._servers[socket].connection.defer(frames[0], request)
+        return []
+
+    def _receive_reply(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
         request = self._requests.get(frames[0]) if len(frames) > 1 else None
         if request is None:
             self.refused += 1
-            return effects
+            return []
+        server = self._servers[socket]
         if request.sent_at > server.answered_sent_at:
             server.answered_sent_at = request.sent_at
         outcome = outcome_of(list(frames[1:]), request.ticket)
         if type(outcome) is ReportError:
             request.asked.pop(socket, None)
+            request.silent.pop(socket, None)
+            request.failure = outcome
+            if isinstance(outcome.error, HandlerFailed) and outcome.error.error_type == WRONG_PATTERN:
+                request.mismatched[socket] = None
+                if not request.asked and len(request.mismatched) < len(self._servers):
+                    request.has_lost_server = True
+                    return self._send(now, frames[0], request)
             if request.asked:
                 # Hold the error back, because another server may still succeed.
-                request.failure = outcome
-                return effects
+                return []
         del self._requests[frames[0]]
-        return [*effects, outcome]
+        return [outcome]
+
+    def update_health(self, socket: str, health: ConnectionHealth) -> None:
+        self._servers[socket].connection.health = health
 
     def progress(self, now: float, progress: Progress) -> None:
         """Postpone the timeouts of requests and pings that are queued behind a large message."""
         server = self._servers[progress.socket]
-        asked = {number: request for number, request in self._requests.items() if progress.socket in request.asked}
+        asked = {
+            number: request
+            for number, request in self._requests.items()
+            if progress.socket in request.asked or progress.socket in request.silent
+        }
         delayed = delayed_requests(asked, progress, server.answered_sent_at)
         if delayed or progress.received_bytes:
             server.pinged_at = None
@@ -355,7 +401,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         if now >= self._ping_at:
             for endpoint, server in self._servers.items():
                 if server.pinged_at is not None and now >= server.pinged_at + self._pulse.silence_s:
-                    effects += self._lose(endpoint, server)
+                    effects += self._lose(now, endpoint, server)
             effects += self.start(now)
         while self._requests:
             number, request = next(iter(self._requests.items()))
@@ -368,30 +414,64 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         first = next(iter(self._requests.values()), None)
         return self._ping_at if first is None else min(self._ping_at, first.retry_at)
 
-    def _lose(self, endpoint: str, server: _KnownServer) -> list[Effect[list[bytes]]]:
+    def _lose(self, now: float, endpoint: str, server: _KnownServer) -> list[Effect[list[bytes]]]:
+        """Handle a silent server. This repeats at each ping until the server answers or its socket is reopened."""
         server.state = STATES.after(server.state, FreelanceServerEvent.SILENT)
-        server.pinged_at = None
-        effects: list[Effect[list[bytes]]] = [ReopenSocket(endpoint)]
-        for number, request in list(self._requests.items()):
-            if endpoint in request.asked:
-                del request.asked[endpoint]
-                effects += [] if request.asked else self._send(number, request)
+        if server.silent_since is None:
+            server.silent_since = now
+        effects: list[Effect[list[bytes]]] = []
+        deferred = set(server.connection.overflow)
+        if not self._needs_connection(server.connection, now - server.silent_since):
+            server.pinged_at = None
+            server.silent_since = None
+            effects.append(server.connection.reopen(now, self._requests.values()))
+        for number, request in self._requests.items():
+            if endpoint in request.asked or endpoint in request.silent or number in deferred:
+                request.asked.pop(endpoint, None)
+                request.silent[endpoint] = None
+                if not request.asked:
+                    request.has_lost_server = not any(
+                        self._servers[each].connection.is_alive for each in request.silent
+                    )
+                    effects += self._send(now, number, request)
         return effects
+
+    def _needs_connection(self, connection: ServerConnection, absent_s: float) -> bool:
+        """Whether a request would suffer if the connection to a silent server were replaced."""
+        if not connection.health.is_established:
+            return False
+        for request in self._requests.values():
+            if connection.expects_reply(request):
+                return True
+            # A request that cannot be repeated can only wait for the end of an outage.
+            if len(request.transmissions) >= self._tries and connection.has_sent(request):
+                return True
+            # A server that is busy with other clients will answer the pings on this connection first.
+            if not request.asked and connection.is_alive and absent_s < self._tries * self._timeout_s:
+                return True
+        return False
 
     def _try(self, now: float, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
         request.begin_attempt(now, self._timeout_s)
         self._requests.move_to_end(number)
         request.asked = {}
-        return self._send(number, request)
+        request.silent = {}
+        return self._send(now, number, request)
 
-    def _send(self, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
+    def _send(self, now: float, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
         """Send the request, preferably to untried servers. If no server is reachable, the request stays queued."""
         present = self.present()
+        if request.mismatched:
+            present = [endpoint for endpoint in present if endpoint not in request.mismatched]
         untried = [endpoint for endpoint in present if endpoint not in request.tried] if request.tried else present
-        chosen = untried[: self._at_once]
-        if not chosen:
+        may_send = len(request.transmissions) < self._tries or (request.has_lost_server and untried)
+        if not present or not may_send:
+            return []
+        if not untried:
             request.tried.clear()
-            chosen = present[: self._at_once]
+        chosen = (untried or present)[: self._at_once]
+        request.has_lost_server = False
+        request.transmissions.append(dict.fromkeys(chosen, now))
         request.asked = dict.fromkeys(chosen)
         request.uploaded_bytes.clear()
         request.tried |= request.asked
@@ -402,11 +482,15 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         if request.failure is not None:
             return request.failure
         present = f"{len(self.present())} of {len(self._servers)} servers are reachable"
+        if not request.tried and any(server.connection.is_alive for server in self._servers.values()):
+            present += " (one is connected but ignores pings: if it is a REP socket, use LazyPirateClient)"
         error = RequestTimeout(f"no answer after {self._tries} attempt(s) of {self._timeout_s} s each; {present}")
         return ReportError(error, request.ticket)
 
 
 # -- the server's machine ----------------------------------------------------------------------------------------------
+
+_UNSUPPORTED: Final = (ClientProtocol.MAJORDOMO, ClientProtocol.TRANSFER)
 
 
 class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
@@ -428,18 +512,24 @@ class FreelanceServerMachine(PatternMachine[FreelanceRequest]):
         if len(frames) < 3:
             self.refused += 1
             return []
+        protocol = protocol_of(frames)
+        if protocol in _UNSUPPORTED:
+            self.refused += 1
+            return [*reject(CLIENTS, frames, "FreelanceServer", ClientProtocol.FREELANCE)]
         if self._unanswered >= self._max_unanswered:
             self.dropped += 1
             return []
         self._unanswered += 1
-        return [DeliverItem(FreelanceRequest(frames[0], frames[1], frames[2:]))]
+        # Lazy Pirate's envelope ends with an empty frame. From any other client, such a frame is part of the body.
+        end = frames.index(b"", 1) + 1 if protocol is ClientProtocol.LAZY_PIRATE else 2
+        return [DeliverItem(FreelanceRequest(frames[:end], frames[end:]))]
 
     def reply(self, now: float, request: FreelanceRequest, body: Frames) -> list[Effect[FreelanceRequest]]:
         """Send the reply to a request. Call either this method or ``abandon`` exactly once per request."""
         self._unanswered -= 1
-        if type(body) is ErrorReply and not accepts_errors([request.control]):
+        if type(body) is ErrorReply and not accepts_errors(request.address):
             return []
-        return [SendMessage(CLIENTS, [request.routing_id, request.control, *body])]
+        return [SendMessage(CLIENTS, [*request.address, *body])]
 
     def abandon(self, now: float, item: FreelanceRequest) -> list[Effect[FreelanceRequest]]:
         """Drop the request, which the client will retry on another server."""

@@ -45,7 +45,7 @@ from zmesh.patterns.machine.settings import (
     setting,
     topics_of,
 )
-from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
+from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Options, SocketConfig
 
 KEPT_BYTES: Final = 16 * 1024 * 1024
 HEARTBEAT_S: Final = 1.0
@@ -215,7 +215,12 @@ class _NumberedSubscriber(Handle[Published | Missed]):
             identity = secrets.token_bytes(IDENTITY_BYTES)
             machines[name] = kind(topics, identity, from_first=from_first, pulse=pulse, window_bytes=window_bytes)
             configs[name] = SocketConfig(
-                zmq.XSUB, [each], options=options, max_frame_bytes=max_frame_bytes, gives_views=self._codec.has_values
+                zmq.XSUB,
+                [each],
+                options=options,
+                defaults={zmq.TCP_MAXRT: STALL_TIMEOUT_MS},
+                max_frame_bytes=max_frame_bytes,
+                gives_views=self._codec.has_values,
             )
         self._machine = machines[PUBLISHER] if len(endpoints) == 1 else SeveralPublishersMachine(machines)
         self._drive(self._machine, configs, context)

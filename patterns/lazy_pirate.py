@@ -7,7 +7,9 @@ After each timeout, the client retries on a new connection, until its attempts a
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+import math
+from collections import OrderedDict
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import zmq
@@ -19,6 +21,7 @@ from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import error_in
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle
 from zmesh.patterns.machine.protocol import (
+    ConnectionHealth,
     DeliverItem,
     Effect,
     Frames,
@@ -129,7 +132,7 @@ class AsyncLazyPirateClient(_LazyPirateClient, AsyncHandle[list[bytes]]):
 class MultiplexedRequest:
     """A pending request that shares its connection with other requests, and may queue behind them on a slow link."""
 
-    __slots__ = ("frames", "retry_at", "sent_at", "ticket", "tries_left", "uploaded_bytes")
+    __slots__ = ("frames", "retry_at", "sent_at", "ticket", "transmissions", "tries_left", "uploaded_bytes")
 
     def __init__(self, ticket: int, frames: Frames, tries: int) -> None:
         self.ticket = ticket
@@ -139,12 +142,71 @@ class MultiplexedRequest:
         self.retry_at = 0.0
         # The number of bytes of the current attempt that are known to have been sent, by socket name.
         self.uploaded_bytes: dict[str, int] = {}
+        # Each entry stands for one time that the request was sent, and maps the sockets that were used to that time.
+        # Reconnects and failovers send a request between its timeouts, and count towards ``tries`` too.
+        self.transmissions: list[dict[str, float]] = []
 
     def begin_attempt(self, now: float, timeout_s: float) -> None:
         self.tries_left -= 1
         self.sent_at = now
         self.retry_at = now + timeout_s
         self.uploaded_bytes.clear()
+
+
+class ServerConnection:
+    """Tells a client with concurrent requests which replies it would lose by reopening a socket."""
+
+    def __init__(self, socket: str) -> None:
+        self.health = ConnectionHealth(is_established=False, ended_at=math.inf)
+        self._socket = socket
+        self._opened_at = -math.inf
+        # These are the ids of requests that did not fit into the socket's queue. Some may have finished since.
+        self.overflow: OrderedDict[bytes, None] = OrderedDict()
+
+    @property
+    def is_alive(self) -> bool:
+        return self.health.is_established and not self.health.is_unreachable
+
+    def has_sent(self, request: MultiplexedRequest) -> bool:
+        """Whether the request was sent since the socket was last opened."""
+        return any(self._socket in each and each[self._socket] >= self._opened_at for each in request.transmissions)
+
+    def expects_reply(self, request: MultiplexedRequest) -> bool:
+        """Whether the request was sent on a connection that still works."""
+        return self.is_alive and any(map(self._is_current, request.transmissions))
+
+    def defer(self, number: bytes, request: MultiplexedRequest) -> None:
+        """Take back the request's last transmission, because the socket's queue was full."""
+        for transmission in request.transmissions[-1:]:
+            transmission.pop(self._socket, None)
+        request.transmissions = [each for each in request.transmissions if each]
+        self.overflow[number] = None
+
+    def take_deferred(self, pending: Container[bytes]) -> list[bytes]:
+        """Return the requests to send after a reply. Two per reply refill the queue even if some sends fail."""
+        numbers: list[bytes] = []
+        while self.overflow and len(numbers) < 2:
+            number, _ = self.overflow.popitem(last=False)
+            if number in pending:
+                numbers.append(number)
+        return numbers
+
+    def reopen(self, now: float, requests: Iterable[MultiplexedRequest]) -> ReopenSocket:
+        """Reopen the socket. A transmission that was still waiting for a connection no longer counts."""
+        if not self.health.is_established:
+            for request in requests:
+                for transmission in filter(self._is_current, request.transmissions):
+                    del transmission[self._socket]
+                request.transmissions = [each for each in request.transmissions if each]
+        self._opened_at = now
+        self.overflow.clear()
+        return ReopenSocket(self._socket)
+
+    def _is_current(self, transmission: Mapping[str, float]) -> bool:
+        sent_at = transmission.get(self._socket)
+        if sent_at is None:
+            return False
+        return sent_at >= self._opened_at and sent_at > self.health.ended_at
 
 
 def delayed_requests(

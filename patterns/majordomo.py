@@ -19,7 +19,7 @@ from typing import Any, Final
 import zmq
 
 from zmesh.base.public import exported_from
-from zmesh.errors import ConfigurationError, UsageError
+from zmesh.errors import ConfigurationError, HandlerFailed, UsageError
 from zmesh.patterns.lazy_pirate import (
     ONE_AT_A_TIME,
     SERVER,
@@ -33,6 +33,7 @@ from zmesh.patterns.machine.asynchronous import until_free
 from zmesh.patterns.machine.codec import Body, FrameCodec, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, BlockingService, Handle
+from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, reject
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, Progress, ReportError, SendMessage
 from zmesh.patterns.machine.settings import Pulse, text_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
@@ -76,7 +77,9 @@ class _MajordomoBroker(QueueHandle):
             options: ZeroMQ socket options, such as CURVE keys.
             context: Your own ZeroMQ context. By default, this object creates one.
         """
-        config = SocketConfig(zmq.ROUTER, bind=[endpoint], options=options, max_frame_bytes=max_frame_bytes)
+        config = SocketConfig(
+            zmq.ROUTER, bind=[endpoint], options=options, max_frame_bytes=max_frame_bytes, has_workers=True
+        )
         self._machine = MajordomoBrokerMachine(pulse, limits)
         self._drive(self._machine, {WORKERS: config}, context)
 
@@ -430,7 +433,7 @@ class MajordomoBrokerMachine(QueueMachine):
         receive = self._receivers.get(frames[header_at]) if len(frames) > header_at else None
         if receive is None:
             self._refused += 1
-            return []
+            return [*reject(WORKERS, frames, "MajordomoBroker", ClientProtocol.MAJORDOMO)]
         return receive(now, frames[0], frames[1:])
 
     def metered_peers(self, socket: str) -> dict[bytes, bool]:
@@ -480,6 +483,7 @@ class MajordomoClientMachine(LazyPirateMachine):
         self._request_header = REQUEST_HEADERS[version]
         self._answer_headers = ANSWER_HEADERS[version]
         self.service = b""
+        self._has_heard_broker = False
 
     def ask(self, now: float, service: bytes, body: Frames) -> list[Effect[list[bytes]]]:
         self.check_idle()
@@ -491,6 +495,12 @@ class MajordomoClientMachine(LazyPirateMachine):
         return f"there may be no worker for {service!r}; the request may or may not have been processed"
 
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
+        if not self._has_heard_broker:
+            self._has_heard_broker = any(header[-1] in frames[:2] for header in CLIENT_HEADERS.values())
+            is_plain_reply = not self._has_heard_broker and len(frames) > 1 and not frames[0]
+            if is_plain_reply and self.state is LazyPirateState.WAITING:
+                reason = "the server answers like a REP socket, and not like a MajordomoBroker: use LazyPirateClient"
+                return [*self.cancel(now, 0), ReportError(HandlerFailed(WRONG_PATTERN, reason))]
         header = self._answer_headers.get(WorkerCommand.PARTIAL)
         if header is None or tuple(frames[: len(header) + 1]) != (*header, self.service):
             effects = super().receive(now, socket, frames)

@@ -26,6 +26,7 @@ from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler, accepts_errors
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, NamedListener, PollableHandle
+from zmesh.patterns.machine.mismatches import ClientProtocol, has_req_envelope, reject
 from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
@@ -131,7 +132,13 @@ class _ParanoidPirateQueue(QueueHandle):
         """
         self._machine = ParanoidPirateMachine(ParanoidPirateCodec(WorkerCommand.REPLY), pulse, limits)
         configs = {
-            name: SocketConfig(zmq.ROUTER, bind=[endpoint], options=options, max_frame_bytes=max_frame_bytes)
+            name: SocketConfig(
+                zmq.ROUTER,
+                bind=[endpoint],
+                options=options,
+                max_frame_bytes=max_frame_bytes,
+                has_workers=name == WORKERS,
+            )
             for name, endpoint in ((CLIENTS, clients), (WORKERS, workers))
         }
         self._drive(self._machine, configs, context)
@@ -888,9 +895,9 @@ class ParanoidPirateMachine(WorkerQueueMachine):
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
         if socket != CLIENTS:
             return self.receive_from_worker(now, frames[0], frames[1:])
-        if b"" not in frames[1:-1]:
+        if not has_req_envelope(frames):
             self.refused += 1
-            return []
+            return [*reject(CLIENTS, frames, "ParanoidPirateQueue", ClientProtocol.LAZY_PIRATE)]
         end = frames.index(b"", 1)
         return self.add_request(now, b"", frames[:end], frames[end + 1 :])
 

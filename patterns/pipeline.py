@@ -89,6 +89,7 @@ class _Pipeline(Listener[TaskDone]):
             options=options,
             max_frame_bytes=max_frame_bytes,
             gives_views=self._codec.has_values,
+            has_workers=True,
         )
         self._drive(self._machine, {WORKERS: config}, context)
 

@@ -7,11 +7,12 @@ out, as in ZeroMQ's Lazy Pirate pattern.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import threading
 from collections import OrderedDict
 from concurrent.futures import Future
-from itertools import islice, takewhile
+from itertools import takewhile
 from typing import Any, Self
 
 from zmesh.base.process.threads import new_runner
@@ -22,6 +23,7 @@ from zmesh.patterns.lazy_pirate import (
     TIMEOUT_S,
     TRIES,
     MultiplexedRequest,
+    ServerConnection,
     client_socket,
     delayed_requests,
     outcome_of,
@@ -30,11 +32,11 @@ from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle
 from zmesh.patterns.machine.protocol import (
+    ConnectionHealth,
     Effect,
     Frames,
     PatternMachine,
     Progress,
-    ReopenSocket,
     ReportError,
     SendMessage,
 )
@@ -199,8 +201,10 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     """Pipelines numbered requests over one connection, in the format of a REQ socket with ``REQ_CORRELATE``.
 
     A request that times out is sent again. If no message at all has arrived since it was sent, the client reconnects
-    and resends all pending requests.
+    and resends all pending requests. No request is sent more than ``tries`` times.
     """
+
+    wants_health = True
 
     def __init__(self, *, timeout_s: float = TIMEOUT_S, tries: int = TRIES) -> None:
         check_times(timeout_s=timeout_s)
@@ -211,6 +215,9 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         # Requests are keyed by number, and ordered by retry time.
         self._requests: OrderedDict[bytes, MultiplexedRequest] = OrderedDict()
         self._number = 0
+        self._connection = ServerConnection(SERVER)
+        # This is the time of the first timeout since the server was last heard.
+        self._overdue_at = -math.inf
         # This is the last time that a message arrived, a large message made progress, or the client reconnected.
         self._heard_at = 0.0
         self._answered_sent_at = 0.0  # This is the send time of the newest answered request.
@@ -234,7 +241,20 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
             return []
         if request.sent_at > self._answered_sent_at:
             self._answered_sent_at = request.sent_at
-        return [outcome_of(list(frames[2:]), request.ticket)]
+        effects = [outcome_of(list(frames[2:]), request.ticket)]
+        if self._connection.overflow:
+            for number in self._connection.take_deferred(self._requests):
+                effects += self._send(now, number, self._requests[number])
+        return effects
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[list[bytes]]]:
+        request = self._requests.get(frames[0])
+        if request is not None:
+            self._connection.defer(frames[0], request)
+        return []
+
+    def update_health(self, socket: str, health: ConnectionHealth) -> None:
+        self._connection.health = health
 
     def progress(self, now: float, progress: Progress) -> None:
         for number in delayed_requests(self._requests, progress, self._answered_sent_at):
@@ -246,11 +266,7 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
         due = list(takewhile(lambda entry: entry[1].retry_at <= now, self._requests.items()))
         effects: list[Effect[list[bytes]]] = []
         if any(self._heard_at <= request.retry_at - self._timeout_s for _, request in due):
-            self._heard_at = now
-            others = list(islice(self._requests.values(), len(due), None))
-            for request in others:
-                request.uploaded_bytes.clear()
-            effects = [ReopenSocket(SERVER), *(SendMessage(SERVER, request.frames) for request in others)]
+            effects = self._handle_silence(now)
         for number, request in due:
             if request.tries_left:
                 effects += self._try(now, number, request)
@@ -262,9 +278,38 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     def next_deadline(self) -> float | None:
         return next((request.retry_at for request in self._requests.values()), None)
 
+    def _handle_silence(self, now: float) -> list[Effect[list[bytes]]]:
+        """Reconnect, unless that would discard the reply to a request that cannot be sent again.
+
+        A connection through a proxy can look alive forever, so the reconnect is delayed by at most the total time of
+        one request's attempts.
+        """
+        if self._overdue_at <= self._heard_at:
+            self._overdue_at = now
+        if now < self._overdue_at + self._tries * self._timeout_s:
+            for request in self._requests.values():
+                has_time = request.tries_left or request.retry_at > now
+                if has_time and len(request.transmissions) >= self._tries and self._connection.expects_reply(request):
+                    return []
+        self._heard_at = now
+        effects: list[Effect[list[bytes]]] = [self._connection.reopen(now, self._requests.values())]
+        for number, request in self._requests.items():
+            if request.retry_at > now:
+                request.uploaded_bytes.clear()
+                effects += self._send(now, number, request)
+        return effects
+
     def _try(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
         request.begin_attempt(now, self._timeout_s)
         self._requests.move_to_end(number)
+        return self._send(now, number, request)
+
+    def _send(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
+        if self._connection.overflow:
+            self._connection.overflow.pop(number, None)
+        if len(request.transmissions) >= self._tries:
+            return []
+        request.transmissions.append({SERVER: now})
         return [SendMessage(SERVER, request.frames)]
 
     def _give_up(self, request: MultiplexedRequest) -> ReportError:

@@ -25,6 +25,7 @@ from zmesh.patterns.machine.driver import logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
 from zmesh.patterns.machine.handlers import BLOCKING_FAILURES, check_blocking, check_handler, is_failure, name_of
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle, Listener, PollableHandle
+from zmesh.patterns.machine.mismatches import ClientProtocol, reject
 from zmesh.patterns.machine.protocol import (
     DeliverItem,
     Effect,
@@ -500,7 +501,8 @@ class TransferServerMachine(PatternMachine[ChunkRequest]):
         message = decode_message(frames[1:])
         client = frames[0]
         if message is None:
-            return self._refuse_message()
+            self.refused += 1
+            return [*reject(CLIENTS, frames, "TransferServer", ClientProtocol.TRANSFER)]
         header, rest = message
         if header.kind == FETCH and len(rest) == 2 and header.number < MAX_CHUNKS:
             self._transfers.pop(client, None)

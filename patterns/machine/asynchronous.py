@@ -17,9 +17,9 @@ from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMa
 from zmesh.patterns.machine.settings import endpoints_of
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs, prefers_ipv4
 
-# ``AsyncDriver`` checks its connections for faults at this interval while the state machine has no deadline. The
-# interval can be long, because there is then no timeout to postpone for a large message.
-IDLE_SAMPLE_INTERVAL_S: Final = 1.0
+# ``AsyncDriver`` checks its connections for faults at this interval while the state machine has no deadline. There
+# is then no timeout to postpone for a large message, but an unreachable peer must still be noticed.
+IDLE_SAMPLE_INTERVAL_S: Final = 0.5
 
 
 class AsyncDriver(Driver[Item], Generic[Item]):

@@ -336,6 +336,9 @@ class Driver(ABC, Generic[Item]):
         if now >= self._sampled_at + interval_s:
             self._sample(now)
         if self._is_due(now):
+            if self._machine.wants_health:
+                for name, each in self._sockets.items():
+                    self._machine.update_health(name, each.health())
             self.perform(self._machine.handle_timeout(now))
 
     def _is_due(self, now: float) -> bool:

@@ -143,7 +143,7 @@ def disconnect_clients(context: zmq.Context[Any], addresses: Collection[str]) ->
         return
     hosts = {_host(address) for address in addresses}
     for descriptor in open_descriptors():
-        with contextlib.suppress(OSError), _duplicate(descriptor) as connection:
+        with contextlib.suppress(OSError), duplicate_socket(descriptor) as connection:
             if connection.family not in (socket.AF_INET, socket.AF_INET6, socket.AF_UNIX):
                 continue
             # For a listening socket, this raises ``OSError``, which skips the socket.
@@ -165,7 +165,7 @@ def _host(address: str) -> str:
     return address.strip("[]").removeprefix("::ffff:").partition("%")[0]
 
 
-def _duplicate(descriptor: int) -> socket.socket:
+def duplicate_socket(descriptor: int) -> socket.socket:
     """Duplicate a socket's descriptor. Raises ``OSError`` if it is not a socket.
 
     Other files must not be duplicated: closing the duplicate would release this process's POSIX locks on the file.

@@ -70,6 +70,16 @@ class Progress(NamedTuple):
     peer: bytes = b""
 
 
+class ConnectionHealth(NamedTuple):
+    """The state of a client's connection, which tells a busy server from a failed one."""
+
+    is_established: bool
+    # A connection was last lost at or before this time.
+    ended_at: float
+    # If true, the server's host does not acknowledge what the client sends.
+    is_unreachable: bool = False
+
+
 # In the blocking API, each socket buffers at most this many incoming bytes while the user's own code runs.
 BACKLOG_BYTES: Final = 32 * 1024 * 1024
 
@@ -87,6 +97,8 @@ class PatternMachine(Generic[Item]):
     read_ahead = 1
     # If true, the user wants only the newest messages, so dropping messages from a full buffer logs no warning.
     skips_messages = False
+    # If true, the driver calls ``update_health`` for each socket before it calls ``handle_timeout``.
+    wants_health = False
 
     def start(self, now: float) -> Iterable[Effect[Item]]:
         """Start the protocol. The driver calls this after it has opened the sockets."""
@@ -98,6 +110,12 @@ class PatternMachine(Generic[Item]):
 
     def progress(self, now: float, progress: Progress) -> None:
         """Handle a report that a large message is still in transit. Override this to postpone timeouts."""
+
+    def update_health(self, socket: str, health: ConnectionHealth) -> None:
+        """Record the current state of a socket's connection."""
+
+    def count_lost(self, socket: str, messages: int) -> None:
+        """Record that a PUSH socket has discarded queued messages, because their connection has ended."""
 
     def metered_peers(self, socket: str) -> Mapping[bytes, bool] | None:
         """Tell the driver which peers of a ROUTER socket to watch for large messages in transit.

@@ -8,6 +8,7 @@ import math
 import re
 import secrets
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from socket import AF_INET, getaddrinfo, if_nameindex
 from typing import Final
@@ -44,13 +45,14 @@ _DEFAULT_OPTIONS: Final[Options] = {
     zmq.CONNECT_TIMEOUT: 3000,
     zmq.HANDSHAKE_IVL: 3000,
     zmq.BACKLOG: 1024,
-    zmq.TCP_KEEPALIVE: 1,  # Detects a vanished peer within 90 s, even on an idle connection.
-    zmq.TCP_KEEPALIVE_IDLE: 60,
+    zmq.TCP_KEEPALIVE: 1,  # Detects a vanished peer within 70 s, even on an idle connection.
+    zmq.TCP_KEEPALIVE_IDLE: 40,
     zmq.TCP_KEEPALIVE_INTVL: 10,
     zmq.TCP_KEEPALIVE_CNT: 3,
-    # Disconnect after this many ms without an acknowledgement, so that unsent data does not pile up in memory.
-    zmq.TCP_MAXRT: 5000,
 }
+# With ``zmq.TCP_MAXRT`` set to this value, the kernel closes a connection that accepts no data for so long. That drops
+# the queue of a slow peer too, so it suits only sockets whose messages are sent again. See connections/stalls.py.
+STALL_TIMEOUT_MS: Final = 5000
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +74,8 @@ class SocketConfig:
     accepts_errors: bool = False
     # If true, a large last frame is received as a memoryview, without a copy.
     gives_views: bool = False
+    # If true, the machine's ``metered_peers`` are workers, whose requests are reassigned once they are unreachable.
+    has_workers: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.max_frame_bytes, int):
@@ -114,13 +118,26 @@ class SocketConfig:
             prepare(socket)
             for attach, endpoints in ((_bind, self.bind), (_connect, self.connect)):
                 for endpoint in endpoints_of(endpoints):
-                    if zmq.IPV6 not in (self.options or {}):
-                        socket.set(zmq.IPV6, not prefers_ipv4(endpoint))
+                    self._choose_ip_version(socket, endpoint)
                     attach(socket, endpoint)
         except BaseException:
             socket.close(0)
             raise
         return socket
+
+    def reconnect(self, socket: Socket, endpoint: str) -> None:
+        """Connect again to an endpoint that ZeroMQ has given up, unless the user's options restrict reconnecting."""
+        if socket.get(zmq.RECONNECT_IVL) == -1 or zmq.RECONNECT_STOP in (self.options or {}):
+            return
+        # Disconnecting fails if ZeroMQ has already forgotten the endpoint.
+        with suppress(zmq.ZMQError):
+            socket.disconnect(endpoint)
+        self._choose_ip_version(socket, endpoint)
+        socket.connect(endpoint)
+
+    def _choose_ip_version(self, socket: Socket, endpoint: str) -> None:
+        if zmq.IPV6 not in (self.options or {}):
+            socket.set(zmq.IPV6, not prefers_ipv4(endpoint))
 
 
 SocketConfigs = Mapping[str, SocketConfig]  # The keys are the machine's socket names.

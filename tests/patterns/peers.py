@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import functools
 import os
 import signal
 import subprocess
@@ -38,6 +40,16 @@ def raw_socket(
         socket.close()
         if context is None:
             own.term()
+
+
+def on_event_loop(test):
+    """Run an async test on a new event loop."""
+
+    @functools.wraps(test)
+    def run(**arguments):
+        asyncio.run(test(**arguments))
+
+    return run
 
 
 def endpoint_of(socket: zmq.Socket[bytes]) -> str:

@@ -114,9 +114,68 @@ def test_a_server_that_was_suspended_is_no_longer_active() -> None:
     assert isinstance(delivered, DeliverItem)
     assert [
         effect.socket for effect in primary.reply(9.0, delivered.item, [b"y"]) if isinstance(effect, SendMessage)
-    ] == [OWN_STATUS]
+    ] == [OWN_STATUS, OWN_STATUS]  # These are a claim and a status.
     assert primary.state is BinaryStarState.WAITING
     assert primary.receive(9.1, CLIENTS, REQUEST) == []
+
+
+def pair_after_a_slow_handler(*, backup_is_asked: bool = False) -> tuple[BinaryStarMachine, BinaryStarMachine]:
+    """The primary has needed 5 s for one request, while a second one was queued, and a third one arrived."""
+    primary, backup = server(), server(is_primary=False)
+    talk(0.2, primary, backup)
+    talk(0.3, primary, backup)
+    (first,) = primary.receive(0.4, CLIENTS, REQUEST)
+    (second,) = primary.receive(0.4, CLIENTS, REQUEST)
+    for now in (2.0, 4.0):
+        backup.handle_timeout(now)
+    if backup_is_asked:
+        backup.reply(4.5, backup.receive(4.5, CLIENTS, REQUEST)[-1].item, [b"z"])
+    for word in words(primary.reply(5.4, first.item, [b"y"])):
+        backup.receive(5.4, PEER_STATUS, word)
+    assert not primary.is_valid(second.item)
+    assert primary.receive(5.4, CLIENTS, REQUEST) == []
+    return primary, backup
+
+
+def test_a_slow_handler_loses_nothing_if_the_peer_has_not_taken_over() -> None:
+    primary, backup = pair_after_a_slow_handler()
+    _, reply, *requests = primary.receive(5.5, PEER_STATUS, status_of(backup, 5.5).frames)
+    assert reply == SendMessage(CLIENTS, [*REQUEST[:3], b"y"])
+    assert [primary.is_valid(request.item) for request in requests] == [True, True]
+    assert backup.state is BinaryStarState.PASSIVE
+
+
+def test_the_work_of_a_slow_server_is_dropped_and_counted_after_a_takeover() -> None:
+    primary, backup = pair_after_a_slow_handler(backup_is_asked=True)
+    talk(5.5, primary, backup)
+    assert (primary.state, primary.dropped) == (BinaryStarState.PASSIVE, 3)
+
+
+def test_the_work_of_a_slow_server_is_dropped_if_its_peer_was_active_in_between() -> None:
+    primary, backup = pair_after_a_slow_handler(backup_is_asked=True)
+    (status,) = words(backup.check_suspended(9.0))
+    primary.handle_timeout(7.0)
+    primary.receive(9.0, PEER_STATUS, status)
+    assert (primary.state, primary.dropped) == (BinaryStarState.ACTIVE, 3)
+
+
+def test_a_slow_server_that_is_cut_off_from_its_peer_needs_a_new_request_to_take_over() -> None:
+    primary, _ = pair_after_a_slow_handler()
+    for now in (7.0, 9.0):
+        primary.handle_timeout(now)
+    assert primary.state is BinaryStarState.WAITING
+    primary.receive(9.1, CLIENTS, REQUEST)
+    assert (primary.state, primary.dropped) == (BinaryStarState.ACTIVE, 3)
+
+
+def test_a_slow_server_without_a_peer_answers() -> None:
+    primary = server()
+    primary.handle_timeout(2.0)
+    for now in (3.0, 12.0):
+        request = primary.receive(now, CLIENTS, REQUEST)[-1].item
+        primary.reply(now + 5, request, [b"y"])
+        primary.handle_timeout(now + 7)
+        assert SendMessage(CLIENTS, [*REQUEST[:3], b"y"]) in primary.handle_timeout(now + 8)
 
 
 def test_an_active_server_takes_a_higher_token_than_its_peer_knows() -> None:

@@ -1,7 +1,9 @@
 """Tracks the state of the connections behind a socket, which ZeroMQ does not expose.
 
-pattern_socket.py  ``PatternSocket`` wraps one ZeroMQ socket, and uses the three modules below
+pattern_socket.py  ``PatternSocket`` wraps one ZeroMQ socket, and uses the modules below
 traffic.py         detects a large message in transit, so that a slow link does not look like a dead peer
 monitor.py         records the last fault of each connection, for timeout errors and for the log
+stalls.py          tells a slow reader from an unreachable host, and decides when to close its connection
+losses.py          counts the queued messages that are lost with a connection
 backlog.py         limits the memory of messages that arrive while a synchronous program is busy with other work
 """

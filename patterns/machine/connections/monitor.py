@@ -6,7 +6,9 @@ import enum
 import errno
 import itertools
 import logging
+import math
 import struct
+import time
 import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -54,6 +56,8 @@ _LOG_AFTER: Final = {
     ConnectionFault.MESSAGES: 3,
 }
 _OUTLASTS_HANDSHAKE: Final = (ConnectionFault.LOST, ConnectionFault.MESSAGES)
+# ZeroMQ never reconnects after a rejected key or a protocol error. The socket does so itself after this delay.
+RECONNECT_AFTER_S: Final = 1.0
 
 EVENTS: Final = int(
     zmq.Event.CONNECTED
@@ -100,6 +104,8 @@ class EndpointStatus:
         self.meter: TrafficMeter | None = None  # The meter exists only while the connection is established.
         # This records whether a valid message has arrived on this connection.
         self.is_verified = False
+        self.ended_at = -math.inf  # An established connection was last lost at or before this time.
+        self._failed_at = 0.0
         self._owner = owner
         self._has_server_key = has_server_key
         self._phase = _Phase.CONNECTING
@@ -123,9 +129,16 @@ class EndpointStatus:
                 self._record(ConnectionFault.REFUSED)
             self.reset()
         elif self._phase is not _Phase.FAILED:
+            if self._phase is _Phase.ESTABLISHED:
+                self.ended_at = time.monotonic()
             self._record(self._fault_of(event, value))
             self.reset()
             self._phase = _Phase.FAILED
+            self._failed_at = time.monotonic()
+
+    def needs_reconnect(self, now: float) -> bool:
+        """Whether the connection has failed, and ZeroMQ has not announced another attempt."""
+        return self._phase is _Phase.FAILED and now >= self._failed_at + RECONNECT_AFTER_S
 
     def receive_message(self, *, is_valid: bool) -> None:
         """Record a message. Invalid messages before the first valid message indicate a protocol mismatch."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -10,13 +11,16 @@ from typing import Any, Final
 import zmq
 
 from zmesh.base.process.hidden_conflicts import ROUTING_ID_ADVICE, IgnoredPeers
+from zmesh.base.process.portability import reports_unanswered_probes
 from zmesh.patterns.machine.connections.backlog import Backlog
+from zmesh.patterns.machine.connections.losses import LossCounter
 from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, logger, status_of
+from zmesh.patterns.machine.connections.stalls import StallDetector
 from zmesh.patterns.machine.connections.traffic import PeerMeters, TrafficMeter
 from zmesh.patterns.machine.frames import EVENTS, MAX_FRAME_BYTES, POLLIN, receiver_of, sender_of
-from zmesh.patterns.machine.protocol import Frames, PatternMachine, Progress
+from zmesh.patterns.machine.protocol import ConnectionHealth, Frames, PatternMachine, Progress
 from zmesh.patterns.machine.settings import endpoints_of
-from zmesh.patterns.machine.sockets import Context, Socket, SocketConfig
+from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Socket, SocketConfig
 
 WARNING_INTERVAL_S: Final = 60.0
 
@@ -49,6 +53,8 @@ class PatternSocket:
         self._has_message_since_sample = False
         self._backlog: Backlog | None = None
         self._ignored: IgnoredPeers | None = None
+        self._stalls: StallDetector | None = None
+        self._losses: LossCounter | None = None
         self._warn_at = 0.0
         if config.bind and machine.metered_peers(name) is not None and zmq.PLAIN_SERVER not in options:
             self._ignored = IgnoredPeers(uses_curve=zmq.CURVE_SECRETKEY in options)
@@ -64,7 +70,8 @@ class PatternSocket:
         except BaseException:
             self._close_monitor()
             raise
-        self.send = sender_of(self.socket)
+        self._send_to_socket = sender_of(self.socket)
+        self._choose_sender()
         self.receive = receiver_of(self.socket, self.config.longest_frame, self.config.gives_views)
         if self._machine.metered_peers(self.name) is not None:
             self._peer_meters = PeerMeters()
@@ -94,10 +101,11 @@ class PatternSocket:
         if self._monitor is None:
             return
         for address, event, value in self._monitor.events():
-            if self._ignored is not None and event == zmq.Event.ACCEPTED:
-                self._ignored.accepted(value)
-            elif self._ignored is not None and event == zmq.Event.DISCONNECTED:
-                self._ignored.closed(value)
+            for observer in (self._ignored, self._stalls, self._losses):
+                if observer is not None and event == zmq.Event.ACCEPTED:
+                    observer.accepted(value)
+                elif observer is not None and event == zmq.Event.DISCONNECTED:
+                    observer.closed(value)
             status = status_of(self._statuses, address)
             if status is not None:
                 status.receive_event(event, value)
@@ -107,6 +115,18 @@ class PatternSocket:
         """Whether at least one outgoing connection has completed its handshake and is still open."""
         self.read_events()
         return any(status.meter is not None for status in self._statuses)
+
+    def health(self) -> ConnectionHealth:
+        """Return the state of the outgoing connections. Those that cannot be observed are assumed to work."""
+        if self._monitor is None:
+            return ConnectionHealth(is_established=True, ended_at=-math.inf)
+        self.read_events()
+        readings = [status.meter.read() for status in self._statuses if status.meter is not None]
+        return ConnectionHealth(
+            is_established=bool(readings),
+            ended_at=max(status.ended_at for status in self._statuses),
+            is_unreachable=any(counters is not None and counters.unanswered_s > 0 for counters in readings),
+        )
 
     def note_message(self, *, is_valid: bool) -> None:
         """Record that a complete message has arrived. The driver calls this while ``wants_next_message`` is set."""
@@ -126,16 +146,55 @@ class PatternSocket:
                 yield f"{status.endpoint}: {status.fault.value}"
 
     def _attach_monitor(self, socket: Socket) -> None:
-        if self._ignored is not None or any(not status.endpoint.startswith("inproc:") for status in self._statuses):
+        config = self.config
+        listens_on_tcp = any(endpoint.startswith("tcp:") for endpoint in endpoints_of(config.bind))
+        may_stall = listens_on_tcp and config.kind != zmq.SUB and zmq.TCP_MAXRT not in (config.options or {})
+        detects_stalls = may_stall and reports_unanswered_probes()
+        connects = any(not status.endpoint.startswith("inproc:") for status in self._statuses)
+        if self._ignored is not None or detects_stalls or connects:
             self._monitor = SocketMonitor.attach(socket)
+        if detects_stalls and self._monitor is not None:
+            self._stalls = StallDetector(config.kind, int(socket.get(zmq.SNDHWM)))
+            self._losses = LossCounter() if config.kind == zmq.PUSH else None
+        elif may_stall:
+            socket.set(zmq.TCP_MAXRT, STALL_TIMEOUT_MS)
+
+    def _maintain_connections(self) -> None:
+        """Retry rejected connections, close dead ones, and count the messages that were lost with them."""
+        self.read_events()
+        now = time.monotonic()
+        for status in self._statuses:
+            if status.needs_reconnect(now):
+                status.reset()
+                self.config.reconnect(self.socket, status.endpoint)
+        if self._stalls is not None:
+            workers = self._peer_meters.descriptors if self._peer_meters and self.config.has_workers else ()
+            self._stalls.check(now, workers)
+            self._choose_sender()
+        if self._losses is not None:
+            self._machine.count_lost(self.name, self._losses.take_lost())
+
+    def _choose_sender(self) -> None:
+        is_measured = self._losses is not None or (self._stalls is not None and self._stalls.wants_messages)
+        self.send = self._send_and_measure if is_measured else self._send_to_socket
+
+    def _send_and_measure(self, frames: Frames) -> None:
+        self._send_to_socket(frames)
+        if self._losses is not None:
+            self._losses.sent(frames)
+        elif self._stalls is not None:
+            self._stalls.sent(frames)
 
     def _close_monitor(self) -> None:
+        if self._losses is not None:
+            self._losses.close()
+        self._losses = None
+        self._stalls = None
         if self._monitor is not None:
             self._monitor.close()
             self._monitor = None
 
     def _warn_of_ignored(self, ignored: IgnoredPeers, heard: dict[bytes, int]) -> None:
-        self.read_events()
         for routing_id, descriptor in heard.items():
             ignored.heard(descriptor, routing_id)
         now = time.monotonic()
@@ -149,11 +208,11 @@ class PatternSocket:
 
     def sample(self) -> list[Progress]:
         """Return how many bytes of large, incomplete messages have been transferred since the last call."""
+        self._maintain_connections()
         if self._peer_meters is not None:
             if self._ignored is not None:
                 self._warn_of_ignored(self._ignored, self._peer_meters.seen)
             return list(self._peer_meters.sample(self.name, self._machine.metered_peers(self.name) or {}))
-        self.read_events()
         samples = [status.meter.sample() for status in self._statuses if status.meter is not None]
         # Reporting received bytes postpones the state machine's timeouts. So report none if a complete message has
         # arrived since the last sample: the machine has already seen that message, and may have rejected it.
@@ -171,7 +230,7 @@ class PatternSocket:
 
     def drain(self) -> bool:
         """Move the socket's waiting messages to the backlog, for ``receive``. Return whether the backlog has any."""
-        self.read_events()
+        self._maintain_connections()
         if self._backlog is None or not self._backlog.fill(self._receive_from_socket):
             return False
         self.receive = self._receive_from_backlog

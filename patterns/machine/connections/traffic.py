@@ -8,12 +8,14 @@ still moving. This works with any peer, and needs no change to any protocol.
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import suppress
 from typing import Final
 
 import zmq
 
 from zmesh.base.process.portability import TcpCounters, tcp_counters
+from zmesh.patterns.machine.listeners import duplicate_socket
 from zmesh.patterns.machine.protocol import Progress
 
 # A large message is assumed to be in transit if at least this many bytes move between two samples. The threshold is
@@ -61,6 +63,16 @@ class TrafficMeter:
         finally:
             borrowed.detach()
 
+    def duplicate(self) -> socket.socket:
+        """Return a socket for the connection, which the caller must close. Raises ``OSError`` if it has ended."""
+        self.read()
+        connection = duplicate_socket(self._descriptor)
+        with suppress(OSError):
+            if connection.getpeername() == self._peer_address:
+                return connection
+        connection.close()
+        raise OSError("the connection has ended")
+
 
 class PeerMeters:
     """Measures the traffic of each peer of a ROUTER socket."""
@@ -70,6 +82,10 @@ class PeerMeters:
         self.seen: dict[bytes, int] = {}
         # This maps each file descriptor to its peer's routing id and its meter.
         self._meters: dict[int, tuple[bytes, TrafficMeter]] = {}
+
+    @property
+    def descriptors(self) -> Collection[int]:
+        return self._meters.keys()
 
     def receiver(self, router: zmq.Socket[bytes], rest: Callable[[int], list[bytes]]) -> Callable[[int], list[bytes]]:
         """Return a function that receives a message from ``router``, and records the sender's file descriptor.

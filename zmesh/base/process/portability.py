@@ -197,6 +197,8 @@ class TcpCounters(NamedTuple):
     has_send_queue: bool  # whether more than one segment is unsent or unacknowledged
     # For how long the peer's system has answered nothing, despite retransmissions or probes. Only Linux reports this.
     unanswered_s: float = 0.0
+    # Whether any data at all is unsent or unacknowledged. Only Linux reports this.
+    has_unacknowledged: bool = False
 
 
 # ``struct tcp_info`` in linux/tcp.h: retransmits, probes, unacked, last_data_recv, last_ack_recv, bytes_acked,
@@ -204,6 +206,7 @@ class TcpCounters(NamedTuple):
 _TCP_INFO: Final = struct.Struct("=2xBB20xI24xII60xQQ8xI")
 # A peer with a full window is probed rarely, so its last answer can be old. One probe may be lost, and one on its way.
 _UNANSWERED_ATTEMPTS: Final = 3
+_TCP_RTO_MAX_MS: Final = 44  # linux/tcp.h
 # ``struct tcp_connection_info`` in netinet/tcp.h: maxseg, snd_sbbytes, txbytes, txretransmitbytes and rxbytes.
 _MACOS_TCP_INFO: Final = struct.Struct("=16xI12xI28xQQ8xQ")
 
@@ -219,8 +222,21 @@ def tcp_counters(connection: Any) -> TcpCounters | None:
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
             retransmits, probes, segments, *silent_ms, acknowledged, received, unsent = _TCP_INFO.unpack(info)
             unanswered_s = min(silent_ms) / 1000 if retransmits + probes >= _UNANSWERED_ATTEMPTS else 0.0
-            return TcpCounters(received, acknowledged, unsent > 0 or segments > 1, unanswered_s)
+            has_unacknowledged = unsent > 0 or segments > 0
+            return TcpCounters(received, acknowledged, unsent > 0 or segments > 1, unanswered_s, has_unacknowledged)
     return None
+
+
+def reports_unanswered_probes() -> bool:
+    """Whether ``tcp_counters`` can tell an unreachable peer from a slow reader."""
+    return hasattr(socket, "TCP_INFO") and sys.platform == "linux"
+
+
+def limit_probe_interval(connection: socket.socket, interval_s: float) -> None:
+    """Limit the backoff of TCP's retransmissions and window probes. This has an effect only since Linux 6.15."""
+    if sys.platform == "linux":
+        with suppress(OSError):
+            connection.setsockopt(socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, int(interval_s * 1000))
 
 
 # -- Unix sockets ------------------------------------------------------------------------------------------------------

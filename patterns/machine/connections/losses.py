@@ -1,0 +1,88 @@
+"""Counts the messages that a PUSH socket discards when a connection ends, which ZeroMQ does not report."""
+
+from __future__ import annotations
+
+import socket
+from collections import deque
+from contextlib import suppress
+from typing import Final
+
+from zmesh.base.process.portability import tcp_counters
+from zmesh.patterns.machine.connections.traffic import TrafficMeter
+from zmesh.patterns.machine.protocol import Frames
+
+# These sizes are those of an unencrypted PUSH socket (rfc.zeromq.org/spec/37, 37/ZMTP).
+HANDSHAKE_BYTES: Final = 92
+MAX_SHORT_FRAME_BYTES: Final = 255
+SHORT_HEADER_BYTES: Final = 2
+LONG_HEADER_BYTES: Final = 9
+
+
+class LossCounter:
+    """Compares the bytes that a socket has queued with the bytes that its peers' hosts have acknowledged.
+
+    The count is exact for one peer at a time. With several, it is an estimate, because ZeroMQ does not reveal which
+    peer a message was queued for.
+    """
+
+    def __init__(self) -> None:
+        # Duplicate descriptors keep the kernel's counters readable after ZeroMQ has closed its own.
+        self._connections: dict[int, socket.socket] = {}
+        self._acknowledged_bytes: dict[int, int] = {}
+        # These are the sizes of the unacknowledged messages, oldest first, and the acknowledged part of the first.
+        self._sizes: deque[int] = deque()
+        self._partial_bytes = 0
+        self._has_unsettled_loss = False
+
+    def accepted(self, descriptor: int) -> None:
+        with suppress(OSError):
+            self._connections[descriptor] = TrafficMeter(descriptor).duplicate()
+            self._acknowledged_bytes[descriptor] = HANDSHAKE_BYTES
+
+    def closed(self, descriptor: int) -> None:
+        self._read_acknowledgements()
+        if descriptor in self._connections:
+            self._connections.pop(descriptor).close()
+            del self._acknowledged_bytes[descriptor]
+            self._has_unsettled_loss = True
+
+    def sent(self, frames: Frames) -> None:
+        size_bytes = 0
+        for frame in frames:
+            header_bytes = SHORT_HEADER_BYTES if len(frame) <= MAX_SHORT_FRAME_BYTES else LONG_HEADER_BYTES
+            size_bytes += header_bytes + len(frame)
+        self._sizes.append(size_bytes)
+
+    def take_lost(self) -> int:
+        """Return the number of messages that were lost since the last call."""
+        is_sending = self._read_acknowledgements()
+        # Wait until the remaining peers have caught up, so that their queues do not count as lost.
+        if self._connections and (is_sending or not self._has_unsettled_loss):
+            return 0
+        lost = len(self._sizes) if self._has_unsettled_loss else 0
+        self._has_unsettled_loss = False
+        self._sizes.clear()
+        self._partial_bytes = 0
+        return lost
+
+    def close(self) -> None:
+        while self._connections:
+            self._connections.popitem()[1].close()
+
+    def _read_acknowledgements(self) -> bool:
+        """Forget the messages that have arrived. Returns whether any connection has a backlog."""
+        is_sending = False
+        for descriptor, connection in self._connections.items():
+            counters = tcp_counters(connection)
+            if counters is None:
+                self._sizes.clear()
+                continue
+            is_sending |= counters.has_send_queue
+            new_bytes = max(counters.sent_bytes - self._acknowledged_bytes[descriptor], 0)
+            self._acknowledged_bytes[descriptor] += new_bytes
+            self._partial_bytes += new_bytes
+        while self._sizes and self._sizes[0] <= self._partial_bytes:
+            self._partial_bytes -= self._sizes.popleft()
+        if not self._sizes:
+            self._partial_bytes = 0
+        return is_sending

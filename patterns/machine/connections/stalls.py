@@ -1,0 +1,135 @@
+"""Decides when a listening socket closes a connection whose peer accepts no data.
+
+The kernel's own limit, ``TCP_MAXRT``, cannot make that decision. On Linux, it also closes the connection of a slow
+reader whose receive window is full (tcp(7), TCP_USER_TIMEOUT), and ZeroMQ then discards that peer's queue.
+
+The host of a slow reader still answers TCP's probes, whereas an unreachable host answers nothing. A short outage looks
+like a power loss, so even an unreachable peer keeps its queue for a while, unless it holds up work for other peers.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import socket
+import struct
+from collections.abc import Collection
+from contextlib import suppress
+from typing import Final
+
+import zmq
+
+from zmesh.base.process.portability import limit_probe_interval
+from zmesh.patterns.machine.connections.backlog import held_bytes
+from zmesh.patterns.machine.connections.traffic import TrafficMeter
+from zmesh.patterns.machine.protocol import Frames
+
+logger = logging.getLogger("zmesh.patterns")
+
+CHECK_INTERVAL_S: Final = 0.4
+# A peer is unreachable after its host has answered nothing for this long. The checks add up to about a second.
+UNREACHABLE_S: Final = 4.5
+# The queue of an unreachable peer is kept for this long, if no other peer needs its work.
+MAX_OUTAGE_S: Final = 60.0
+# A publisher's queues are limited in messages, so a frozen subscriber of large messages could exhaust the memory.
+MAX_STALLED_BYTES: Final = 256 * 1024 * 1024
+# TCP probes a full window with exponential backoff, which would hide the power loss of a slow reader for minutes.
+STALLED_PROBE_INTERVAL_S: Final = 1.0
+# This is the kernel's default. It applies during an outage too, because the kernel gives up after 15 probes.
+USUAL_PROBE_INTERVAL_S: Final = 120.0
+
+
+class _AcceptedConnection:
+    def __init__(self, descriptor: int) -> None:
+        self.meter = TrafficMeter(descriptor)
+        self.stalled_s = 0.0
+        self.unanswered_s = 0.0
+        # These count what was published during the stall.
+        self.queued_messages = 0
+        self.queued_bytes = 0
+        self._stalled_at: float | None = None
+        self._sent_bytes = 0
+        self._probe_interval_s = USUAL_PROBE_INTERVAL_S
+
+    def measure(self, now: float) -> None:
+        counters = self.meter.read()
+        if counters is None:
+            return
+        if counters.sent_bytes != self._sent_bytes or not counters.has_unacknowledged:
+            self._sent_bytes = counters.sent_bytes
+            self._stalled_at = None
+            self.queued_messages = 0
+            self.queued_bytes = 0
+        if counters.has_unacknowledged and self._stalled_at is None:
+            self._stalled_at = now
+        self.stalled_s = 0.0 if self._stalled_at is None else now - self._stalled_at
+        # The kernel's value includes the time for which the connection was idle before the stall.
+        self.unanswered_s = min(counters.unanswered_s, self.stalled_s)
+        is_in_doubt = self.stalled_s > 0 and self.unanswered_s < UNREACHABLE_S
+        self._set_probe_interval(STALLED_PROBE_INTERVAL_S if is_in_doubt else USUAL_PROBE_INTERVAL_S)
+
+    def abort(self, reason: str) -> None:
+        """Discard the unsent data, and make ZeroMQ close the connection."""
+        with suppress(OSError), self.meter.duplicate() as connection:
+            host = connection.getpeername()[0].removeprefix("::ffff:")
+            port = connection.getsockname()[1]
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            connection.shutdown(socket.SHUT_RDWR)
+            logger.warning("%s was disconnected from port %d, and its queue was dropped: %s", host, port, reason)
+
+    def _set_probe_interval(self, interval_s: float) -> None:
+        if interval_s != self._probe_interval_s:
+            self._probe_interval_s = interval_s
+            with suppress(OSError), self.meter.duplicate() as connection:
+                limit_probe_interval(connection, interval_s)
+
+
+class StallDetector:
+    """Watches the TCP connections of one listening socket. ``max_queued`` is that socket's high-water mark."""
+
+    def __init__(self, kind: int, max_queued: int) -> None:
+        self._is_round_robin = kind in (zmq.PUSH, zmq.DEALER)
+        self._is_publisher = kind in (zmq.PUB, zmq.XPUB)
+        self._max_queued = max_queued or math.inf
+        self._connections: dict[int, _AcceptedConnection] = {}
+        self._stalled: list[_AcceptedConnection] = []
+        self._check_at = 0.0
+
+    @property
+    def wants_messages(self) -> bool:
+        """Whether the socket must pass each outgoing message to ``sent``."""
+        return self._is_publisher and bool(self._stalled)
+
+    def accepted(self, descriptor: int) -> None:
+        self._connections[descriptor] = _AcceptedConnection(descriptor)
+
+    def closed(self, descriptor: int) -> None:
+        self._connections.pop(descriptor, None)
+
+    def sent(self, frames: Frames) -> None:
+        size_bytes = held_bytes(frames)
+        for connection in self._stalled:
+            if connection.queued_messages < self._max_queued:
+                connection.queued_messages += 1
+                connection.queued_bytes += size_bytes
+
+    def check(self, now: float, workers: Collection[int]) -> None:
+        """Close the connections that have reached a limit. ``workers`` has the descriptors of a broker's workers."""
+        if now < self._check_at:
+            return
+        self._check_at = now + CHECK_INTERVAL_S
+        for connection in self._connections.values():
+            connection.measure(now)
+        self._stalled = [each for each in self._connections.values() if each.stalled_s]
+        has_substitute = self._is_round_robin and any(not each.unanswered_s for each in self._connections.values())
+        for descriptor, connection in self._connections.items():
+            limit_s = UNREACHABLE_S if has_substitute or descriptor in workers else MAX_OUTAGE_S
+            if connection.unanswered_s >= limit_s:
+                connection.abort(
+                    f"it was unreachable for {connection.unanswered_s:.0f} s (check its power and network)"
+                )
+            elif connection.stalled_s >= UNREACHABLE_S and connection.queued_bytes > MAX_STALLED_BYTES:
+                connection.abort(
+                    f"it read nothing while {connection.queued_messages} messages of more than "
+                    f"{MAX_STALLED_BYTES // 2**20} MiB in total were published (check whether it hangs)"
+                )
