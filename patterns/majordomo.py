@@ -38,6 +38,7 @@ from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, Progres
 from zmesh.patterns.machine.settings import Pulse, text_of
 from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
 from zmesh.patterns.paranoid_pirate import (
+    MAX_UNSENT_PARTS_BYTES,
     WORKERS,
     AsyncWorkerHandle,
     BlockingWorkerHandle,
@@ -78,7 +79,12 @@ class _MajordomoBroker(QueueHandle):
             context: Your own ZeroMQ context. By default, this object creates one.
         """
         config = SocketConfig(
-            zmq.ROUTER, bind=[endpoint], options=options, max_frame_bytes=max_frame_bytes, has_workers=True
+            zmq.ROUTER,
+            bind=[endpoint],
+            options=options,
+            max_frame_bytes=max_frame_bytes,
+            has_workers=True,
+            send_buffer_bytes=MAX_UNSENT_PARTS_BYTES,
         )
         self._machine = MajordomoBrokerMachine(pulse, limits)
         self._drive(self._machine, {WORKERS: config}, context)

@@ -45,6 +45,9 @@ CLIENTS: Final = "clients"
 WORKERS: Final = "workers"
 QUEUE: Final = "queue"
 
+# Streamed replies have no flow control, so a worker and a broker each buffer this much of them.
+MAX_UNSENT_PARTS_BYTES: Final = 256 * 1024 * 1024
+
 
 # -- the queue, as its users see it ------------------------------------------------------------------------------------
 
@@ -177,6 +180,7 @@ class WorkerHandle(Handle[list[bytes]]):
             options=options,
             max_frame_bytes=max_frame_bytes,
             gives_views=self._codec.has_values,
+            send_buffer_bytes=MAX_UNSENT_PARTS_BYTES,
         )
         self._drive(machine, {QUEUE: config}, context)
 

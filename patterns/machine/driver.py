@@ -281,7 +281,7 @@ class Driver(ABC, Generic[Item]):
         except zmq.ZMQError as error:
             if error.errno not in UNDELIVERABLE:
                 raise
-            return False
+            return error.errno == zmq.EAGAIN and self._sockets[effect.socket].start_buffering(effect.frames)
         return True
 
     def _read_all(self, name: str) -> bool:

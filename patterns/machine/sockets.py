@@ -76,6 +76,8 @@ class SocketConfig:
     gives_views: bool = False
     # If true, the machine's ``metered_peers`` are workers, whose requests are reassigned once they are unreachable.
     has_workers: bool = False
+    # This much outgoing data is buffered when ZeroMQ's queue is full, unless the user has set ``zmq.SNDHWM``.
+    send_buffer_bytes: int = 0
 
     def __post_init__(self) -> None:
         if not isinstance(self.max_frame_bytes, int):

@@ -15,6 +15,7 @@ from zmesh.base.process.portability import reports_unanswered_probes
 from zmesh.patterns.machine.connections.backlog import Backlog
 from zmesh.patterns.machine.connections.losses import LossCounter
 from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, logger, status_of
+from zmesh.patterns.machine.connections.send_buffer import SendBuffer
 from zmesh.patterns.machine.connections.stalls import StallDetector
 from zmesh.patterns.machine.connections.traffic import PeerMeters, TrafficMeter
 from zmesh.patterns.machine.frames import EVENTS, MAX_FRAME_BYTES, POLLIN, receiver_of, sender_of
@@ -55,7 +56,10 @@ class PatternSocket:
         self._ignored: IgnoredPeers | None = None
         self._stalls: StallDetector | None = None
         self._losses: LossCounter | None = None
+        self._send_buffer: SendBuffer | None = None
         self._warn_at = 0.0
+        self._warn_of_drops_at = 0.0
+        self._owner = owner
         if config.bind and machine.metered_peers(name) is not None and zmq.PLAIN_SERVER not in options:
             self._ignored = IgnoredPeers(uses_curve=zmq.CURVE_SECRETKEY in options)
 
@@ -71,6 +75,9 @@ class PatternSocket:
             self._close_monitor()
             raise
         self._send_to_socket = sender_of(self.socket)
+        if self.config.send_buffer_bytes and zmq.SNDHWM not in (self.config.options or {}):
+            is_router = self.config.kind == zmq.ROUTER
+            self._send_buffer = SendBuffer(self._send_to_socket, self.config.send_buffer_bytes, is_router=is_router)
         self._choose_sender()
         self.receive = receiver_of(self.socket, self.config.longest_frame, self.config.gives_views)
         if self._machine.metered_peers(self.name) is not None:
@@ -87,6 +94,8 @@ class PatternSocket:
         # Reading fails if the context has been terminated.
         with suppress(zmq.ZMQError):
             self.read_events()
+            if self._send_buffer is not None and linger_ms != 0:
+                self._send_buffer.flush_for(self.config.linger_ms / 1000)
         for status in self._statuses:
             if self._monitor is not None and not status.endpoint.startswith("inproc:"):
                 status.check_established()
@@ -173,17 +182,8 @@ class PatternSocket:
             self._choose_sender()
         if self._losses is not None:
             self._machine.count_lost(self.name, self._losses.take_lost())
-
-    def _choose_sender(self) -> None:
-        is_measured = self._losses is not None or (self._stalls is not None and self._stalls.wants_messages)
-        self.send = self._send_and_measure if is_measured else self._send_to_socket
-
-    def _send_and_measure(self, frames: Frames) -> None:
-        self._send_to_socket(frames)
-        if self._losses is not None:
-            self._losses.sent(frames)
-        elif self._stalls is not None:
-            self._stalls.sent(frames)
+        if self._send_buffer is not None:
+            self._flush(now, self._send_buffer)
 
     def _close_monitor(self) -> None:
         if self._losses is not None:
@@ -203,6 +203,44 @@ class PatternSocket:
             logger.warning(
                 "a peer of %s gets no replies, %s", ", ".join(endpoints_of(self.config.bind)), ROUTING_ID_ADVICE
             )
+
+    # -- sending -------------------------------------------------------------------------------------------------------
+
+    def start_buffering(self, frames: Frames) -> bool:
+        """Buffer the first message that ZeroMQ's queue has refused. Returns False if the message is lost."""
+        if self._send_buffer is None or not self._send_buffer.is_empty or not self._send_buffer.add(frames):
+            return False
+        self._choose_sender()
+        return True
+
+    def _flush(self, now: float, buffer: SendBuffer) -> None:
+        buffer.flush()
+        self._choose_sender()
+        if buffer.dropped and now >= self._warn_of_drops_at:
+            logger.warning(
+                "%s dropped %d message(s), because more than %d MiB were waiting to be sent: stream more slowly, or "
+                "use Transfer, which has flow control",
+                self._owner,
+                buffer.dropped,
+                self.config.send_buffer_bytes // 2**20,
+            )
+            buffer.dropped = 0
+            self._warn_of_drops_at = now + WARNING_INTERVAL_S
+
+    def _choose_sender(self) -> None:
+        if self._send_buffer is not None and not self._send_buffer.is_empty:
+            self.send = self._send_buffer.send
+        elif self._losses is not None or (self._stalls is not None and self._stalls.wants_messages):
+            self.send = self._send_and_measure
+        else:
+            self.send = self._send_to_socket
+
+    def _send_and_measure(self, frames: Frames) -> None:
+        self._send_to_socket(frames)
+        if self._losses is not None:
+            self._losses.sent(frames)
+        elif self._stalls is not None:
+            self._stalls.sent(frames)
 
     # -- messages in transit -------------------------------------------------------------------------------------------
 

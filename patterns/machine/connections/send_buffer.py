@@ -1,0 +1,81 @@
+"""Holds the outgoing messages that exceed ZeroMQ's queue, for a protocol that can neither wait nor send them again."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import zmq
+
+from zmesh.patterns.machine.connections.backlog import held_bytes
+from zmesh.patterns.machine.protocol import Frames
+
+# A ROUTER cannot be polled for room in one peer's queue, so closing retries at this interval.
+FLUSH_INTERVAL_S: Final = 0.002
+
+
+class SendBuffer:
+    """Keeps each peer's messages in order. ``limit_bytes`` applies to all peers together."""
+
+    def __init__(self, send: Callable[[Frames], None], limit_bytes: int, *, is_router: bool) -> None:
+        self.dropped = 0
+        self._send = send
+        self._limit_bytes = limit_bytes
+        self._is_router = is_router
+        self._queues: dict[bytes, deque[Frames]] = {}
+        self._size_bytes = 0
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._queues
+
+    def send(self, frames: Frames) -> None:
+        """Send or buffer a message. Raises ``ZMQError`` if its peer has disconnected, or if the buffer is full."""
+        peer = frames[0] if self._is_router else b""
+        if peer in self._queues:
+            self._flush_peer(peer)
+        if peer not in self._queues:
+            with suppress(zmq.Again):
+                self._send(frames)
+                return
+        if not self.add(frames):
+            raise zmq.Again
+
+    def add(self, frames: Frames) -> bool:
+        """Buffer a message that ZeroMQ has refused. Returns False if the buffer is full too."""
+        size_bytes = held_bytes(frames)
+        if self._size_bytes + size_bytes > self._limit_bytes:
+            self.dropped += 1
+            return False
+        self._size_bytes += size_bytes
+        self._queues.setdefault(frames[0] if self._is_router else b"", deque()).append(frames)
+        return True
+
+    def flush(self) -> None:
+        """Pass as many messages to ZeroMQ as it accepts now."""
+        for peer in list(self._queues):
+            self._flush_peer(peer)
+
+    def flush_for(self, timeout_s: float) -> None:
+        """Block until the buffer is empty, for at most ``timeout_s``. Call this before closing the socket."""
+        until = time.monotonic() + timeout_s
+        while self._queues and time.monotonic() < until:
+            time.sleep(FLUSH_INTERVAL_S)
+            self.flush()
+
+    def _flush_peer(self, peer: bytes) -> None:
+        queue = self._queues[peer]
+        while queue:
+            try:
+                self._send(queue[0])
+            except zmq.Again:
+                return
+            except zmq.ZMQError as error:
+                # A client that has disconnected no longer wants its reply.
+                if error.errno != zmq.EHOSTUNREACH:
+                    raise
+            self._size_bytes -= held_bytes(queue.popleft())
+        del self._queues[peer]
