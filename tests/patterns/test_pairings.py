@@ -8,6 +8,7 @@ import zmq
 import zmq.asyncio
 
 from tests.patterns.peers import endpoint_of, free_endpoint, on_event_loop
+from tests.support.real_meshes import until
 from zmesh import patterns
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import HandlerFailed, Refused, RequestTimeout
@@ -67,8 +68,7 @@ class Servers(AsyncExitStack):
         settings = {"pulse": patterns.Pulse(0.05, 30.0), "peer_options": {zmq.LINGER: 0}}
         primary = await self.serve(patterns.AsyncBinaryStarServer(clients, first, second, is_primary=True, **settings))
         await self.serve(patterns.AsyncBinaryStarServer(ANYWHERE, second, first, is_primary=False, **settings))
-        while not primary.is_active:  # noqa: ASYNC110  # The server has no event for this.
-            await asyncio.sleep(0.01)
+        await until(lambda: primary.is_active, "the primary is active")
         return clients
 
     async def queue(self):

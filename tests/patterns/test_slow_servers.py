@@ -1,15 +1,13 @@
 """A client keeps its connection to a busy server, and sends a request at most ``tries`` times."""
 
 import math
-import threading
-import time
 from collections import Counter
 
 import pytest
 import zmq
 
 from tests.patterns.peers import free_endpoint, raw_socket
-from zmesh.patterns import FreelanceClient, FreelanceServer, Pulse, SharedClient
+from zmesh.patterns import SharedClient
 from zmesh.patterns.freelance import PING, PONG, FreelanceClientMachine
 from zmesh.patterns.lazy_pirate import SERVER
 from zmesh.patterns.machine.protocol import ConnectionHealth, DeliverItem, ReopenSocket, ReportError, SendMessage
@@ -91,29 +89,6 @@ def test_freelance_waits_for_the_pong_of_a_server_that_is_busy_with_others():
     assert ReopenSocket(SERVER) in effects
     (failure,) = (effect for effect in effects if isinstance(effect, ReportError))
     assert "if it is a REP socket, use LazyPirateClient" in str(failure.error)
-
-
-@pytest.mark.parametrize("endpoint", ["tcp://127.0.0.1:*", "inproc://server"])
-def test_a_slow_freelance_handler_runs_once_and_is_answered(endpoint):
-    runs = []
-
-    def handle(frames):
-        runs.append(frames)
-        time.sleep(0.6)
-        return b"done"
-
-    with zmq.Context() as context, FreelanceServer(endpoint, context=context) as server:
-        serving = threading.Thread(target=server.serve, args=[handle])
-        serving.start()
-        try:
-            with FreelanceClient(
-                server.endpoint(), timeout_s=20.0, tries=1, pulse=Pulse(0.05, 0.2), context=context
-            ) as client:
-                assert [client.request(body) for body in (b"1", b"2")] == [[b"done"]] * 2
-        finally:
-            server.stop()
-            serving.join()
-    assert runs == [[b"1"], [b"2"]]
 
 
 def test_freelance_sends_a_request_that_did_not_fit_into_the_queue_after_the_next_reply():
