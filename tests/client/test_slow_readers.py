@@ -14,7 +14,7 @@ from tests.support.real_meshes import PATIENCE_S, config
 # The preset of other tests would wait much longer than 5 s.
 SETTINGS = {"preset": "lan", "window_bytes": 64 * 1024}
 ROWS = 600
-SLOW_ROWS = 32
+SLOW_ROWS = 48
 SLOW_S = 0.25
 
 

@@ -147,6 +147,7 @@ async def test_two_publishers_both_wait(mesh):
     Writer(b)
     await finished(reader)
     assert sorted(reader.got) == sorted(2 * ALL_ROWS)
+    assert warnings(mesh) == []
 
 
 @pytest.mark.parametrize("places", ["ab", "aa"])
@@ -219,6 +220,7 @@ async def test_subscribers_that_drop_by_choice_or_have_stopped_do_not_count_as_f
     Writer(a, 120)
     await finished(reader)
     assert reader.got == list(range(120))
+    assert b.incidents("lagging_agent") == []
 
 
 @directed
@@ -243,17 +245,17 @@ async def test_a_broadcast_waits_for_a_slow_agent_but_not_beside_a_fast_one(mesh
         for number in range(count):
             await sender.broadcast(row(number))
 
-    a.call(broadcast, 160)
+    a.call(broadcast, 500)
     await asyncio.sleep(30)
     reader.seconds = 0
     await finished(reader)
-    assert reader.got == list(range(160))
+    assert reader.got == list(range(500))
     assert [node.name for node in mesh.nodes if node.statistics.lost_lagging_subscriber] == []
 
     reader.seconds = SLOW_S
     fast = await Reader(0).as_agent(c)
-    a.call(broadcast, 160)
-    await mesh.until(lambda: len(fast.got) == 160, 15)
+    a.call(broadcast, 500)
+    await mesh.until(lambda: len(fast.got) == 500, 15)
 
 
 @pytest.mark.parametrize("places", ["ab", "aa"])
