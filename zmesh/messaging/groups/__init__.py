@@ -17,8 +17,7 @@ By default, each member of a group gets every message. In a *queue group*, each 
 - ``interests``: which nodes connect to which publishers, and how a late subscriber catches up.
 - ``local_members``: which local agents receive which topic, and delivery to their mailboxes.
 - ``slow_consumers``: keeps one slow agent from stalling a group.
-- ``throttles``, ``throttle_requests``: the two sides of publishing at the pace of a slow subscriber.
-- ``busy_notices``: shows publishers the progress of handlers that block the event loop.
+- ``throttling``: publishing at the pace of a slow subscriber.
 - ``queue_groups``: load balancing and redelivery within a queue group.
 - ``conflating_publisher``, ``conflating_subscriber``: the two sides of ``newest=True``.
 - ``observer_feeds``, ``observers``: the two sides of watching a group without slowing its publishers.

@@ -29,7 +29,7 @@ from zmesh.messaging.groups.local_members import (
 )
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
 from zmesh.messaging.groups.retention import NEARLY_FULL, report_retained_topics
-from zmesh.messaging.groups.throttles import Throttles
+from zmesh.messaging.groups.throttling.throttles import Throttles
 from zmesh.messaging.groups.topics import PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.data_plane import DataPlane

@@ -16,7 +16,6 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import matches
 from zmesh.errors import ProtocolViolation
-from zmesh.messaging.groups.busy_notices import NOTICE_INTERVAL_S, BusyNotices
 from zmesh.messaging.groups.conflating_subscriber import ConflatingSubscribers
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
@@ -35,6 +34,7 @@ from zmesh.messaging.groups.local_members import (
 )
 from zmesh.messaging.groups.observers import Observers
 from zmesh.messaging.groups.slow_consumers import BEHIND_S, ConsumerCredit
+from zmesh.messaging.groups.throttling.busy_notices import NOTICE_INTERVAL_S, BusyNotices
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import Batch

@@ -45,7 +45,7 @@ from zmesh.messaging.groups.local_members import (
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
 from zmesh.messaging.groups.retention import OnRetained
 from zmesh.messaging.groups.slow_consumers import BEHIND_S, REMEDIES, ConsumerCredit
-from zmesh.messaging.groups.throttles import Throttles
+from zmesh.messaging.groups.throttling.throttles import Throttles
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt

@@ -71,9 +71,9 @@ class Writer:
             await asyncio.sleep(pause_s)
 
 
-async def nodes(mesh, names):
+async def nodes(mesh, names, window_bytes=WINDOW):
     """Start one node for each distinct letter."""
-    started = {name: await mesh.node(name, window_bytes=WINDOW) for name in dict.fromkeys(names)}
+    started = {name: await mesh.node(name, window_bytes=window_bytes) for name in dict.fromkeys(names)}
     await asyncio.sleep(1)
     return [started[name] for name in names]
 
@@ -236,7 +236,7 @@ async def test_a_subscriber_on_an_earlier_version_counts_as_faster(mesh):
 @pytest.mark.parametrize("members", [3, pytest.param(34, marks=pytest.mark.slow)])
 @directed
 async def test_a_broadcast_waits_for_a_slow_agent_but_not_beside_a_fast_one(mesh, members):
-    a, b, c, *_ = await nodes(mesh, [f"n{number}" for number in range(members)])
+    a, b, c, *_ = await nodes(mesh, [f"n{number}" for number in range(members)], 4 * WINDOW)
     reader = await Reader().as_agent(b)
     await Reader(0).as_function(c)
     sender = await a.agent(handler=lambda message: None)
