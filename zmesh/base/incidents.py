@@ -248,6 +248,10 @@ class IncidentKind(enum.StrEnum):
     # Shared state
     STATE_NOT_STORED = "state_not_stored"
     """Shared state cannot be written to the disk."""
+    CAUSAL_WRITE_MISSING = "causal_write_missing"
+    """``CAUSAL`` operations wait for a write whose writer is unreachable."""
+    CAUSAL_WRITE_LOST = "causal_write_lost"
+    """A ``CAUSAL`` write was lost with its writer, and operations no longer wait for it."""
     STATE_MOVE_STALLED = "state_move_stalled"
     """Shared values cannot move to their new replicas, because too many of the old replicas are down."""
     FORBIDDEN_STATE_KEPT = "forbidden_state_kept"

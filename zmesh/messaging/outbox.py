@@ -348,6 +348,7 @@ class Outbox(SendQueue):
         "loads",
         "next_record",
         "origin",
+        "preamble",
         "receipt_prefix",
         "record_groups",
         "refused",
@@ -390,6 +391,21 @@ class Outbox(SendQueue):
         self.loads: dict[int, int] = {}  # how busy agents of the other side were when they last answered
         self.earliest_deadline = inf  # no request in ``requests`` ends before it
         self.times_forgotten = 0  # how often the other side has given up its session, and with it the answers it owed
+        self.preamble: Callable[[], None] | None = None  # see ``set_preamble``
+
+    def set_preamble(self, send: Callable[[], None]) -> None:
+        """Call ``send`` once, before the next record is added, so that it can send records ahead of that one.
+
+        STATE records do not trigger it, because only some of them need it. Their sender calls ``send_preamble``.
+        """
+        self.end_record_group()  # The hot paths append to an open record group without a check.
+        self.preamble = send
+
+    def send_preamble(self) -> None:
+        send = self.preamble
+        self.preamble = None
+        if send is not None and self.closed is None:
+            send()
 
     def append(self, route: Route, payload: bytes, correlation: int | None = None) -> int:
         """Add a record of at most ``INLINE_BYTES``, and return its number. The caller has checked that there is budget.
@@ -425,6 +441,8 @@ class Outbox(SendQueue):
         the loop, and a frame of its own would cost more than the delay. (Requests that are sent one by one are also
         answered one by one, so they would never share a frame again.)
         """
+        if self.preamble is not None:
+            self.send_preamble()
         route = request.route
         self.budget -= len(payload) + RECORD_OVERHEAD_BYTES
         if not self.requests and not self._gathered:
@@ -562,6 +580,8 @@ class Outbox(SendQueue):
 
         Schedules a flush in the next tick of the loop.
         """
+        if self.preamble is not None and route.kind is not Kind.STATE:
+            self.send_preamble()
         if (before := self._open_route) is not None:
             shared = before.payloads
             before.payloads = None

@@ -98,6 +98,7 @@ class ListedNode:
         "has_left",
         "heard_ms",
         "host",
+        "is_expelled",
         "is_self",
         "liveness",
         "record",
@@ -117,6 +118,7 @@ class ListedNode:
         self.is_self = is_self
         self.liveness = NodeStatus.ACTIVE  # ACTIVE, INACTIVE or DISCONNECTED: what the membership has seen
         self.has_left = False  # it has announced that it leaves
+        self.is_expelled = False  # Its machine was revoked or forgotten.
         self.routable = True
         self.relay = ""  # see ``NodeInfo``
         self.shift = 0  # see ``PeerNotice``
@@ -347,6 +349,8 @@ class MeshMemberTable:
         node.has_left = event.kind is MemberEventKind.LEFT or (
             node.has_left and node.liveness is NodeStatus.DISCONNECTED
         )
+        if LIVENESS_AFTER.get(event.kind) is NodeStatus.ACTIVE:
+            node.is_expelled = False
         node.heard_ms = self.last_heard_ms(node)  # the control plane may forget the node first
         has_moved = node.record.introduction_port != record.introduction_port
         has_restarted = node.record.incarnation != record.incarnation
@@ -383,6 +387,8 @@ class MeshMemberTable:
 
     def expel(self, node_id: str) -> None:
         """List a dead node as one that has left, because it was revoked or forgotten: nobody expects it back."""
+        if node_id in self.nodes:
+            self.nodes[node_id].is_expelled = True
         if self.is_gone(node_id):
             self.nodes[node_id].has_left = True
             self._note_change(self.nodes[node_id])

@@ -10,6 +10,8 @@ docs/design/10-shared-state.md the design.
 - ``state``: ``State``, its local backend, and ``StateHost``, which assembles both stores on a node
 - ``values``: the local backend of counters, flags, registers, sets and maps; documents and versioned bytes
 - ``consistency``: how each consistency level reads and writes
+- ``causal_history``: the writes that a node has seen at the level CAUSAL, and their announcement to other nodes
+- ``lost_writes``: gives up CAUSAL writes that were lost with their writer
 - ``large_values``: writes the large values of jobs and actors in chunks, and deletes unused chunks
 - ``budget``: how full the Raft store or etcd is, and when new work is refused
 - ``channel``: messages between the stores of different nodes

@@ -103,11 +103,22 @@ class Channel:
         """Call ``receive`` with the sender and payload of each message. It may raise ``ProtocolViolation``."""
         self._receivers[int(service)] = receive
 
-    def send(self, node_id: str, service: Service, payload: bytes, *, is_urgent: bool = False, stream: int = 0) -> None:
+    def send(
+        self,
+        node_id: str,
+        service: Service,
+        payload: bytes,
+        *,
+        is_urgent: bool = False,
+        stream: int = 0,
+        needs_causes: bool = True,
+    ) -> None:
         """Send a message without waiting. It arrives at most once; ``on_lost`` is called if it may be lost.
 
         A small urgent message overtakes queued messages, except within the same nonzero ``stream``. Raft messages soon
         become stale, so they are dropped while the link is reconnecting.
+
+        The causal history is sent first. Pass ``needs_causes=False`` for a message whose content no agent can see.
         """
         if not self._runtime.timers.woken & TimerGroup.STATE:
             self._runtime.timers.wake(TimerGroup.STATE)
@@ -117,6 +128,8 @@ class Channel:
         is_stale = is_raft and queue.link.connection.is_reconnecting
         if queue.link.closed is not None or self._is_leaving or is_stale:
             return
+        if needs_causes and queue.link.preamble is not None:
+            queue.link.send_preamble()
         has_room = not queue.streams and len(data) <= INLINE_BYTES and queue.link.budget > 0
         is_next = not stream or stream not in queue.streams
         if service is Service.CAUSES:

@@ -3,33 +3,38 @@
 from __future__ import annotations
 
 import asyncio
-import zlib
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from itertools import count
 from math import inf
-from typing import Annotated, Any, Final, NamedTuple, Protocol
-
-import msgspec
-from msgspec import Meta
+from typing import Any, Final, NamedTuple, Protocol
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.limits import FRAME_BYTES, MAX_NUMBER, DefaultTimeout
+from zmesh.base.limits import DefaultTimeout
 from zmesh.base.model import ConsistencyLevel, DistributedState
 from zmesh.base.process.tasks import sliding_timeout
-from zmesh.errors import InternalError, MinorityPartition, ProtocolViolation, UsageError
+from zmesh.errors import InternalError, MinorityPartition, UsageError
 from zmesh.security.policy.rules import Act
 from zmesh.state.api.shared_state import Seen
 from zmesh.state.api.timeouts import TIMEOUT_S
+from zmesh.state.causal_history import (
+    CAUSES_BYTES,
+    CausalAnnouncer,
+    CausalPast,
+    decode_archive,
+    decode_causes,
+)
+from zmesh.state.lost_writes import LostWrites, missing_writes, skip_lost_dots
 from zmesh.state.protocol.anti_entropy import LOST_AFTER_S, QuorumRefused, ReadAnswered
 from zmesh.state.protocol.anti_entropy_messages import ReadAnswer, ReadRequest
-from zmesh.state.protocol.crdt import MAX_VALUE_BYTES, SHARDS, CausalContext, Dot, ItemKind, Shard
+from zmesh.state.protocol.crdt import SHARDS, Dot, ItemKind, Shard
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally
 from zmesh.state.strong.store import StrongStore
-from zmesh.state.values import LocalCrdt, PartsView, Versioned, is_replica_id, joined_clocks
+from zmesh.state.values import LocalCrdt, PartsView, Versioned, joined_clocks
+from zmesh.state.weak.disk import writer_of
 from zmesh.state.weak.quorum_queue import WIDE_MAX_RUNNING, WIDE_WINDOW_BYTES, QuorumQueue
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.store import WeakStore
@@ -80,48 +85,51 @@ class Eventual:
 
 # -- CAUSAL ------------------------------------------------------------------------------------------------------------
 
-Vectors = dict[int, dict[str, int]]  # by shard, and then by replica id: the counter of the last write that was seen
-
 
 class Causal(Eventual):
     """Reads this node's copy, once it has all writes that this node's agents have seen, and their causes."""
 
     def __init__(
-        self, store: WeakStore, versioned: Versioned, past: CausalPast, announce: Callable[[Vectors], None]
+        self,
+        store: WeakStore,
+        versioned: Versioned,
+        past: CausalPast,
+        announcer: CausalAnnouncer,
+        lost_writes: LostWrites,
     ) -> None:
-        """``announce`` sends newly seen writes to every peer, ahead of all messages on its link."""
         super().__init__(store, versioned)
         self._past = past
-        self._announce = announce
+        self._announcer = announcer
+        self._lost_writes = lost_writes
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         use, shard = await self._caught_up(state.state_id, timeout_s)
-        causes = encode_causes(self._past.vectors)
+        causes = self._past.encode()
         archive = b""
         if len(causes) > CAUSES_BYTES:
             archive, causes = self._past.split(self._versioned.archives_of(shard, state.state_id))
         written = self._versioned.put(
             shard, state.state_id, state, ttl_s=ttl_s, seen=seen, causes=causes, archive=archive
         )
-        self._add_seen({use.number: _writes_of([written], shard)})
+        self._announcer.add({use.number: _writes_of([written], shard)})
         return written
 
     async def get(self, key: str, timeout_s: float) -> DistributedState | None:
         use, shard = await self._caught_up(key, timeout_s)
         found = self._versioned.get(shard, key)
         for archive in self._versioned.archives_of(shard, key):
-            self._add_seen(_decode_archive(archive))
+            self._announcer.add(decode_archive(archive))
         for causes in self._versioned.causes_of(shard, key):
-            self._add_seen(decode_causes(causes))
+            self._announcer.add(decode_causes(causes))
         if siblings := self._versioned.siblings(shard, key):
-            self._add_seen({use.number: _writes_of(siblings, shard)})
+            self._announcer.add({use.number: _writes_of(siblings, shard)})
         return found
 
     async def delete(self, key: str, timeout_s: float) -> None:
         use, shard = await self._caught_up(key, timeout_s)
         shard.delete(key)
         self._store.wrote(use, key)
-        self._add_seen({use.number: {shard.replica_id: shard.last_counter}})
+        self._announcer.add({use.number: {shard.replica_id: shard.last_counter}})
 
     async def access(self, act: Act, key: str, operation: Callable[[], Awaitable[Any]]) -> Any:
         """Order a read or write of a CRDT after the causal history, and then add what it has seen to that history."""
@@ -130,34 +138,39 @@ class Causal(Eventual):
         result = await operation()
         shard = self._store.shard(use)
         writes = _writes_in(shard, key)
-        # Peers would wait forever for a write that a crash has undone. If the disk fails, the level stays writable.
+        # Peers would have to wait for a write that a crash has undone. If the disk fails, the level stays writable.
         is_stored = writes.get(shard.replica_id, 0) <= shard.committed_context.last_of(shard.replica_id)
         if not is_stored and self._store.committer.disk_error is None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(TIMEOUT_S):
                     await self._store.committer.wait_until_committed()
-        self._add_seen({use.number: writes})
+        self._announcer.add({use.number: writes})
         return result
 
     def _need(self, key: str) -> Need:
         """A read waits until the copy has all earlier writes of the shard's writers, whatever their keys."""
         return WHOLE_SHARD
 
-    def _add_seen(self, vectors: Vectors) -> None:
-        if unseen := self._past.add(vectors):
-            self._announce(unseen)
-
     async def _caught_up(self, key: str, timeout_s: float) -> tuple[ShardUse, Shard]:
         use, shard = await self._copy(key, timeout_s)
-        try:
-            async with asyncio.timeout(timeout_s):
-                while not self._past.is_covered(use.number, shard.context):
-                    await self._store.replicator.wait_for_message()
-        except TimeoutError:
-            raise MinorityPartition(
-                f"this read depends on a write that did not arrive within {timeout_s:g} s, because the nodes that "
-                "have it are unreachable; EVENTUAL reads still work"
-            ) from None
+        seen = self._past.vectors.get(use.number, {})
+        if missing := missing_writes(use.number, shard, seen):
+            use.watchers += 1  # This keeps the copy up to date, however long the timeout is.
+            try:
+                async with asyncio.timeout(timeout_s):
+                    while missing:
+                        self._lost_writes.watch((use.number,))
+                        await self._store.replicator.wait_for_message()
+                        missing = missing_writes(use.number, shard, seen)
+            except TimeoutError:
+                writers = ", ".join(dict.fromkeys(map(writer_of, missing)))
+                raise MinorityPartition(
+                    f"this read depends on a write that did not arrive within {timeout_s:g} s, because the nodes that "
+                    f"have it are unreachable: start or reconnect its writer, {writers:.200}. EVENTUAL reads still work"
+                ) from None
+            finally:
+                use.watchers -= 1
+        skip_lost_dots(use.number, shard)
         return use, shard
 
 
@@ -195,114 +208,6 @@ class CausalCrdt(LocalCrdt):
 
     async def discard(self, name: bytes | None) -> None:
         await self._level.access(Act.WRITE, self._key, partial(super().discard, name))
-
-
-class CausalPast:
-    """The causal history of a node's agents: the writes that they have seen at the level CAUSAL.
-
-    It ensures that no agent sees an effect before its cause. It is a version vector for each shard. A value carries the
-    vectors of its writer, and an agent that reads the value has seen those writes too. When the vectors have grown,
-    they are sent to all peers ahead of the next messages, so the receiver of a message knows all writes that its sender
-    had seen. The vectors grow only with the shards and writers of the CAUSAL keys that are read here. Ladin, Liskov,
-    Shrira, Ghemawat, "Providing high availability using lazy replication", 1992.
-    """
-
-    def __init__(self) -> None:
-        self._seen: Vectors = {}
-
-    @property
-    def vectors(self) -> Mapping[int, Mapping[str, int]]:
-        """The vectors. Callers must not modify them."""
-        return self._seen
-
-    def add(self, vectors: Mapping[int, Mapping[str, int]]) -> Vectors:
-        """Add writes that an agent on this node has seen. Returns those that are new."""
-        unseen: Vectors = {}
-        for shard, vector in vectors.items():
-            seen = self._seen.setdefault(shard, {})
-            for replica_id, counter in vector.items():
-                # Versions before 0.8 have stored and sent a program's own entries, which stand for no write.
-                if counter > seen.get(replica_id, 0) and is_replica_id(replica_id):
-                    seen[replica_id] = counter
-                    unseen.setdefault(shard, {})[replica_id] = counter
-        return unseen
-
-    def split(self, archives: Sequence[bytes]) -> tuple[bytes, bytes]:
-        """Encode a long history as a compressed *archive* and the later causes. Raises ``UsageError``.
-
-        The archive of the replaced value is used again if possible, because replication then does not send it.
-        """
-        for archive in archives[-1:]:
-            archived = CausalPast()
-            archived.add(_decode_archive(archive))
-            causes = encode_causes(archived.add(self._seen))
-            if len(causes) <= CAUSES_BYTES:
-                return archive, causes
-        archive = zlib.compress(encode_causes(self._seen))
-        if len(archive) > MAX_VALUE_BYTES:
-            raise UsageError(
-                "too many nodes have written keys with CAUSAL consistency, so the vector clock no longer fits in a "
-                "value: use QUORUM consistency"
-            )
-        return archive, b""
-
-    def is_covered(self, shard: int, context: CausalContext) -> bool:
-        """Whether a copy with this context has all writes to its shard that were seen."""
-        seen = self._seen.get(shard)
-        return not seen or context.includes(CausalContext(seen))
-
-
-CAUSES_BYTES: Final = 60_000  # the limit for the causal history in a value's head, whose length field has 16 bits
-MAX_ARCHIVED_BYTES: Final = 64 * MAX_VALUE_BYTES  # No real history can be compressed that well.
-PART_BYTES: Final = FRAME_BYTES - 1  # leaves one byte of the frame for the service
-
-_Shard = Annotated[int, Meta(ge=0, lt=SHARDS)]
-_Index = Annotated[int, Meta(ge=0)]
-_Counter = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
-_ReplicaId = Annotated[str, Meta(max_length=200)]
-
-_encode = msgspec.msgpack.Encoder().encode
-_decoder = msgspec.msgpack.Decoder(tuple[list[_ReplicaId], dict[_Shard, list[tuple[_Index, _Counter]]]])
-
-
-def encode_causes(vectors: Mapping[int, Mapping[str, int]]) -> bytes:
-    """Encode vectors for a value or a link. Each replica id is named once, since most have written to many shards."""
-    names: dict[str, int] = {}
-    shards = {
-        shard: [(names.setdefault(replica_id, len(names)), counter) for replica_id, counter in vector.items()]
-        for shard, vector in vectors.items()
-    }
-    return _encode((list(names), shards))
-
-
-def encode_causes_in_frames(vectors: Mapping[int, Mapping[str, int]]) -> Iterator[bytes]:
-    """Encode vectors in parts that each fit into one frame, so that they can be sent ahead of all messages."""
-    data = encode_causes(vectors)
-    if len(data) <= PART_BYTES:
-        yield data
-        return
-    seen = [(shard, *pair) for shard, vector in vectors.items() for pair in vector.items()]
-    for half in (seen[::2], seen[1::2]):
-        part: Vectors = {}
-        for shard, replica_id, counter in half:
-            part.setdefault(shard, {})[replica_id] = counter
-        yield from encode_causes_in_frames(part)
-
-
-def decode_causes(data: bytes) -> Vectors:
-    """Decode vectors from ``encode_causes``. Raises ``ProtocolViolation``."""
-    try:
-        names, shards = _decoder.decode(data)
-        return {shard: {names[index]: counter for index, counter in pairs} for shard, pairs in shards.items()}
-    except (msgspec.MsgspecError, ValueError, IndexError, RecursionError) as error:
-        raise ProtocolViolation("malformed_causes", str(error)) from None
-
-
-def _decode_archive(archive: bytes) -> Vectors:
-    try:
-        return decode_causes(zlib.decompressobj().decompress(archive, MAX_ARCHIVED_BYTES))
-    except zlib.error as error:
-        raise ProtocolViolation("malformed_causes", str(error)) from None
 
 
 # -- QUORUM ------------------------------------------------------------------------------------------------------------

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -34,19 +34,10 @@ from zmesh.state.api.shared_state import Seen, SharedState, checked_prefix
 from zmesh.state.api.strong_keys import KeyChange
 from zmesh.state.api.timeouts import TIMEOUT_S, WatchTimeout, marking_user_timeout
 from zmesh.state.budget import StoreUsage
-from zmesh.state.channel import Channel, Service
-from zmesh.state.consistency import (
-    Causal,
-    CausalCrdt,
-    CausalPast,
-    Eventual,
-    Level,
-    Quorum,
-    Strong,
-    Vectors,
-    decode_causes,
-    encode_causes_in_frames,
-)
+from zmesh.state.causal_history import CausalAnnouncer, CausalPast
+from zmesh.state.channel import Channel
+from zmesh.state.consistency import Causal, CausalCrdt, Eventual, Level, Quorum, Strong
+from zmesh.state.lost_writes import LostWrites
 from zmesh.state.protocol.crdt import ItemKind
 from zmesh.state.protocol.placement import Epoch
 from zmesh.state.protocol.raft.messages import RaftSettings
@@ -370,7 +361,6 @@ class StateHost:
         storage = None if is_on_ephemeral else credentials.state
         runtime = plane.runtime
         self._runtime = runtime
-        self._links = plane.links
         self.channel = Channel(runtime, plane.dispatcher, link_to)
         self.strong = self._make_strong(registry, credentials, config, announce, peers)
         self.part = self.strong.part
@@ -396,11 +386,13 @@ class StateHost:
         self._is_in_full_epoch = False
         self.weak.epochs.on_epoch.append(self._announce_epoch)
         self.past = CausalPast()
-        self.channel.listen(Service.CAUSES, self._receive_causes)
+        announcer = CausalAnnouncer(self.past, self.channel, plane.links, self.weak.access_check)
+        forget_after_s = config.effective_timings.forget_after_s
+        self._lost_writes = LostWrites(runtime, registry, self.weak, self.past, announcer, forget_after_s)
         versioned = Versioned(self.weak)
         levels: dict[ConsistencyLevel, Level] = {
             ConsistencyLevel.EVENTUAL: Eventual(self.weak, versioned),
-            ConsistencyLevel.CAUSAL: Causal(self.weak, versioned, self.past, self._announce_causes),
+            ConsistencyLevel.CAUSAL: Causal(self.weak, versioned, self.past, announcer, self._lost_writes),
             ConsistencyLevel.QUORUM: Quorum(self.weak, versioned, runtime.node_id, runtime.incarnation),
             ConsistencyLevel.STRONG: Strong(store, self.strong.members),
         }
@@ -408,7 +400,7 @@ class StateHost:
         self.state = State(self.backend, codec_for)
         plane.links.on_disconnected.append(self.strong.disconnected)
         plane.links.on_renewed.append(self.channel.session_renewed)
-        plane.links.on_link += self.strong.session_began, self._greet
+        plane.links.on_link += self.strong.session_began, announcer.update
 
     def _announce_epoch(self, epoch: Epoch) -> None:
         """Let nodes that cannot read a full epoch find its nodes by their records."""
@@ -462,27 +454,6 @@ class StateHost:
             runtime.timers,
         )
 
-    # -- causal history, sent ahead of messages ------------------------------------------------------------------------
-
-    def _announce_causes(self, unseen: Vectors) -> None:
-        if unseen:
-            parts = list(encode_causes_in_frames(unseen))
-            for link in self._links.all():
-                self._send_causes(link.node_id, parts)
-
-    def _receive_causes(self, node_id: str, payload: bytes) -> None:
-        if self.weak.access_check.may_have(node_id):
-            self._announce_causes(self.past.add(decode_causes(payload)))
-
-    def _greet(self, node_id: str) -> None:
-        """Send this node's causal history to a new peer, before sending the peer any other message."""
-        if self.past.vectors:
-            self._send_causes(node_id, encode_causes_in_frames(self.past.vectors))
-
-    def _send_causes(self, node_id: str, parts: Iterable[bytes]) -> None:
-        for part in parts:
-            self.channel.send(node_id, Service.CAUSES, part, is_urgent=True)
-
     @property
     def lifecycles(self) -> dict[str, ReplicaLifecycle]:
         """The Raft replicas that this node runs, by name. It is empty if the mesh uses etcd."""
@@ -520,11 +491,13 @@ class StateHost:
 
     async def leave(self) -> None:
         """Send any unreplicated writes to other nodes. At shutdown, call this before flushing the links."""
+        await self._lost_writes.close()
         await self.weak.leave()
         self.channel.leave()
 
     async def close(self, error: NetworkError) -> None:
         """Stop the stores. Pending calls fail with ``error``."""
         self._runtime.timers.remove(self.strong.handle_timeout)
+        await self._lost_writes.close()
         await asyncio.gather(self.weak.close(error), self.strong.close(error))
         self.channel.close()

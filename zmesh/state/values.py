@@ -32,6 +32,7 @@ from zmesh.state.api.timeouts import WatchTimeout
 from zmesh.state.protocol import crdt
 from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, Items, PartChanges, Shard
 from zmesh.state.strong.store import limit_waits
+from zmesh.state.weak.disk import writer_of
 from zmesh.state.weak.store import WeakStore
 
 if TYPE_CHECKING:
@@ -301,7 +302,7 @@ class Versioned:
         clock = joined_clocks(seen) if seen is not None else None
         if clock is None and self._policy_of(key) is Resolution.KEEP_ALL and len(present) > 1:
             clock = {}  # the writer has not read the values, so it must not replace them
-        node = _node_of(shard.replica_id)
+        node = writer_of(shard.replica_id)
         own = []
         if clock is not None:
             if shard.replica_id in clock:  # A counter that the program has raised would hide this write itself.
@@ -327,11 +328,11 @@ class Versioned:
         return [
             item.dot
             for item in present
-            if _node_of(item.dot.replica_id) == node
+            if writer_of(item.dot.replica_id) == node
             and (state.agent_id or _is_counted_up(basis, item))
             and self._state_of(state.state_id, item).agent_id == state.agent_id
             # A merged value bears the id of one agent, but may contain writes that this state has not seen.
-            and (not basis or all(crdt.covers(basis, dot) or _node_of(dot.replica_id) == node for dot in item.clock))
+            and (not basis or all(crdt.covers(basis, dot) or writer_of(dot.replica_id) == node for dot in item.clock))
         ]
 
     def siblings(self, shard: Shard, key: str) -> list[DistributedState]:
@@ -392,10 +393,6 @@ def _is_counted_up(clock: dict[str, int], item: CrdtItem) -> bool:
     """Whether the program's own entries place a write with this clock after an item."""
     steps = [clock.get(dot.replica_id, 0) - dot.counter for dot in item.clock if not is_replica_id(dot.replica_id)]
     return any(steps) and min(steps) >= 0
-
-
-def _node_of(replica_id: str) -> str:
-    return replica_id.partition("~")[0]
 
 
 def joined_clocks(states: Iterable[DistributedState]) -> dict[str, int]:

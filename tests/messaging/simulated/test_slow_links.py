@@ -12,8 +12,8 @@ from tests.subjects.slow_links import SlowLinksSubject
 from tests.support.directed import directed
 from tests.support.real_meshes import give_up_peer, node_of
 from zmesh import MessageFailed, MessagePriority
+from zmesh.state.causal_history import encode_causes_in_frames
 from zmesh.state.channel import Service
-from zmesh.state.consistency import encode_causes_in_frames
 from zmesh.testing import Delay, Rule, draw_scenario, inspect_node, run_trial
 
 LOW, NORMAL, HIGH, CRITICAL = MessagePriority

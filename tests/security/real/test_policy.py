@@ -17,8 +17,8 @@ from zmesh.node.admin.policy import MAX_INHERITED
 from zmesh.security import Keystore, PolicyError
 from zmesh.security.policy.enforcer import Refusal
 from zmesh.security.policy.signed import PolicyOrder
+from zmesh.state.causal_history import encode_causes_in_frames
 from zmesh.state.channel import Service
-from zmesh.state.consistency import encode_causes_in_frames
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.kv_codec import encode_raft
 from zmesh.state.protocol.raft.messages import VoteRequest
@@ -590,6 +590,21 @@ async def test_who_may_use_no_state_cannot_make_others_wait_for_writes(home: Pat
             node_of(phone).state_host.channel.send("hub", Service.CAUSES, note, is_urgent=True)
         await _until_heard(hub, phone)
         found = await hub.state.get("doors.front", consistency=causal, timeout_s=10.0)
+        assert found is not None
+        assert found.data == b"locked"
+
+
+@in_loop
+async def test_writer_with_few_rights_gives_up_its_own_lost_write(home: Path) -> None:
+    async with Mesh(home) as mesh:
+        hub, phone = await hub_and_phone(mesh)
+        await apply(hub, NO_STATE + b'may.write = ["doors.*"]\n')
+        causal = zmesh.ConsistencyLevel.CAUSAL
+        written = await phone.state.put("doors.front", b"locked", consistency=causal)
+        node_of(hub).state_host.past.add(
+            {shard_of("doors.front"): dict.fromkeys([*written.vector_clock, "phone~1"], 7)}
+        )
+        found = await hub.state.get("doors.front", consistency=causal, timeout_s=PATIENCE_S)
         assert found is not None
         assert found.data == b"locked"
 

@@ -10,7 +10,7 @@ from tests.support.former_writers import COUNTER, KEY, NUMBER, add_former_writer
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import node_of
 from zmesh import AgentNetwork, ConsistencyLevel
-from zmesh.state.consistency import CAUSES_BYTES, CausalPast, encode_causes
+from zmesh.state.causal_history import CAUSES_BYTES, CausalPast, encode_causes
 from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, KeyDelta
 from zmesh.state.values import HEAD
 

@@ -10,7 +10,7 @@ import zmesh
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import node_of
 from zmesh import ConsistencyLevel, DistributedState
-from zmesh.state.consistency import encode_causes
+from zmesh.state.causal_history import encode_causes
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.values import MAX_SIBLINGS, Versioned
 

@@ -62,7 +62,7 @@ async def test_writes_of_one_key_keep_their_order_and_only_some_run_at_once(mesh
     assert await near.call(key.get) == MAX_RUNNING + 9
 
 
-@pytest.mark.parametrize("options", [{}, {"timeout_s": 30}])
+@pytest.mark.parametrize("options", [{}, pytest.param({"timeout_s": 30}, marks=pytest.mark.slow)])
 @directed
 async def test_partition_fails_the_whole_burst_at_once(mesh: DirectedMesh, options: dict[str, float]) -> None:
     near, _ = await two_replicas(mesh)

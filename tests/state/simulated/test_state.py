@@ -558,8 +558,8 @@ def test_a_watcher_hears_of_a_large_value_before_the_next_one() -> None:
 def test_without_an_order_it_never_hears_of_the_large_one(monkeypatch: pytest.MonkeyPatch) -> None:
     send = Channel.send
 
-    def send_without_order(self: Channel, *arguments: Any, is_urgent: bool = False, stream: int = 0) -> None:
-        send(self, *arguments, is_urgent=is_urgent)
+    def send_without_order(self: Channel, *arguments: Any, stream: int = 0, **options: bool) -> None:
+        send(self, *arguments, **options)
 
     monkeypatch.setattr(Channel, "send", send_without_order)
     assert sizes_watched() == [2, 1]

@@ -164,6 +164,8 @@ class LargePayloadSender:
         Returns the payload's record number. Returns 0 if no burst is in progress, or if the payload does not fit.
         """
         outbox = self._outbox
+        if outbox.preamble is not None:
+            outbox.send_preamble()
         number = outbox.next_record
         size = len(payload)
         now = self._clock()
@@ -301,6 +303,8 @@ class LargePayloadSender:
         if route.is_job_work:
             record_group = of_job(record_group)
         attachment = view[offset:end]
+        if self._outbox.preamble is not None:
+            self._outbox.send_preamble()
         self._outbox.flush()
         number = self._outbox.next_record
         self._outbox.next_record = number + 1

@@ -459,7 +459,7 @@ class AntiEntropy:
         self.copies: dict[int, ShardCopy] = {}
         self._settings = settings
         self._replica_id = replica_id
-        self._is_ephemeral = is_ephemeral
+        self.is_ephemeral = is_ephemeral
         self._replica_ids_used = 1  # by this process, of its own names
         self._last_dots: dict[int, Dot] = {}  # of dropped shards: the next write continues after that dot
         self.epoch = 0  # unknown
@@ -504,6 +504,11 @@ class AntiEntropy:
     def shard(self, number: int) -> Shard | None:
         copy = self.copies.get(number)
         return copy.shard if copy is not None else None
+
+    def last_dot(self, number: int) -> Dot | None:
+        """This node's last write to a shard, even if its copy has been dropped."""
+        shard = self.shard(number)
+        return Dot(shard.replica_id, shard.last_counter) if shard is not None else self._last_dots.get(number)
 
     @property
     def partners(self) -> list[str]:
@@ -596,6 +601,11 @@ class AntiEntropy:
         for node in copy.replicas:
             if node not in copy.peers:
                 self._compare(node, [copy])
+        return self._take_effects()
+
+    def compare(self, number: int, node: str) -> list[Effect]:
+        """Compare an open shard with a connected node now, unless that node has yet to answer the last digest."""
+        self._compare(node, [self.copies[number]])
         return self._take_effects()
 
     def release(self, now: float, number: int) -> None:
@@ -1210,7 +1220,7 @@ class AntiEntropy:
         interests = copy.interests_to_announce(self._settings.few_writers) if is_supported else None
         if is_forced or interests != copy.announced:
             self._set_announced(copy, interests)
-            is_new = self._is_ephemeral and not copy.shard.last_counter and not copy.free_replica_ids
+            is_new = self.is_ephemeral and not copy.shard.last_counter and not copy.free_replica_ids
             if interests is None:
                 self._send(copy.home, Observe(copy.number, is_new))
             else:
@@ -1285,7 +1295,7 @@ class AntiEntropy:
 
     def _adopt_replica_id(self, copy: ShardCopy) -> None:
         """Continue under a replica id that was left to this copy, if this node has written nothing yet."""
-        if self._is_ephemeral and not copy.shard.last_counter:
+        if self.is_ephemeral and not copy.shard.last_counter:
             last = copy.take_free_replica_id()
             if last is not None:
                 copy.shard.continue_as(last)
@@ -1309,7 +1319,7 @@ class AntiEntropy:
         recipient = next((node for node in (copy.home, *copy.replicas) if copy.is_known_by(node)), None)
         if recipient is None or not shard.is_clean:
             return
-        if self._is_ephemeral and shard.last_counter:
+        if self.is_ephemeral and shard.last_counter:
             copy.free_replica_ids.append(Dot(shard.replica_id, shard.last_counter))
             self._replica_ids_used += 1
             shard.continue_as(Dot(f"{self._replica_id}.{self._replica_ids_used}", 0))

@@ -34,6 +34,16 @@ def fresh_replica_id(node_id: str, incarnation: int) -> str:
     return f"{node_id}~{incarnation:x}"
 
 
+def writer_of(replica_id: str) -> str:
+    """The name of the node that has created a replica id."""
+    return replica_id.partition("~")[0]
+
+
+def is_id_of_disk(replica_id: str) -> bool:
+    """Whether a replica id is that of a disk. A process's id is longer, because an incarnation is a time in ms."""
+    return len(replica_id.partition("~")[2]) == ID_CHARS
+
+
 class ShardsDisk(MarkerDisk, Protocol):
     """Stores this node's copies. ``shards`` and ``last_counters`` have the contents that it had when it was opened."""
 

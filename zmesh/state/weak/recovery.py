@@ -7,7 +7,8 @@ from typing import Final
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.state.protocol.crdt import SHARDS, Commit, Dot, Shard
-from zmesh.state.weak.disk import MemoryDisk, ShardsDisk, fresh_replica_id
+from zmesh.state.protocol.placement import PlacementCandidate
+from zmesh.state.weak.disk import MemoryDisk, ShardsDisk, fresh_replica_id, is_id_of_disk
 from zmesh.state.weak.rollback_detection import DiskHistory, IncompleteShards
 from zmesh.state.weak.shard_map import ShardMap
 from zmesh.state.weak.tables import RESTORED
@@ -135,6 +136,11 @@ class RollbackRecovery:
         """Record on the disk which nodes may receive this node's writes, so that the next start can ask them."""
         self._history.meet(self._shard_map.storing_candidates())
 
+    @property
+    def former_partners(self) -> list[PlacementCandidate]:
+        """The nodes that stored shards during earlier runs of this node."""
+        return self._history.former
+
     def misses_replica(self, number: int) -> bool:
         """Whether a node is down that may be the only one to know some of this node's dots in a shard."""
         shard_map = self._shard_map
@@ -157,6 +163,12 @@ class RollbackRecovery:
     def counter_to_store(self, number: int, last_counter: int) -> int:
         """Return the counter to store for a shard, which must belong to the disk's replica id, not the fresh id."""
         return self._own_counters.get(number, last_counter)
+
+    def has_stored_writes(self, number: int, shard: Shard, replica_id: str) -> bool:
+        """Whether a copy has all that this node has stored under one of its ids. A copy that was dropped may not."""
+        if replica_id == self._disk.replica_id:
+            return shard.context.vector.get(replica_id, 0) >= self.counter_to_store(number, shard.last_counter)
+        return not is_id_of_disk(replica_id) and shard is self._disk.shards.get(number)
 
     def to_store(self, number: int, commit: Commit) -> Commit:
         """A commit with the counter of the disk's replica id, from which the next start continues."""

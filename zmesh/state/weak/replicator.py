@@ -19,6 +19,7 @@ from zmesh.state.protocol.anti_entropy import (
     Dropped,
     Effect,
     KeysChanged,
+    PeerCopy,
     QuorumRefused,
     ReadAnswered,
     SendShardMessage,
@@ -29,7 +30,9 @@ from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy, encode_
 from zmesh.state.protocol.anti_entropy_messages import (
     Digest,
     Message,
+    Push,
     QuorumRefusal,
+    ReadAnswer,
     ReadRequest,
     ShardDigest,
     ShardPage,
@@ -50,6 +53,7 @@ QuorumAnswer = Acked | QuorumRefused | ReadAnswered
 
 POLL_S: Final = 0.03  # the polling interval while waiting for writes to replicate
 DIGEST_S: Final = 1.0  # how long a reader waits for the digest of a replica that is up, but may be blocked
+CONFIRM_S: Final = 3.0  # how long ``confirm_merged`` waits for digests, and for the writes that they show
 
 
 class Replicator:
@@ -81,7 +85,7 @@ class Replicator:
         self._access_check = access_check
         self._shard_map = shard_map
         self._epochs = epochs
-        self._recovery = recovery
+        self.recovery = recovery
         self._redactor = redactor
         self._watchers = watchers
         self._clock = clock
@@ -97,6 +101,7 @@ class Replicator:
         # These callbacks get the digests of *full replicas*, the nodes that may store every key.
         self.on_full_replica_digest: list[Callable[[Digest], None]] = []
         self._connected: dict[str, bool] = {}  # Each connected node maps to whether it has been listed as up.
+        self._connection_losses = 0
         self._checked_version = -1  # of the shard map's members, when ``_connected`` was last compared with them
         self._ignored: set[str] = set()  # These nodes' last messages were dropped because of the policy.
         self._quorum_answers: dict[int, Callable[[QuorumAnswer], None]] = {}  # by ticket
@@ -119,7 +124,7 @@ class Replicator:
 
     def _set_epoch(self, epoch: Epoch) -> None:
         self._shard_map.set_epoch(epoch)
-        self._mark_caught_up(self._recovery.incomplete)
+        self._mark_caught_up(self.recovery.incomplete)
         self.update_placement(force=True)
 
     def update_placement(self, *, force: bool = False) -> None:
@@ -127,7 +132,7 @@ class Replicator:
         shard_map = self._shard_map
         if self.machine is None or not shard_map.update(force=force):
             return
-        self._recovery.record_partners()
+        self.recovery.record_partners()
         epoch = shard_map.epoch.number if shard_map.epoch is not None else 0
         effects = self.machine.place(
             self._clock(), epoch, shard_map.replicas, shard_map.previous_replicas, shard_map.fallback_replicas
@@ -164,6 +169,7 @@ class Replicator:
     def connection_lost(self, node_id: str) -> None:
         """Notify the machine that the last messages to a node may be lost."""
         self.interruptions += 1
+        self._connection_losses += 1
         if self.machine is not None and self._connected.pop(node_id, None) is not None:
             self.perform(self.machine.lost(self._clock(), node_id))
 
@@ -194,7 +200,7 @@ class Replicator:
             self._ignored.remove(node_id)
             self.connection_lost(node_id)
             self._connect(node_id)
-        if self._recovery.incomplete.has(message):
+        if self.recovery.incomplete.has(message):
             tickets = (message.ticket,) if isinstance(message, ReadRequest) else message.tickets
             if tickets:
                 self.send(node_id, QuorumRefusal(tickets, 0))
@@ -206,6 +212,10 @@ class Replicator:
         self.perform(machine.receive(self._clock(), node_id, message))
         if isinstance(message, ShardPage):
             self.committer.schedule()  # the page may contain only removals, which must be committed too
+        self.wake_waiters()
+
+    def wake_waiters(self) -> None:
+        """Let the callers of ``wait_for_message`` check their conditions again."""
         self._message_arrived.set()
         self._message_arrived = asyncio.Event()
 
@@ -278,6 +288,29 @@ class Replicator:
                 async with asyncio.timeout(POLL_S):
                     await self.wait_for_message()
 
+    async def confirm_merged(self, number: int, nodes: Collection[str]) -> bool:
+        """Ask these nodes about an open shard. Returns whether all have answered, and the copy has all their writes."""
+        if self.machine is None:
+            return False
+        copy = self.copies[number]
+        losses = self._connection_losses
+        for node in nodes:
+            self._connect(node)
+            self.perform(self.machine.compare(number, node))
+        answers: dict[str, PeerCopy | None] = {}
+        try:
+            async with asyncio.timeout(CONFIRM_S):
+                while len(answers) < len(nodes):
+                    await self.wait_for_message()
+                    answers = {node: copy.peers.get(node) for node in nodes if node not in copy.asked} | answers
+                while not all(peer is None or copy.shard.context.includes(peer.context) for peer in answers.values()):
+                    await self.wait_for_message()
+        except TimeoutError:
+            return False
+        # A lost connection also ends a question. Only a node that is no replica may answer that it has no copy.
+        without_copy = [node for node, peer in answers.items() if peer is None]
+        return not without_copy or (losses == self._connection_losses and set(without_copy).isdisjoint(copy.replicas))
+
     async def wait_for_message(self) -> None:
         """Wait for the next message of any node."""
         await self._message_arrived.wait()
@@ -319,10 +352,13 @@ class Replicator:
         if self.machine is None or not self._access_check.may_get(effect.node, effect.message):
             return
         message = self._access_check.as_sent(effect.node, effect.message)
-        parts = self._recovery.incomplete.disclaimed(message) if isinstance(message, Digest) else (message,)
+        parts = self.recovery.incomplete.disclaimed(message) if isinstance(message, Digest) else (message,)
+        has_values = isinstance(message, Push | ShardPage | ReadAnswer)
         for part in parts:
             payload = encode_anti_entropy(self.machine.abbreviate(effect.node, part))
-            self._channel.send(effect.node, Service.SHARDS, payload, is_urgent=effect.is_urgent)
+            self._channel.send(
+                effect.node, Service.SHARDS, payload, is_urgent=effect.is_urgent, needs_causes=has_values
+            )
 
     def _keys_changed(self, effect: KeysChanged) -> None:
         if not self.stamps.observe(effect.stamp, self._wall_ms()):
@@ -333,20 +369,20 @@ class Replicator:
         self.committer.schedule()
 
     def _synchronised(self, effect: Synchronised) -> None:
-        self._recovery.check_rollback(self.copies[effect.shard].shard)
+        self.recovery.check_rollback(self.copies[effect.shard].shard)
         use = self.uses[effect.shard]
         if not use.is_synchronised:
             use.is_synchronised = True
             use.synchronised.set()
-        self._recovery.synchronised(effect.shard, effect.node, is_projected=effect.is_projected)
+        self.recovery.synchronised(effect.shard, effect.node, is_projected=effect.is_projected)
         if effect.is_projected:
             return
-        if effect.shard in self._recovery.incomplete:
+        if effect.shard in self.recovery.incomplete:
             self._mark_caught_up((effect.shard,))
         self._epochs.synchronised(effect.shard, effect.node, effect.epoch)
 
     def _mark_caught_up(self, numbers: Iterable[int]) -> None:
-        if self._recovery.mark_caught_up(numbers):
+        if self.recovery.mark_caught_up(numbers):
             self._epochs.disk_changed()  # the disk may get a new serial again
 
     # -- quorums -------------------------------------------------------------------------------------------------------

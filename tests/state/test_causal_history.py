@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from zmesh.errors import ProtocolViolation
-from zmesh.state.consistency import (
+from zmesh.state.causal_history import (
     CAUSES_BYTES,
     PART_BYTES,
     CausalPast,
@@ -26,6 +26,16 @@ VECTORS = st.dictionaries(
 @settings(max_examples=40)
 def test_what_was_seen_is_read(vectors: dict[int, dict[str, int]]) -> None:
     assert decode_causes(encode_causes(vectors)) == vectors
+
+
+@given(st.lists(VECTORS, max_size=5))
+@settings(max_examples=40)
+def test_history_reports_and_encodes_each_change(changes: list[dict[int, dict[str, int]]]) -> None:
+    past = CausalPast()
+    for vectors in changes:
+        version = past.version
+        assert past.add(vectors) == past.since(version)
+        assert decode_causes(past.encode()) == {shard: seen for shard, seen in past.vectors.items() if seen}
 
 
 def test_a_hundred_and_fifty_nodes_that_write_everywhere_find_room_in_a_value() -> None:

@@ -1,0 +1,201 @@
+"""The writes that a node's agents have seen at the level CAUSAL, and how that history reaches other nodes."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import Annotated, Final
+from weakref import WeakValueDictionary
+
+import msgspec
+from msgspec import Meta
+
+from zmesh.base.limits import FRAME_BYTES, MAX_NUMBER
+from zmesh.errors import ProtocolViolation, UsageError
+from zmesh.messaging.links.link import Link
+from zmesh.messaging.links.link_table import LinkTable
+from zmesh.state.channel import Channel, Service
+from zmesh.state.protocol.crdt import MAX_VALUE_BYTES, SHARDS
+from zmesh.state.values import is_replica_id
+from zmesh.state.weak.access_check import WeakAccessCheck
+
+Vectors = dict[int, dict[str, int]]  # by shard, and then by replica id: the counter of the last write that was seen
+
+
+class CausalPast:
+    """The causal history of a node's agents: the writes that they have seen at the level CAUSAL.
+
+    It ensures that no agent sees an effect before its cause. It is a version vector for each shard. A value carries the
+    vectors of its writer, and an agent that reads the value has seen those writes too. When the vectors have grown,
+    they are sent ahead of the next message to each peer, so the receiver of a message knows all writes that its sender
+    had seen. The vectors grow only with the shards and writers of the CAUSAL keys that are read here. Ladin, Liskov,
+    Shrira, Ghemawat, "Providing high availability using lazy replication", 1992.
+    """
+
+    def __init__(self) -> None:
+        self._seen: Vectors = {}
+        self.version = 0  # This counts the changes of entries.
+        # This maps each shard and replica id to the version of the entry's last change, in the order of those versions.
+        self._changed_at: dict[tuple[int, str], int] = {}
+        # Each write stores the whole history, so ``encode`` keeps its parts, and renews only those that have changed.
+        self._encoded_version = 0
+        self._encoded_names: dict[str, int] = {}
+        self._encoded_shards: dict[int, msgspec.Raw] = {}
+
+    @property
+    def vectors(self) -> Mapping[int, Mapping[str, int]]:
+        """The vectors. Callers must not modify them."""
+        return self._seen
+
+    def add(self, vectors: Mapping[int, Mapping[str, int]]) -> Vectors:
+        """Add writes that an agent on this node has seen. Returns those that are new."""
+        unseen: Vectors = {}
+        for shard, vector in vectors.items():
+            seen = self._seen.setdefault(shard, {})
+            for replica_id, counter in vector.items():
+                # Versions before 0.8 have stored and sent a program's own entries, which stand for no write.
+                if counter > seen.get(replica_id, 0) and is_replica_id(replica_id):
+                    seen[replica_id] = counter
+                    unseen.setdefault(shard, {})[replica_id] = counter
+                    self.version += 1
+                    self._changed_at.pop((shard, replica_id), None)
+                    self._changed_at[shard, replica_id] = self.version
+        return unseen
+
+    def since(self, version: int) -> Vectors:
+        """Return the entries that have changed since the history had this version, the oldest change first."""
+        changed: Vectors = {}
+        for (shard, replica_id), changed_at in reversed(self._changed_at.items()):
+            if changed_at <= version:
+                break
+            changed.setdefault(shard, {})[replica_id] = self._seen[shard][replica_id]
+        return {shard: dict(reversed(vector.items())) for shard, vector in reversed(changed.items())}
+
+    def encode(self) -> bytes:
+        """Encode the whole history, in the format of ``encode_causes``."""
+        for shard in self.since(self._encoded_version):
+            self._encoded_shards[shard] = msgspec.Raw(_encode(_indexed(self._seen[shard], self._encoded_names)))
+        self._encoded_version = self.version
+        return _encode((list(self._encoded_names), self._encoded_shards))
+
+    def split(self, archives: Sequence[bytes]) -> tuple[bytes, bytes]:
+        """Encode a long history as a compressed *archive* and the later causes. Raises ``UsageError``.
+
+        The archive of the replaced value is used again if possible, because replication then does not send it.
+        """
+        for archive in archives[-1:]:
+            archived = CausalPast()
+            archived.add(decode_archive(archive))
+            causes = encode_causes(archived.add(self._seen))
+            if len(causes) <= CAUSES_BYTES:
+                return archive, causes
+        archive = zlib.compress(encode_causes(self._seen))
+        if len(archive) > MAX_VALUE_BYTES:
+            raise UsageError(
+                "too many nodes have written keys with CAUSAL consistency, so the vector clock no longer fits in a "
+                "value: use QUORUM consistency"
+            )
+        return archive, b""
+
+
+class CausalAnnouncer:
+    """Exchanges the causal history with other nodes.
+
+    A new link begins with the whole history. Later changes become the link's preamble, so they are sent only when a
+    message follows. A write therefore costs nothing on idle links, and many writes share one announcement.
+    """
+
+    def __init__(self, past: CausalPast, channel: Channel, links: LinkTable, access_check: WeakAccessCheck) -> None:
+        # These callbacks get the numbers of the shards that another node's announcement names.
+        self.on_received: list[Callable[[Iterable[int]], None]] = []
+        self._past = past
+        self._channel = channel
+        self._links = links
+        self._access_check = access_check
+        self._up_to_date: WeakValueDictionary[str, Link] = WeakValueDictionary(links.by_node)
+        channel.listen(Service.CAUSES, self._receive)
+
+    def add(self, vectors: Vectors, source: str = "") -> None:
+        """Add writes to the history. ``source`` is the node that has announced them, and need not be told."""
+        version = self._past.version
+        if self._past.add(vectors) and self._up_to_date:
+            for node_id, link in list(self._up_to_date.items()):
+                if node_id != source:
+                    del self._up_to_date[node_id]
+                    link.set_preamble(partial(self.update, node_id, version))
+
+    def update(self, node_id: str, version: int = 0) -> None:
+        """Send a peer the changes since ``version`` of the history. By default, that is the whole history."""
+        link = self._links.by_node.get(node_id)
+        if link is not None:
+            self._up_to_date[node_id] = link
+            if version < self._past.version:
+                self.send(node_id, self._past.since(version))
+
+    def send(self, node_id: str, vectors: Vectors) -> None:
+        for part in encode_causes_in_frames(vectors):
+            self._channel.send(node_id, Service.CAUSES, part, is_urgent=True)
+
+    def _receive(self, node_id: str, payload: bytes) -> None:
+        if self._access_check.may_have(node_id):
+            vectors = decode_causes(payload)
+            self.add(vectors, node_id)
+            for call in self.on_received:
+                call(vectors)
+
+
+CAUSES_BYTES: Final = 60_000  # the limit for the causal history in a value's head, whose length field has 16 bits
+MAX_ARCHIVED_BYTES: Final = 64 * MAX_VALUE_BYTES  # No real history can be compressed that well.
+PART_BYTES: Final = FRAME_BYTES - 1  # leaves one byte of the frame for the service
+
+_Shard = Annotated[int, Meta(ge=0, lt=SHARDS)]
+_Index = Annotated[int, Meta(ge=0)]
+_Counter = Annotated[int, Meta(ge=1, le=MAX_NUMBER)]
+_ReplicaId = Annotated[str, Meta(max_length=200)]
+
+_encode = msgspec.msgpack.Encoder().encode
+_decoder = msgspec.msgpack.Decoder(tuple[list[_ReplicaId], dict[_Shard, list[tuple[_Index, _Counter]]]])
+
+
+def encode_causes(vectors: Mapping[int, Mapping[str, int]]) -> bytes:
+    """Encode vectors for a value or a link. Each replica id is named once, since most have written to many shards."""
+    names: dict[str, int] = {}
+    shards = {shard: _indexed(vector, names) for shard, vector in vectors.items()}
+    return _encode((list(names), shards))
+
+
+def _indexed(vector: Mapping[str, int], names: dict[str, int]) -> list[tuple[int, int]]:
+    """Replace each replica id with its index in ``names``, to which new ids are added."""
+    return [(names.setdefault(replica_id, len(names)), counter) for replica_id, counter in vector.items()]
+
+
+def encode_causes_in_frames(vectors: Mapping[int, Mapping[str, int]]) -> Iterator[bytes]:
+    """Encode vectors in parts that each fit into one frame, so that they can be sent ahead of all messages."""
+    data = encode_causes(vectors)
+    if len(data) <= PART_BYTES:
+        yield data
+        return
+    seen = [(shard, *pair) for shard, vector in vectors.items() for pair in vector.items()]
+    for half in (seen[::2], seen[1::2]):
+        part: Vectors = {}
+        for shard, replica_id, counter in half:
+            part.setdefault(shard, {})[replica_id] = counter
+        yield from encode_causes_in_frames(part)
+
+
+def decode_causes(data: bytes) -> Vectors:
+    """Decode vectors from ``encode_causes``. Raises ``ProtocolViolation``."""
+    try:
+        names, shards = _decoder.decode(data)
+        return {shard: {names[index]: counter for index, counter in pairs} for shard, pairs in shards.items()}
+    except (msgspec.MsgspecError, ValueError, IndexError, RecursionError) as error:
+        raise ProtocolViolation("malformed_causes", str(error)) from None
+
+
+def decode_archive(archive: bytes) -> Vectors:
+    """Decode an archive from ``CausalPast.split``. Raises ``ProtocolViolation``."""
+    try:
+        return decode_causes(zlib.decompressobj().decompress(archive, MAX_ARCHIVED_BYTES))
+    except zlib.error as error:
+        raise ProtocolViolation("malformed_causes", str(error)) from None

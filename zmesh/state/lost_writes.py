@@ -1,0 +1,315 @@
+"""Gives up CAUSAL writes that were announced, and then lost with their writer (docs/design/10-shared-state.md)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from functools import cache
+from itertools import chain, count
+from typing import Final, NamedTuple
+
+import msgspec
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import RESERVED_KEYS, NodeStatus
+from zmesh.base.process.tasks import Tasks
+from zmesh.base.records import NodeRecord
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.registry.registry import Registry
+from zmesh.security.crypto.certificates import is_ephemeral
+from zmesh.state.causal_history import CausalAnnouncer, CausalPast
+from zmesh.state.protocol.crdt import MAX_SUM, CausalContext, Count, Dot, ItemKind, Shard, shard_of
+from zmesh.state.protocol.placement import PlacementCandidate, replicas_in
+from zmesh.state.weak.disk import is_id_of_disk, writer_of
+from zmesh.state.weak.store import WeakStore
+from zmesh.state.weak.usage import WHOLE_SHARD
+
+CHECK_S: Final = 0.5  # the interval between checks, while a write may be missing
+OVERDUE_S: Final = 4.0  # A write that is missing for so long is a problem, just before the first read times out.
+LOST_WRITE_S: Final = 30.0  # how long a writer without a disk may take to return
+MAX_SKIPPED: Final = MAX_SUM // 2  # A writer that skipped beyond this counter could run out of dots.
+
+
+class LossRecord(NamedTuple):
+    """Says that nobody waits for a writer's counters above ``survived``, up to and including ``last``."""
+
+    last: Count = 0
+    survived: Count = 0
+
+
+@cache
+def key_of_losses(number: int) -> str:
+    """The reserved key that has a shard's loss records, as a map by replica id. It lies in that same shard."""
+    keys = (f"{RESERVED_KEYS}lost/{suffix}" for suffix in count())
+    return next(key for key in keys if shard_of(key) == number)
+
+
+def _loss_of(number: int, shard: Shard, replica_id: str) -> LossRecord:
+    latest = LossRecord()
+    for item in shard.part(key_of_losses(number), ItemKind.MAP, replica_id.encode()).values():
+        if isinstance(item.value, bytes):
+            with suppress(msgspec.DecodeError):
+                latest = max(latest, msgspec.msgpack.decode(item.value, type=LossRecord))
+    return latest
+
+
+def missing_writes(number: int, shard: Shard, seen: Mapping[str, int]) -> dict[str, int]:
+    """Return the entries of a version vector for which a copy lacks a write that has not been given up."""
+    missing = {}
+    for replica_id, counter in seen.items():
+        present = shard.context.vector.get(replica_id, 0)
+        if present < counter:
+            loss = _loss_of(number, shard, replica_id)
+            if present < loss.survived or _last_missing(shard, Dot(replica_id, counter)) > loss.last:
+                missing[replica_id] = counter
+    return missing
+
+
+def _last_missing(shard: Shard, awaited: Dot) -> int:
+    """The highest counter, up to that of ``awaited``, that a copy lacks. The copy must lack one."""
+    spans = shard.context.cloud.get(awaited.replica_id, ())
+    return next((first - 1 for first, last in spans if first <= awaited.counter <= last), awaited.counter)
+
+
+def skip_lost_dots(number: int, shard: Shard) -> None:
+    """Keep this node from reusing dots that were given up, because readers would not wait for such writes."""
+    _skip_to(shard, _loss_of(number, shard, shard.replica_id).last)
+
+
+def _skip_to(shard: Shard, counter: int) -> None:
+    if shard.last_counter < counter <= MAX_SKIPPED:
+        skipped = CausalContext(cloud={shard.replica_id: [(shard.last_counter + 1, counter)]})
+        shard.continue_as(Dot(shard.replica_id, counter))
+        shard.join_context(skipped)
+
+
+def _has_disk(record: NodeRecord) -> bool:
+    return not record.client and not is_ephemeral(record.certificate)
+
+
+class _AwaitedWrite(msgspec.Struct):
+    counter: int
+    since: float
+    remind_at: float
+
+
+class LostWrites:
+    """Watches the writes that are in the causal history, but not in this node's copies.
+
+    A node that misses a write tells the shard's replicas and the writer. A running writer with a disk knows whether it
+    has the write, so it decides by itself. For all other writers, a replica decides. The decision is a ``LossRecord``
+    in the shard, which is replicated like any value. It deletes nothing: a write that does return is still merged.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        registry: Registry,
+        store: WeakStore,
+        past: CausalPast,
+        announcer: CausalAnnouncer,
+        forget_after_s: float,
+    ) -> None:
+        self._own = runtime.node_id
+        self._clock = runtime.clock
+        self._incidents = runtime.incidents
+        self._members = registry.table.nodes
+        self._store = store
+        self._past = past
+        self._announcer = announcer
+        # Before this time, a node that is not listed may have gone down just before this node started.
+        self._knows_absent_at = self._clock() + forget_after_s
+        self._tasks = Tasks(runtime.incidents)
+        self._watching: asyncio.Task[None] | None = None
+        self._is_closed = False
+        self._awaited: dict[int, dict[str, _AwaitedWrite]] = {}  # by watched shard, and then by replica id
+        self._dead_since: dict[str, float] = {}
+        registry.table.on_change.append(self._member_changed)
+        announcer.on_received.append(self.watch)
+
+    def watch(self, numbers: Iterable[int]) -> None:
+        """Check these shards until none of their writes is missing."""
+        for number in numbers:
+            self._awaited.setdefault(number, {})
+        if self._watching is None and not self._is_closed:
+            self._watching = self._tasks.supervise("search for lost writes", self._run)
+
+    async def close(self) -> None:
+        self._is_closed = True
+        await self._tasks.close()
+
+    def _member_changed(self, node_id: str) -> None:
+        node = self._members.get(node_id)
+        if node is not None and node.liveness is NodeStatus.DISCONNECTED:
+            self._dead_since.setdefault(node_id, self._clock())
+        else:
+            self._dead_since.pop(node_id, None)
+
+    async def _run(self) -> None:
+        while self._awaited:
+            await asyncio.sleep(CHECK_S)
+            late = {number: dots for number in list(self._awaited) if (dots := self._find_late(number))}
+            await asyncio.gather(*map(self._resolve, late, late.values()))
+            self._report_overdue()
+        self._watching = None
+
+    # -- finding missing writes ----------------------------------------------------------------------------------------
+
+    def _missing(self, number: int) -> dict[str, int]:
+        """The missing writes that concern this node as a replica, as a reader, or as their writer."""
+        seen = self._past.vectors.get(number, {})
+        copy = self._store.copies.get(number)
+        use = self._store.uses[number]
+        if copy is not None and (copy.is_replica or use.is_following(WHOLE_SHARD)):
+            return missing_writes(number, copy.shard, seen)
+        machine = self._store.replicator.machine
+        last = machine.last_dot(number) if machine is not None else None
+        own = {replica_id: counter for replica_id, counter in seen.items() if self._is_own(replica_id)}
+        if last is not None and own.get(last.replica_id, 0) <= last.counter:
+            own.pop(last.replica_id, None)
+        return own
+
+    def _is_own(self, replica_id: str) -> bool:
+        """Whether only this node has written under an id. Nodes without a disk pass their ids on."""
+        return writer_of(replica_id) == self._own and _has_disk(self._members[self._own].record)
+
+    def _find_late(self, number: int) -> list[Dot]:
+        """Update a shard's awaited writes, and return those that were already missing at the last check."""
+        now = self._clock()
+        before = self._awaited.pop(number)
+        copy = self._store.copies.get(number)
+        late = {replica_id: awaited.counter for replica_id, awaited in before.items()}
+        if copy is not None:
+            late = missing_writes(number, copy.shard, late)
+        missing = self._missing(number)
+        for replica_id, counter in missing.items():
+            awaited = before[replica_id] if replica_id in late else _AwaitedWrite(counter, now, now)
+            self._awaited.setdefault(number, {})[replica_id] = awaited
+        return [Dot(replica_id, counter) for replica_id, counter in late.items() if replica_id in missing]
+
+    def _report_overdue(self) -> None:
+        overdue = {
+            writer_of(replica_id): number
+            for number, writes in self._awaited.items()
+            for replica_id, awaited in writes.items()
+            if self._clock() - awaited.since >= OVERDUE_S - CHECK_S
+        }
+        for writer in self._incidents.sources(IncidentKind.CAUSAL_WRITE_MISSING):
+            if writer not in overdue:
+                self._incidents.end(IncidentKind.CAUSAL_WRITE_MISSING, source=writer)
+        for writer, number in overdue.items():
+            nodes = ", ".join(dict.fromkeys((writer, *self._absent_replicas(number))))
+            reason = (
+                f"CAUSAL reads and writes of some keys wait for a write of {writer} that has not arrived: start or "
+                f"reconnect {nodes}, or run 'zmesh forget' for a machine that is gone for good"
+            )
+            self._incidents.begin(IncidentKind.CAUSAL_WRITE_MISSING, source=writer, reason=reason, is_quiet=True)
+
+    # -- deciding that a write is lost ---------------------------------------------------------------------------------
+
+    async def _resolve(self, number: int, late: list[Dot]) -> None:
+        store = self._store
+        self._remind(number, late)
+        lost = [dot for dot in late if self._may_give_up(number, dot.replica_id)]
+        if not lost:
+            return
+        use = store.uses[number]
+        await store.readable(use)
+        holders = self._holders(number, lost)
+        if not await store.replicator.confirm_merged(number, holders) or holders != self._holders(number, lost):
+            return
+        shard = store.shard(use)
+        for replica_id, counter in missing_writes(number, shard, {dot.replica_id: dot.counter for dot in lost}).items():
+            if self._may_give_up(number, replica_id):
+                self._give_up(number, shard, Dot(replica_id, counter))
+
+    def _holders(self, number: int, dots: list[Dot]) -> list[str]:
+        """The other nodes that are up and could have these writes: their writers, and the shard's replicas."""
+        copy = self._store.copies.get(number)
+        writers = [writer_of(dot.replica_id) for dot in dots]
+        nodes = dict.fromkeys(chain(writers, copy.replicas if copy is not None else ()))
+        return [node for node in nodes if node != self._own and self._store.shard_map.is_up(node)]
+
+    def _remind(self, number: int, late: list[Dot]) -> None:
+        """Tell the nodes that can decide, because this node may be the only one that has heard of these writes."""
+        writes = self._awaited[number]
+        due = [dot for dot in late if writes[dot.replica_id].remind_at <= self._clock()]
+        if not due:
+            return
+        for dot in due:
+            writes[dot.replica_id].remind_at = self._clock() + OVERDUE_S
+        for node in self._holders(number, due):
+            self._announcer.send(node, {number: {dot.replica_id: dot.counter for dot in due}})
+
+    def _may_give_up(self, number: int, replica_id: str) -> bool:
+        """Whether this node gives up a write if none of the nodes that are up has it."""
+        copy = self._store.copies.get(number)
+        machine = self._store.replicator.machine
+        if not self._is_own(replica_id):
+            is_replica = copy is not None and copy.is_replica
+            return is_replica and self._is_writer_gone(number, replica_id) and not self._absent_replicas(number)
+        if machine is None or copy is None:
+            return True  # The caller opens the copy, and asks again.
+        if self._store.replicator.recovery.has_stored_writes(number, copy.shard, replica_id):
+            return True  # A write that never reached its writer's disk was never sent, so no absent replica has it.
+        # If this node could not open its disk, that disk may have the write.
+        return not machine.is_ephemeral and not self._absent_replicas(number)
+
+    def _is_writer_gone(self, number: int, replica_id: str) -> bool:
+        now = self._clock()
+        writer = writer_of(replica_id)
+        node = self._members.get(writer)
+        is_long_missing = now - self._awaited[number][replica_id].since >= LOST_WRITE_S
+        if node is None:
+            return is_long_missing and (now >= self._knows_absent_at or not is_id_of_disk(replica_id))
+        if node.is_expelled:
+            return True
+        if _has_disk(node.record):
+            return False
+        if node.has_left or node.liveness is NodeStatus.ACTIVE:
+            # The write is from an earlier process, or from an unknown node to which this one has passed its id.
+            return is_long_missing
+        return (
+            node.liveness is NodeStatus.DISCONNECTED and now - self._dead_since.setdefault(writer, now) >= LOST_WRITE_S
+        )
+
+    def _absent_replicas(self, number: int) -> list[str]:
+        """The nodes that are down, and that may return with writes to a shard that no other replica has got."""
+        shard_map = self._store.shard_map
+        absent = {
+            name: PlacementCandidate(name, node.record.zone)
+            for name, node in self._members.items()
+            if not shard_map.is_up(name) and not node.has_left and _has_disk(node.record)
+        }
+        if self._clock() < self._knows_absent_at:
+            known = shard_map.epoch.nodes if shard_map.epoch else self._store.replicator.recovery.former_partners
+            absent |= {each.node: each for each in known if each.node not in self._members}
+        groups = shard_map.quorum_groups(number)
+        if absent and shard_map.epoch is None:
+            # Without an epoch, the shard map lists only nodes that are up.
+            groups = [replicas_in((*shard_map.candidates, *absent.values()))[number]]
+        return [node for node in chain(*groups) if node in absent]
+
+    def _give_up(self, number: int, shard: Shard, dot: Dot) -> None:
+        store = self._store
+        last = max(_last_missing(shard, dot), _loss_of(number, shard, dot.replica_id).last)
+        record = LossRecord(last, shard.context.vector.get(dot.replica_id, 0))
+        key = key_of_losses(number)
+        if dot.replica_id == shard.replica_id:
+            _skip_to(shard, last)
+        if store.access_check.may_replicate(self._own):
+            shard.put(key, ItemKind.MAP, dot.replica_id.encode(), msgspec.msgpack.encode(record), store.stamp())
+        elif self._is_own(dot.replica_id) and not self._absent_replicas(number) and last <= MAX_SKIPPED:
+            # The policy does not let this node write the record, but every node may declare its own writes removed.
+            shard.join_context(CausalContext({dot.replica_id: last}))
+        store.wrote(store.uses[number], key)
+        store.replicator.wake_waiters()
+        if not missing_writes(number, shard, {dot.replica_id: dot.counter}):
+            del self._awaited[number][dot.replica_id]
+            writer = writer_of(dot.replica_id)
+            reason = (
+                f"the last CAUSAL writes of {writer} were lost before a replica had stored them, so their keys keep "
+                "the earlier values: await state.flushed() after a write that must outlive its process"
+            )
+            self._incidents.report(IncidentKind.CAUSAL_WRITE_LOST, source=writer, reason=reason)
