@@ -120,6 +120,7 @@ class CausalAnnouncer:
         """Add writes to the history. ``source`` is the node that has announced them, and need not be told."""
         version = self._past.version
         if self._past.add(vectors) and self._up_to_date:
+            self._links.uses_preambles = True
             for node_id, link in list(self._up_to_date.items()):
                 if node_id != source:
                     del self._up_to_date[node_id]

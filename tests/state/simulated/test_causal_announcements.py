@@ -35,6 +35,20 @@ async def test_each_message_follows_the_writes_before_it(mesh: SimulatedMesh, me
 
 
 @simulated
+async def test_a_subscriber_hears_of_the_writes_before_an_event(mesh: SimulatedMesh) -> None:
+    await mesh.node("replica")
+    writer = await mesh.node("writer", client=True)
+    reader = await mesh.node("reader", client=True)
+    sender, receiver = await agents(writer, reader, b_handler=lambda _: None)
+    await receiver.join_group("news")
+    for number in range(1, 4):
+        await writer.state.put("plan", b"", consistency=CAUSAL)
+        await sender.publish("news", b"")
+        await asyncio.sleep(0.1)
+        assert announced_writes(reader) == number
+
+
+@simulated
 async def test_only_a_node_that_gets_a_value_hears_of_a_write(mesh: SimulatedMesh) -> None:
     await mesh.node("replica")
     writer = await mesh.node("writer", client=True)

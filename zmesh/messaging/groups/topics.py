@@ -171,6 +171,8 @@ class FlushBatch:
         return True
 
     def send(self) -> None:
+        if self._links.uses_preambles:
+            self._links.send_preambles(self.frames)
         for node_id, frames in self.frames.items():
             link = self._links.link_to_node(node_id)
             link.repairs += frames
@@ -590,6 +592,8 @@ class PublishedTopic(SendQueue):
         if isinstance(data, LargeFrame):
             self._send_large(data)
             return frame
+        if parts.links.uses_preambles:
+            parts.links.send_preambles(machine.subscribers)
         # This call never blocks. A subscriber that lags too far behind misses the frame.
         parts.publish_socket.publish(data)
         if frame.priority >= HIGH and size <= INLINE_BYTES:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 from math import inf
 from typing import Final
@@ -80,6 +80,8 @@ class LinkTable:
         self._clock_skews_ms: dict[str, int] = {}
         # Each of the following callbacks gets the peer's node id. ``on_link`` is called when a link is created.
         self.on_link: list[Callable[[str], None]] = []
+        # Until a link has had a preamble, publishing need not look for one.
+        self.uses_preambles = False
         # ``on_renewed`` is called when a session is replaced although neither node has restarted. Messages of the old
         # session may have been lost, and each node has dropped its state for the other, so the callbacks must
         # resynchronize with the peer. They run before any record of the new session is read.
@@ -107,6 +109,14 @@ class LinkTable:
     def link_to_node(self, node_id: str) -> Link:
         """Get or create the link to a node. This works even before the node's incarnation and address are known."""
         return self.by_node.get(node_id) or self._new_link(node_id, self._incarnations.get(node_id, 0))
+
+    def send_preambles(self, node_ids: Iterable[str]) -> None:
+        """Send the preambles of these links now, ahead of a frame that takes the PUB socket."""
+        for node_id in node_ids:
+            link = self.by_node.get(node_id)
+            if link is not None and link.preamble is not None:
+                link.send_preamble()
+                link.flush()
 
     def _new_link(self, node_id: str, incarnation: int) -> Link:
         # Session numbers must increase, even across restarts. So this counter starts at the node's incarnation, which
