@@ -265,7 +265,7 @@ class _OpenRequest(MultiplexedRequest):
         self.tried: dict[str, None] = {}  # These servers have already been sent the request.
         self.silent: dict[str, None] = {}  # These servers fell silent during the current attempt, and may be busy.
         self.mismatched: dict[str, None] = {}  # These servers belong to another pattern.
-        # This is true if the request's last server has crashed or become unreachable.
+        # This is true if the request's last server has fallen silent, or belongs to another pattern.
         self.has_lost_server = False
         # This stores one server's error reply while the client waits for other servers, which may still succeed.
         self.failure: ReportError | None = None
@@ -277,7 +277,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
     A blocking server answers no pings while it works. A silent server therefore gets no further requests, but keeps its
     connection while a reply may still arrive.
 
-    A request is sent at most ``tries`` times, except that it always moves from a failed server to an untried one.
+    A request is sent at most ``tries`` times, except that it always moves from a silent server to an untried one.
     """
 
     wants_health = True
@@ -430,9 +430,7 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
                 request.asked.pop(endpoint, None)
                 request.silent[endpoint] = None
                 if not request.asked:
-                    request.has_lost_server = not any(
-                        self._servers[each].connection.is_alive for each in request.silent
-                    )
+                    request.has_lost_server = True
                     effects += self._send(now, number, request)
         return effects
 
