@@ -9,7 +9,7 @@ from tests.messaging.simulated.test_cycles import KIB, Crawler
 from tests.support.real_meshes import Mesh, in_loop
 
 
-@pytest.mark.parametrize("queue", ["crawlers"])
+@pytest.mark.parametrize("queue", ["crawlers", None])
 @in_loop
 async def test_plain_crawler_visits_every_page_once(tmp_path, queue):
     crawler = Crawler(pages=200)

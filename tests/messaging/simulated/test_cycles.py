@@ -53,6 +53,7 @@ def agent_with(send):
 
         agent = await network.register_agent(capabilities=["crawl"], handler=crawl, concurrency=concurrency)
         await agent.join_group("links", queue="crawlers")
+        await agent.join_group("news")
         return partial(send, network, agent)
 
     return start
@@ -84,6 +85,9 @@ WAYS = {
     "key": agent_with(lambda _, agent, page: agent.send(by_key(page), page)),
     "queue of agents": agent_with(lambda _, agent, page: agent.publish("links", page)),
     "queue": subscriber_with(queue="crawlers"),
+    "topic": subscriber_with(),
+    "group": agent_with(lambda _, agent, page: agent.publish("news", page)),
+    "broadcast": agent_with(lambda node, _, page: node.send_message(zmesh.AgentMessage(0, None, page))),
 }
 
 
@@ -109,6 +113,10 @@ async def start_members(mesh, way, nodes, visit, concurrency=1):
         ("queue of agents", "ab"),
         ("queue", "a"),
         ("queue", "aab"),
+        ("topic", "a"),
+        ("group", "aa"),
+        ("group", "ab"),
+        ("broadcast", "a"),
     ],
 )
 @simulated
@@ -121,7 +129,7 @@ async def test_crawler_visits_every_page_once(mesh, way, nodes, gathers):
         assert crawler.visited == sorted(crawler.visited)
 
 
-@pytest.mark.parametrize("way", ["id", "queue"])
+@pytest.mark.parametrize("way", ["id", "queue", "topic"])
 @simulated
 async def test_cycle_beyond_64_mib_raises_and_keeps_what_was_accepted(mesh, way):
     accepted = []
@@ -148,7 +156,9 @@ async def test_cycle_beyond_64_mib_raises_and_keeps_what_was_accepted(mesh, way)
     assert "64 MiB are already waiting. This cycle would deadlock" in errors[0]
 
 
-@pytest.mark.parametrize(("way", "nodes"), [("id", "a"), ("key", "ab"), ("queue", "ab")])
+@pytest.mark.parametrize(
+    ("way", "nodes"), [("id", "a"), ("key", "ab"), pytest.param("queue", "ab", marks=pytest.mark.slow), ("topic", "a")]
+)
 @simulated
 async def test_endless_cycle_through_child_tasks_raises_after_30_s(mesh, way, nodes):
     crawler = Crawler(10**9, MIB // 2, gathers=True)
@@ -168,7 +178,7 @@ async def test_endless_cycle_through_child_tasks_raises_after_30_s(mesh, way, no
     assert 30 <= failed_at[0] - began < 40
 
 
-@pytest.mark.parametrize("way", ["id", "queue"])
+@pytest.mark.parametrize("way", ["id", "queue", "topic"])
 @simulated
 async def test_handler_waits_at_the_limit_while_another_makes_progress(mesh, way):
     sent = []
@@ -177,16 +187,20 @@ async def test_handler_waits_at_the_limit_while_another_makes_progress(mesh, way
         if page:
             await asyncio.sleep(8)
         else:
-            sent.extend([await send(bytes(MIB)) for _ in range(71)])
+            # The small messages take more than 30 s, and free too little room for a large one.
+            for _ in range(5):
+                await send(b"small")
+            await asyncio.sleep(0.1)
+            sent.extend([await send(bytes(MIB)) for _ in range(68)])
 
     send = await start_members(mesh, way, "a", visit, concurrency=2)
     await send(b"")
-    await asyncio.sleep(20)
+    await asyncio.sleep(35)
     assert not sent
     await until(lambda: sent, "all messages are sent")
 
 
-@pytest.mark.parametrize("way", ["id", "queue"])
+@pytest.mark.parametrize("way", ["id", "queue", "topic"])
 @simulated
 async def test_handler_of_another_agent_still_waits_for_a_full_mailbox(mesh, way):
     sent = 0
@@ -201,6 +215,22 @@ async def test_handler_of_another_agent_still_waits_for_a_full_mailbox(mesh, way
     await (await mesh.nodes[0].register_agent(5, handler=produce)).send(5)
     await asyncio.sleep(2)
     assert 0 < sent < 10
+
+
+@pytest.mark.parametrize("way", ["topic", "broadcast"])
+@simulated
+async def test_subscribers_on_two_nodes_do_not_wait_for_each_other(mesh, way):
+    handled = []
+
+    async def visit(send, page):
+        handled.append(page)
+        for _ in range(0 if page else 200):
+            await send(bytes(4 * KIB))
+
+    send = await start_members(mesh, way, "ab", visit)
+    await send(b"")
+    await asyncio.sleep(1.5)
+    assert len(handled) == 2 * (1 + 2 * 200)
 
 
 @simulated

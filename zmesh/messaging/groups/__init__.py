@@ -16,6 +16,7 @@ By default, each member of a group gets every message. In a *queue group*, each 
 - ``subscriber``: the subscriptions to peers, and the replay of retained messages.
 - ``interests``: which nodes connect to which publishers, and how a late subscriber catches up.
 - ``local_members``: which local agents receive which topic, and delivery to their mailboxes.
+- ``cyclic_publishing``: keeps a subscriber that publishes to its own topic from waiting for itself.
 - ``slow_consumers``: keeps one slow agent from stalling a group.
 - ``throttling``: publishing at the pace of a slow subscriber.
 - ``queue_groups``: load balancing and redelivery within a queue group.

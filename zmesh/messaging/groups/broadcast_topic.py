@@ -84,5 +84,9 @@ class BroadcastTopic(PublishedTopic):
         decoded.age_ms = round(1000 * (now - frame.at))
         return HeldFrame(frame.first, frame.count, BROADCAST_TOPIC + encode(decoded), frame.at)
 
+    @property
+    def is_waiting_for_peers(self) -> bool:
+        return super().is_waiting_for_peers or self._trees.waiting_bytes >= self._runtime.window_bytes
+
     def _credit(self) -> int:
         return min(super()._credit(), self._runtime.window_bytes - self._trees.waiting_bytes)

@@ -240,6 +240,10 @@ class SlowConsumers:
     def get(self, agent_id: int) -> Consumer | None:
         return self._consumers.get(agent_id)
 
+    def largest_backlog_from(self, source: GroupSource) -> int:
+        """Return the most bytes of a source that any one agent has yet to handle."""
+        return max((each.credits_held[source].size for each in self.holding if source in each.credits_held), default=0)
+
     def record_work(self, agent_id: int) -> None:
         """Record that a reader has finished one of the messages that it has taken from the agent's mailbox."""
         if agent_id in self._consumers:

@@ -278,6 +278,7 @@ class PublishedTopic(SendQueue):
         "retained",
         "sender",
         "topic",
+        "undelivered_bytes",
     )
 
     def __init__(self, topic: bytes, parts: TopicParts, past: PastTopic = PastTopic()) -> None:  # noqa: B008  # frozen
@@ -314,6 +315,7 @@ class PublishedTopic(SendQueue):
         self._next = past.next_record  # the number of the next message
         # These frames were sent to other nodes, but have not been delivered to local agents yet.
         self._undelivered: list[PublishedMessages] = []
+        self.undelivered_bytes = 0
         self._held_here_bytes = 0
         # These are the numbers of the latest run of messages with a ttl, and the longest ttl among them.
         self._expiring = range(0)
@@ -514,6 +516,7 @@ class PublishedTopic(SendQueue):
             self.send_pending()
         undelivered = self._undelivered
         self._undelivered = []
+        self.undelivered_bytes = 0
         for frame in undelivered:
             self.release(frame.size - self._parts.members.deliver(self.topic, self.origin, frame, self, is_own=True))
 
@@ -533,6 +536,7 @@ class PublishedTopic(SendQueue):
 
     def _keep_here(self, frame: PublishedMessages) -> None:
         self._undelivered.append(frame)
+        self.undelivered_bytes += frame.size
         self._held_here_bytes += frame.size
         self._refill()
 
@@ -851,6 +855,25 @@ class PublishedTopic(SendQueue):
             return -self._overdrawn_bytes
         self._overdrawn_bytes = 0
         return room if room < room_here else room_here
+
+    @property
+    def is_waiting_for_peers(self) -> bool:
+        """Whether the frames that are kept for other nodes leave no room for more."""
+        return self.machine.room_bytes <= 0 or self._parts.history.is_full
+
+    @property
+    def has_reserve(self) -> bool:
+        """Whether an urgent message may still exceed the window."""
+        return self._take_reserve(HIGH, 0)
+
+    @property
+    def undelivered_count(self) -> int:
+        """The number of messages that local agents get in the next iteration of the event loop."""
+        return self._next - (self._undelivered[0].first if self._undelivered else self.machine.next_record)
+
+    @property
+    def throttled_backlog_bytes(self) -> int:
+        return self._parts.throttles.largest_backlog(self.origin.group)
 
     def credit_wanted(self) -> None:
         """Do nothing. A topic does not request credit, because its subscribers' acknowledgements restore the credit."""

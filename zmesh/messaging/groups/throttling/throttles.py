@@ -92,6 +92,11 @@ class Throttles:
         granted = (throttle for _, throttle in self._throttles_of(group) if throttle.is_granted)
         return min((throttle.room_bytes for throttle in granted), default=MAX_NUMBER)
 
+    def largest_backlog(self, group: str | None) -> int:
+        """Return the largest backlog, in bytes, that a subscriber with a granted throttle has reported."""
+        granted = (throttle for _, throttle in self._throttles_of(group) if throttle.is_granted)
+        return max((throttle.request.backlog_bytes for throttle in granted), default=0)
+
     def charge(self, group: str | None, size: int) -> None:
         """Count a published frame against the granted throttles."""
         for _, throttle in self._throttles_of(group):

@@ -1,0 +1,102 @@
+"""Backpressure for a handler that publishes to a topic which its own agent receives."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+from zmesh.messaging.groups.local_members import HIGH, LocalMembers
+from zmesh.messaging.groups.slow_consumers import Consumer
+from zmesh.messaging.groups.topics import PublishedTopic
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.mailboxes.cycles import CHECK_INTERVAL_S, MESSAGE_OVERHEAD_BYTES, CycleLimiter, wait_unless
+from zmesh.messaging.mailboxes.mailbox import Mailbox
+
+
+class CyclicPublishers:
+    """Keeps subscribers that publish from waiting for themselves, or for each other.
+
+    Such a handler ignores the backlog of local subscribers and the throttles, within the limit of ``CycleLimiter``. It
+    still waits for the acknowledgements of other nodes. Their subscribers may be waiting for this node in turn, so
+    they get their credit back meanwhile. All other publishers keep their backpressure.
+    """
+
+    def __init__(self, plane: DataPlane, members: LocalMembers) -> None:
+        self._runtime = plane.runtime
+        self._mailboxes = plane.mailboxes
+        self._members = members
+        self._limiter = CycleLimiter(plane.runtime, plane.mailboxes)
+
+    async def wait_for_room(self, topic: PublishedTopic, size: int, priority: int) -> None:
+        """Wait until the caller, which need not be a handler, may publish ``size`` bytes. Raises ``MailboxFull``."""
+        sender = self._mailboxes.of_current_handler()
+        if sender is None:
+            await topic.wait_for_room(size, priority)
+            return
+        # Urgent messages first use their reserve. A handler's own message counts only once the handler has suspended.
+        consumer = None if priority >= HIGH and topic.has_reserve else self._consumer_in_cycle(sender, topic)
+        while consumer is None:
+            if await wait_unless(_wait(topic, size, priority), lambda: bool(self._consumer_in_cycle(sender, topic))):
+                return
+            consumer = self._consumer_in_cycle(sender, topic)
+        if topic.budget <= 0 < topic.budget_base:
+            topic.flush()
+        if topic.budget <= 0:
+            await self._wait_in_cycle(sender, consumer, topic)
+
+    def _consumer_in_cycle(self, sender: Mailbox, topic: PublishedTopic) -> Consumer | None:
+        """Return the agent's account if its unhandled messages can block the topic."""
+        consumer = self._members.slow_consumers.get(sender.agent_id)
+        if consumer is None or not consumer.credits_held:
+            return None
+        if topic.origin.group is None:
+            is_receiver = any(credit.topic == topic.topic for credit in consumer.credits_held.values())
+        else:
+            is_receiver = self._members.is_received_by(sender.agent_id, topic.topic)
+        return consumer if is_receiver else None
+
+    async def _wait_in_cycle(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> None:
+        group = topic.origin.group
+        await self._limiter.admit(
+            sender,
+            "the broadcast" if group is None else f"the topic {group!r}",
+            partial(self._backlog_bytes, sender, consumer, topic),
+            is_only_receiver=_own_backlog_bytes(sender, consumer, topic) >= self._limiter.limit_bytes,
+        )
+        topic.check_open()
+        while topic.is_waiting_for_peers:
+            self._keep_subscribed(consumer)
+            if consumer.held_bytes < self._limiter.limit_bytes:
+                self._return_credit_to_peers(consumer, topic)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CHECK_INTERVAL_S):
+                    await topic.acknowledged(topic.acked)
+
+    def _backlog_bytes(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> int:
+        """Return the largest backlog among the subscribers for which the handler does not wait."""
+        self._keep_subscribed(consumer)
+        others = self._members.slow_consumers.largest_backlog_from(topic) + topic.undelivered_bytes
+        return max(_own_backlog_bytes(sender, consumer, topic), others, topic.throttled_backlog_bytes)
+
+    def _keep_subscribed(self, consumer: Consumer) -> None:
+        """Keep an agent from being skipped as stalled during the limited time that its handler waits here."""
+        consumer.progress_at = consumer.worked_at = self._runtime.clock()
+
+    def _return_credit_to_peers(self, consumer: Consumer, topic: PublishedTopic) -> None:
+        for source, credit in list(consumer.credits_held.items()):
+            node_id = source.origin.node_id
+            is_receiver = topic.origin.group is None or node_id in topic.machine.subscribers
+            is_peer_in_cycle = is_receiver and node_id != self._runtime.node_id and credit.topic == topic.topic
+            if is_peer_in_cycle and credit.size > credit.waived_bytes:
+                credit.waive()
+
+
+def _own_backlog_bytes(sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> int:
+    count = sender.backlog.load + topic.undelivered_count
+    return consumer.held_bytes + topic.undelivered_bytes + count * MESSAGE_OVERHEAD_BYTES
+
+
+async def _wait(topic: PublishedTopic, size: int, priority: int) -> bool:
+    await topic.wait_for_room(size, priority)
+    return True
