@@ -275,7 +275,10 @@ class ConcurrentWrites(PeerError):
 
 
 class MailboxFull(PeerError):
-    """The agent's mailbox was full, and the request was dropped (see ``overflow`` in ``register_agent``)."""
+    """The agent's mailbox was full, and the request was dropped (see ``overflow`` in ``register_agent``).
+
+    A handler also gets this error if it sends more to itself than can wait in memory.
+    """
 
 
 class BacklogFull(PeerError):
