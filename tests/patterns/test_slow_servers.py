@@ -54,20 +54,11 @@ def test_freelance_waits_for_the_reply_of_a_silent_server(health, tries):
     assert machine.receive(15.1, SERVER, sent.frames) == [DeliverItem([b"x"], 1)]
 
 
-@pytest.mark.parametrize(
-    ("health", "tries", "copies"), [(ALIVE, 1, 0), (ALIVE, 2, 1), (UNREACHABLE, 1, 1), (CRASHED, 1, 1)]
-)
-def test_freelance_fails_over_if_it_has_tries_left_or_the_server_is_gone(health, tries, copies):
+@pytest.mark.parametrize(("health", "tries"), [(ALIVE, 1), (ALIVE, 2), (UNREACHABLE, 1), (CRASHED, 1)])
+def test_freelance_fails_over_once_to_an_untried_server(health, tries):
     machine, sent = freelance_client(health, [SERVER, SPARE], tries=tries)
-    assert requests_in(run(machine, 4.0)) == [SendMessage(SPARE, sent.frames)] * copies
+    assert requests_in(run(machine, 4.0)) == [SendMessage(SPARE, sent.frames)]
     assert not requests_in(run(machine, 60.0))
-
-
-def test_freelance_fails_over_when_a_busy_server_loses_its_power():
-    machine, sent = freelance_client(ALIVE, [SERVER, SPARE], tries=1)
-    run(machine, 10.0)
-    machine.update_health(SERVER, UNREACHABLE)
-    assert requests_in(run(machine, 11.0)) == [SendMessage(SPARE, sent.frames)]
 
 
 @pytest.mark.parametrize(("health", "tries", "copies"), [(CRASHED, 1, 0), (CRASHED, 2, 1), (UNREACHABLE, 2, 1)])
