@@ -21,6 +21,7 @@ from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
 from zmesh.messaging.durable.expiry import expiry_of, start_ttl
 from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_origin, has_proof, ticket_of
+from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
 from zmesh.messaging.durable.locator import AgentLocator, address_of
 from zmesh.messaging.durable.sender_epochs import UNKNOWN
@@ -560,7 +561,7 @@ class DurableInbox:
             if failure is not None:
                 self.reporter.add(stored, range(span.first, span.last + 1), failure)
             elif stored.first == stored.last:  # A replayed dead letter is a span by itself.
-                self.reporter.resolve(stored.journal_id, stored.letter_key(span.first))
+                self.reporter.resolve(stored.journal_id, key_in_span(stored, span.first))
         is_over = stored.end(span.first, span.last)
         self.held_bytes -= MESSAGE_BYTES * span.length
         if is_over:
@@ -642,7 +643,7 @@ class DurableInbox:
             chosen = set(letters or ())
             for each in await self.written_dead_letters():
                 if letters is None or each.letter in chosen:
-                    self.reporter.resolve(each.message.journal_id, each.message.key)
+                    self.reporter.resolve(each.message.journal_id, key_of_entry(each.message))
         return await wait_for_callback(lambda done: self.table.purge(letters, done))
 
     # -- what became of messages, for ``why`` and for incidents --------------------------------------------------------

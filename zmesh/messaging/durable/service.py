@@ -41,6 +41,7 @@ from zmesh.messaging.durable.expiry import StoredExpiries
 from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
 from zmesh.messaging.durable.letter_copies.copies import LetterCopies
+from zmesh.messaging.durable.letter_copies.keys import key_of_entry
 from zmesh.messaging.durable.locator import AgentLocator, encode_target
 from zmesh.messaging.durable.outbox.sender import DurableOutbox, new_producer_id
 from zmesh.messaging.durable.outbox.submission import resent_span, unsent_span
@@ -311,7 +312,7 @@ class DurableMessages:
         counts = [self.outbox.count_unstored(), sum(len(span.senders) - span.ended_behind for span in received), 0]
         with suppress(JournalError):
             messages = [letter.message for letter in await self.inbox.written_dead_letters()]
-            counts[2] = len([each for each in messages if not reporter.is_copied(each.journal_id, each.key)])
+            counts[2] = len([each for each in messages if not reporter.is_copied(each.journal_id, key_of_entry(each))])
         if counts != self._logged_counts:
             self._logged_counts = counts
             if any(counts):
@@ -718,7 +719,7 @@ async def _purge_originals(inbox: DurableInbox, journal_id: bytes, keys: set[Let
     """Delete dead letters whose copies their sender has replayed or purged."""
     with suppress(JournalError):  # They stay listed, which loses nothing.
         of_sender = (each for each in await inbox.dead_letters() if each.message.journal_id == journal_id)
-        await inbox.purge([each.letter for each in of_sender if each.message.key in keys])
+        await inbox.purge([each.letter for each in of_sender if key_of_entry(each.message) in keys])
 
 
 # -- batches that cannot be stored yet ---------------------------------------------------------------------------------

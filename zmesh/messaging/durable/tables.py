@@ -25,7 +25,6 @@ from zmesh.base.sqlite.files import JOURNAL_ID_BYTES, META_TABLE, JournalLoss, S
 from zmesh.base.sqlite.journal import BulkStatement, Done, Journal, Row, Sink
 from zmesh.errors import JournalError, check
 from zmesh.messaging.durable.sender_epochs import UNKNOWN, ProducerHistory
-from zmesh.messaging.protocol.frames import LetterKey
 
 T = TypeVar("T")
 K = TypeVar("K", bound=tuple[object, ...])
@@ -146,9 +145,6 @@ class StoredSpan(Struct):
     def ids_from(self, number: int) -> Iterator[str]:
         """Lazily generate the ids of the messages from this number on."""
         return consecutive_ids(self.message_id, 1 + self.last - self.first, number - self.first)
-
-    def letter_key(self, number: int) -> LetterKey:
-        return LetterKey(self.to_agent, self.priority, number, next(self.ids_from(number)))
 
     def has_ids(self, ids: list[str]) -> bool:
         """Whether the span's consecutive ids equal the given ids."""
@@ -328,10 +324,6 @@ class InboxEntry(NamedTuple):
     payload_bytes: int
     attempts: int
     encoding: Encoding = Encoding.BYTES
-
-    @property
-    def key(self) -> LetterKey:
-        return LetterKey(self.to_agent, self.priority, self.number, self.message_id)
 
 
 @exported_from("zmesh")

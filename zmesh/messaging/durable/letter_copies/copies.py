@@ -9,6 +9,7 @@ from typing import NamedTuple
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
+from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
 from zmesh.messaging.durable.tables import MAX_DEAD_LETTERS, DeadLetter, FailedAttempts
@@ -48,7 +49,7 @@ class LetterCopies:
         self._lock = asyncio.Lock()
 
     def is_hidden(self, letter: DeadLetter) -> bool:
-        return self._is_up(self._originals.get(letter.message.key, ()))
+        return self._is_up(self._originals.get(key_of_entry(letter.message), ()))
 
     def _is_up(self, processes: Processes) -> bool:
         registry = self._registry
@@ -80,7 +81,7 @@ class LetterCopies:
         if not self._is_loaded:
             for letter, span, _ in await wait_for_callback(self._table.letter_heads):
                 if span.node:
-                    self._copies[span.letter_key(span.first)] = LetterCopy(letter, span.node)
+                    self._copies[key_in_span(span, span.first)] = LetterCopy(letter, span.node)
             self._is_loaded = True
 
     async def _apply(self, node_id: str, processes: Processes, report: LetterReport) -> LetterState:

@@ -9,6 +9,7 @@ from math import inf
 from typing import Final
 
 from zmesh.messaging.durable.acks import LETTERS_PER_ACK, DurableBatchAcks, WorkProgress
+from zmesh.messaging.durable.letter_copies.keys import key_in_span
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.tables import MAX_DEAD_LETTERS, FailedAttempts, StoredSpan
 from zmesh.messaging.protocol.durable import SequenceKey
@@ -52,7 +53,8 @@ class LetterReporter:
         if self._keeps_no_copies(stored.from_node):
             return
         sender = self._senders.setdefault(stored.journal_id, ReportedLetters(stored.from_node))
-        for key in map(stored.letter_key, numbers):
+        for number in numbers:
+            key = key_in_span(stored, number)
             report = LetterReport(key, LetterState.FAILED, failure.error[:MAX_ERROR_CHARS], failure.attempts)
             sender.unresolved[key] = sender.unanswered[key] = report
             self._progress.await_copy(_sequence_of(stored.journal_id, key), key.number)

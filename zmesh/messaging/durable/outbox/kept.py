@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import chain, takewhile
 from typing import Final
 
+from zmesh.messaging.durable.letter_copies.keys import key_in_span
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import OutboxSpans
@@ -80,6 +81,6 @@ class KeptMessages:
         assigned = self._assigned.within(key.to_agent, key.priority, key.number, key.number)
         queued = takewhile(lambda span: span.first <= key.number, self._machine.spans_of(key.to_agent, key.priority))
         for span in chain(assigned, queued):
-            if key.number <= span.last and self._spans.stored[span].letter_key(key.number) == key:
+            if key.number <= span.last and key_in_span(self._spans.stored[span], key.number) == key:
                 return span
         return None
