@@ -388,10 +388,8 @@ class NatTraversal:
                     self._thread.open_tunnel(relay, offset, self._membership.record.incarnation)
                 case CloseTunnel(relay):
                     self._thread.close_tunnel(relay)
-                case Reconnect(restarts_handshakes):
-                    if restarts_handshakes:
-                        self._handshakes.reset()
-                    self._membership.reconnect(is_hidden=self._selector.is_active)
+                case Reconnect():
+                    self._reconnect(effect)
                 case AnnounceRelays(via):
                     self._announce(via)
                     if via:
@@ -401,6 +399,11 @@ class NatTraversal:
                         self._handshakes.introduce(stranger)
                 case PeerCannotDial():
                     self._report(effect)
+
+    def _reconnect(self, effect: Reconnect) -> None:
+        if effect.restarts_handshakes:
+            self._handshakes.reset()
+        self._membership.reconnect(is_hidden=self._selector.is_active)
 
     def _report(self, unreached: PeerCannotDial) -> None:
         node_id = unreached.node_id
