@@ -162,7 +162,7 @@ def test_threads_retry_their_transactions_in_turn(api):
         transaction.put("sold", sold + 1, int)
 
     with ThreadPoolExecutor(count) as threads:
-        list(threads.map(api.state.transact, [sell] * count))
+        list(threads.map(lambda _: api.state.transact(sell), range(count)))
     assert api.state.strong("sold", int).get() == count
     # Two runs each are enough, unless a busy machine delays one of them for a second.
     assert len(runs) < 4 * count

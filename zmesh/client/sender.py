@@ -189,16 +189,16 @@ class BlockingSender:
     """The ``RequestSender`` of a ``BlockingClient``. Its coroutines never suspend, and any thread may use it."""
 
     def __init__(self, client: SessionSource) -> None:
-        self._client = client
+        self.client = client
 
     async def perform(self, request: Request, on_progress: OnProgress | None = None) -> bytes:
-        return result_of(self._client, request, on_progress)
+        return result_of(self.client, request, on_progress)
 
     def open(self, request: Request, on_progress: OnProgress | None = None) -> ReplyStream:
-        return BlockingReplyStream(self._client, request, on_progress)
+        return BlockingReplyStream(self.client, request, on_progress)
 
     async def try_attach(self, request: Request) -> bool:
-        session = self._client._session_for(PendingRequest(request, self._client._attaching), None)
+        session = self.client._session_for(PendingRequest(request, self.client._attaching), None)
         session.close()
         return session.is_attached
 

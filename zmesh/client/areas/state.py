@@ -5,7 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
-from typing import Any
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
@@ -25,6 +26,9 @@ from zmesh.state.protocol.crdt import ItemKind
 from zmesh.state.protocol.kv_codec import encode_command
 from zmesh.state.protocol.kv_store import KeyValue, Txn, TxnDone
 
+# Each access to ``mesh.state`` creates a new backend, but all transactions of a client must share one queue.
+_retry_queues: Final = WeakKeyDictionary[object, RetryQueue]()
+
 
 def attached_state(sender: RequestSender) -> SharedState:
     return SharedState(AttachedState(sender), codec_for)
@@ -35,8 +39,13 @@ class AttachedState:
 
     def __init__(self, sender: RequestSender) -> None:
         self.strong = AttachedStrongKeys(sender)
-        self.retries = RetryQueue(ThreadSignal if isinstance(sender, BlockingSender) else TaskSignal)
         self._sender = sender
+
+    @property
+    def retries(self) -> RetryQueue:
+        if isinstance(self._sender, BlockingSender):
+            return _retry_queues.setdefault(self._sender.client, RetryQueue(ThreadSignal))
+        return _retry_queues.setdefault(self._sender, RetryQueue(TaskSignal))
 
     def crdt(self, key: str, kind: ItemKind, consistency: ConsistencyLevel) -> AttachedCrdt:
         return AttachedCrdt(self._sender, check_state_key(key), kind, consistency)

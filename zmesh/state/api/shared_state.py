@@ -24,8 +24,8 @@ Seen = Sequence[DistributedState] | None
 class StateBackend(Protocol):
     """The operations of ``SharedState`` on encoded values, with arguments that it has checked."""
 
-    retries: RetryQueue
-
+    @property
+    def retries(self) -> RetryQueue: ...
     @property
     def strong(self) -> StrongBackend: ...
     def crdt(self, key: str, kind: ItemKind, consistency: ConsistencyLevel) -> CrdtBackend: ...
