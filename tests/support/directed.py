@@ -9,11 +9,12 @@ The test runs on the virtual clock. It may read a node at any time, and changes 
 """
 
 import asyncio
+import contextlib
 import functools
 import inspect
 
 from tests.support.real_meshes import node_of
-from zmesh import AgentNetwork
+from zmesh import AgentNetwork, NotJoined
 from zmesh.security.crypto.certificates import encode_chain, sign
 from zmesh.security.protocol.chains import EPHEMERAL_MARK, Certificate
 from zmesh.testing import Simulation, direct, inspect_node
@@ -77,6 +78,12 @@ class DirectedNode:
 
     def leave(self):
         return self.call(self.network.leave_network)
+
+    def skip_time(self, seconds):
+        """Let time pass as it does while a machine sleeps: no timer runs, and the wall clock has not been set."""
+        self.host.clock.step_wall(seconds)
+        with contextlib.suppress(NotJoined):
+            node_of(self.network).plane.runtime.clock_steps._origin_ms += round(1000 * seconds)
 
     def incidents(self, kind):
         """The reasons of the incidents of a kind."""

@@ -192,12 +192,12 @@ async def test_a_member_is_forgotten_when_it_has_been_away_for_too_long(mesh):
     sender, a, b = await pair(mesh, durable_absence_s=5 * HOUR_S)
     nine = await member(b, 9)
     assert await copies(sender) == 1
-    a.host.clock.step_wall(10 * HOUR_S)
+    a.skip_time(10 * HOUR_S)
     assert await copies(sender) == 1  # it is here, and its absence counts from now
     await go_away(mesh, b, nine, sender)
-    a.host.clock.step_wall(5.5 * HOUR_S)
+    a.skip_time(5.5 * HOUR_S)
     assert await copies(sender) == 1, "it may have been here an hour longer than was recorded"
-    a.host.clock.step_wall(HOUR_S)
+    a.skip_time(HOUR_S)
     assert await copies(sender) == 0
 
 
@@ -223,7 +223,7 @@ async def test_a_copy_for_a_member_with_a_random_id_expires_within_hours(mesh):
     await asyncio.sleep(0.1)  # until the copies are deleted
     mesh.power_off("b")
     assert await copies(sender) == 2
-    a.host.clock.step_wall(2 * HOUR_S)
+    a.skip_time(2 * HOUR_S)
     await a.start()
     assert a.statistics.lost_expired == 1
 

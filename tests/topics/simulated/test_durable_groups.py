@@ -349,7 +349,7 @@ async def test_mesh_whose_keepers_are_gone_for_good_recovers(mesh, survivors):
         await publish(publisher, 1)
         assert holds_events(publisher) == (days > 0)
         for node in left:
-            node.host.clock.step_wall(days * day_s)
+            node.skip_time(days * day_s)
         await asyncio.sleep(10)
         assert holds_events(publisher) == is_holding
         assert bool(publisher.incidents("groups_cut_off")) == (days == 2)
@@ -378,13 +378,13 @@ async def test_group_expires_only_after_its_last_member_has_been_absent_for_long
     hour_s = table.SEEN_MS / 1000
     (a,) = await nodes(mesh, "a", durable_absence_s=5 * hour_s)
     agent = await serve(a, got := [])
-    a.host.clock.step_wall(10 * hour_s)
+    a.skip_time(10 * hour_s)
     await publish(a, 1)
     await asyncio.sleep(1)
     await a.call(agent.close)
-    a.host.clock.step_wall(5.5 * hour_s)
+    a.skip_time(5.5 * hour_s)
     await publish(a, 2)
-    a.host.clock.step_wall(hour_s)
+    a.skip_time(hour_s)
     with pytest.raises(zmesh.UnknownAgent):
         await publish(a, 3)
     await serve(a, got)

@@ -497,7 +497,7 @@ class Recipients:
                 if age_ms > SEEN_MS or member.seen_ms < ended_ms <= now_ms:
                     self._put(key, StoredGroupMember(agent_id, now_ms, member.has_fixed_id))
             elif (
-                age_ms > self._absence_s * MS + SEEN_MS
+                age_ms - self._runtime.clock_steps.skipped_ms(self._absence_s * MS) > self._absence_s * MS + SEEN_MS
                 or member.seen_ms < ended_ms
                 # A disconnected member may return.
                 or (not member.has_fixed_id and self._node_of_member(agent_id) is None)

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+import zmesh
 from tests.support.directed import directed, ephemeral
 
 DAY_S = 86_400
@@ -78,3 +79,32 @@ async def test_sender_that_boots_a_year_behind_still_sends_valid_batches(mesh):
     sender.host.clock.step_wall(-365 * DAY_S)
     await sender.start()
     assert await received_by(receiver) == [100]
+
+
+@directed
+async def test_absent_subscribers_stay_when_the_clock_skips_a_month(mesh):
+    board = await mesh.node("board")
+    desk = await mesh.node("desk")
+    got = []
+
+    @zmesh.subscriber("orders", queue="billing", durable=True)
+    async def bill(order: int) -> None:
+        got.append(order)
+
+    async def subscribe():
+        await desk.call(desk.network.serve, bill)
+        await desk.call((await desk.agent(7, handler=got.append)).join_group, "orders")
+
+    await subscribe()
+    await board.call(board.network.topic("orders", int).publish, 1, durable=True)
+    await mesh.until(lambda: len(got) == 2, 5)
+    await asyncio.sleep(1)
+    mesh.power_off("desk")
+    await asyncio.sleep(10)
+    board.host.clock.step_wall(30 * DAY_S)
+    await board.call(board.network.topic("orders", int).publish, 2, durable=True)
+    await asyncio.sleep(5)
+    assert not any("regards the absent machines as gone" in each for each in board.incidents("groups_cut_off"))
+    await desk.start()
+    await subscribe()
+    await mesh.until(lambda: len(got) == 4, 10)

@@ -77,7 +77,7 @@ class GroupDirectory:
         announce_copy: Callable[[], None] | None,
     ) -> None:
         """``announce_copy`` sets ``has_durable_groups`` in this node's record. It is None for a node without a disk."""
-        self.table = GroupTable(int(absence_s * 1000), self.is_served)
+        self.table = GroupTable(int(absence_s * 1000), self.is_served, plane.runtime.clock_steps.skipped_ms)
         self._runtime = plane.runtime
         self._own = plane.runtime.node_id
         self._registry = registry

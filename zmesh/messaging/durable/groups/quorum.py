@@ -88,7 +88,10 @@ class GroupQuorum:
 
     @property
     def is_overdue(self) -> bool:
-        return self.is_lost and self._runtime.wall_ms() - self._known.lost_ms > self._absence_ms
+        if not self.is_lost:
+            return False
+        skipped_ms = self._runtime.clock_steps.skipped_ms(self._absence_ms)
+        return self._runtime.wall_ms() - self._known.lost_ms - skipped_ms > self._absence_ms
 
     def _lose(self) -> None:
         self._known = replace(self._known, lost_ms=self._known.lost_ms or self._runtime.wall_ms())

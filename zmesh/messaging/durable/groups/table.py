@@ -36,14 +36,20 @@ class GroupTable:
     ``merge`` changes the table: the other methods return the records to merge.
     """
 
-    def __init__(self, absence_ms: int, is_served: Callable[[Key], bool]) -> None:
-        """``is_served`` says whether a group has a running member. Without one, it gets events for ``absence_ms``."""
+    def __init__(
+        self, absence_ms: int, is_served: Callable[[Key], bool], skipped_ms: Callable[[int], int] = lambda _within_ms: 0
+    ) -> None:
+        """``is_served`` says whether a group has a running member. Without one, it gets events for ``absence_ms``.
+
+        ``skipped_ms`` is that of ``ClockSteps``.
+        """
         self.records: dict[Key, DurableGroup] = {}
         self.version = 0  # It grows with each change.
         self._index: WildcardIndex[Key] = WildcardIndex()
         self._succeeded: dict[Key, None] = {}  # the groups that have, or once had, a successor
         self._absence_ms = absence_ms
         self._is_served = is_served
+        self._skipped_ms = skipped_ms
 
     def merge(self, group: DurableGroup) -> bool:
         """Add what a record says. Returns whether the table has changed."""
@@ -76,7 +82,7 @@ class GroupTable:
 
     def is_live(self, group: DurableGroup, now_ms: int) -> bool:
         """Whether a group gets events."""
-        is_recent = now_ms - group.seen_ms <= self._absence_ms + SEEN_MS
+        is_recent = now_ms - group.seen_ms - self._skipped_ms(self._absence_ms) <= self._absence_ms + SEEN_MS
         return not group.has_ended and (is_recent or self._is_served(group.key))
 
     def targets(self, topic: str, others: Iterable[Key], now_ms: int) -> list[GroupQueue]:
