@@ -26,7 +26,8 @@ from typing import Any, Final, NamedTuple, Self
 
 import zmq
 
-from zmesh.base.process.portability import SQLITE_FULL_SYNC
+from zmesh.base.clock_steps import ClockSteps
+from zmesh.base.process.portability import SQLITE_FULL_SYNC, clock_with_sleep
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, JournalError, PeerError, RequestTimeout
@@ -610,6 +611,7 @@ class TitanicStore:
 
     def __init__(self, path: Path, *, max_file_bytes: int, keep_s: float) -> None:
         self._keep_s = keep_s
+        self._clock_steps = ClockSteps(lambda: time.time_ns() // 10**6, clock_with_sleep())
         self._lock = threading.Lock()
         try:
             # One thread at a time uses the connection, though not always the one that opened it.
@@ -685,7 +687,7 @@ class TitanicStore:
 
     def _delete_old(self, job: DiskJob) -> tuple[bytes, Frames]:
         """Delete the expired requests, and return the ids of those that had no answer."""
-        cutoff = time.time() - self._keep_s
+        cutoff = time.time() - self._keep_s - self._clock_steps.skipped_ms(1000 * self._keep_s) / 1000
         rows = self._file.execute("SELECT request_id FROM requests WHERE came_at < ? AND answer IS NULL", (cutoff,))
         unanswered = tuple(request_id for (request_id,) in rows)
         self._file.execute("DELETE FROM requests WHERE came_at < ?", (cutoff,))

@@ -6,6 +6,7 @@ import asyncio
 import itertools
 import random
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -233,6 +234,15 @@ def test_old_requests_are_deleted(tmp_path: Path) -> None:
     store.do(DiskJob(JobKind.DELETE_OLD))
     assert store.unanswered() == []
     store.close()
+
+
+def test_setting_the_clock_deletes_no_request(store: TitanicStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    store.do(DiskJob(JobKind.SAVE_REQUEST, ID, [b"echo", b"x"]))
+    tomorrow_ns = time.time_ns() + 86_400 * 10**9
+    monkeypatch.setattr(time, "time_ns", lambda: tomorrow_ns)
+    monkeypatch.setattr(time, "time", lambda: tomorrow_ns / 1e9)
+    store.do(DiskJob(JobKind.DELETE_OLD))
+    assert len(store.unanswered()) == 1
 
 
 def test_expired_requests_for_an_absent_service_are_forgotten(tmp_path: Path) -> None:

@@ -61,6 +61,7 @@ class JobRetention:
         self._store = store
         self._keys = keys
         self._runtime = runtime
+        self._clock_steps = runtime.clock_steps
         self._budget = store.budget
         self._bytes_since_prune = 0
         self._is_due = False
@@ -129,7 +130,8 @@ class JobRetention:
 
     def _cutoff_key(self, age_ms: int) -> str:
         """Finished jobs with smaller keys than this one are older than ``age_ms``."""
-        return f"{self._keys.ended}{self._runtime.wall_ms() - age_ms:015d}"
+        cutoff_ms = self._runtime.wall_ms() - age_ms - self._clock_steps.skipped_ms(age_ms)
+        return f"{self._keys.ended}{cutoff_ms:015d}"
 
     async def _unneeded(self, expired: list[tuple[KeyValue, EndedJob]]) -> list[tuple[KeyValue, EndedJob]]:
         """Return the expired jobs that can be deleted: a job is kept while its parent may still run."""
