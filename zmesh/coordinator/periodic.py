@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from zmesh.base.clock_steps import ClockSteps
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.tasks import Tasks, is_cancelled
 from zmesh.base.process.tracebacks import release_locals
@@ -100,6 +101,7 @@ class Periodic:
         self._store = store
         self._backoff = backoff
         self._wall_ms = wall_ms
+        self._clock_steps = ClockSteps(wall_ms, store.clock)
         self._incidents = incidents
         self._tasks = Tasks(incidents)
         # Until the end of a run is stored, this holds the run's due time and the next schedule.
@@ -209,7 +211,7 @@ class Periodic:
         if not now_ms - due_ms >= 0:  # the clock was set back
             return now_ms + interval_ms
         missed = (now_ms - due_ms) // interval_ms
-        if missed:
+        if now_ms - due_ms - self._clock_steps.skipped_ms(interval_ms) >= interval_ms:
             runs = "a run" if missed == 1 else f"{missed} runs"
             reason = f"skipped {runs} of {self._name}: no node was available, or the previous run took too long"
             self._incidents.report(IncidentKind.RUNS_LEFT_OUT, source=self._name, reason=reason)

@@ -9,6 +9,7 @@ records of different kinds.
 - ``data_plane``: creates and connects the parts below.
 - ``link_table``: the links to all peers.
 - ``link``: the two sessions with one peer. It uses ``connection``, ``large_payloads``, ``answers`` and ``reserve``.
+- ``peer_clocks``: reports peers whose clocks differ from this machine's.
 - ``loopback``: the equivalent of a link between agents of the same node.
 - ``dispatcher``: passes each incoming record to the component for its kind.
 - ``access_check``: authorizes incoming messages by the policy.

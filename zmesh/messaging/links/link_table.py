@@ -11,24 +11,20 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import INITIAL_CREDIT_BYTES, MAX_PART_BYTES
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.links.answers import ACK_TICK_S
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import NO_RECORD, InboundSession, Link
+from zmesh.messaging.links.peer_clocks import PeerClocks
 from zmesh.messaging.links.receipts import EndedSessions
-from zmesh.messaging.protocol.frames import FLAG_RESET, AskOutcome, Frame, ReceivedFrame, decode_frame
+from zmesh.messaging.protocol.frames import FLAG_RESET, AskOutcome, Frame, decode_frame
 from zmesh.messaging.protocol.session import SessionMatch, match_session
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.security.protocol.chains import show_span
 from zmesh.transport.interfaces import PeerAddress
 
 OVERSIZE: Final = "oversize_message"
-# An incident is reported if a peer's clock differs from the local clock by more than this. The limit is generous,
-# because the difference is estimated from a frame's timestamp, and a delayed frame looks like a slow clock.
-MAX_CLOCK_SKEW_MS: Final = 300_000
 # A peer can send this much before it receives its first acknowledgement.
 MAX_BYTES_BEFORE_ACK: Final = INITIAL_CREDIT_BYTES + MAX_PART_BYTES
 # A node remembers this many closed sessions, which is one per member of the largest possible mesh.
@@ -77,7 +73,7 @@ class LinkTable:
         self._ack_timer_at = inf
         self._closed_sessions: dict[str, InboundSession] = {}
         self._last_session = runtime.incarnation - 1
-        self._clock_skews_ms: dict[str, int] = {}
+        self._clocks = PeerClocks(runtime, self.get)
         # Each of the following callbacks gets the peer's node id. ``on_link`` is called when a link is created.
         self.on_link: list[Callable[[str], None]] = []
         # Until a link has had a preamble, publishing need not look for one.
@@ -209,6 +205,8 @@ class LinkTable:
             link = self._link_of(str(node_id), frame)
             if link is None:
                 return False
+        if node_id in self._clocks.skews_ms:
+            self._clocks.compare(node_id, frame)
         now = self.runtime.clock()
         try:
             is_settled = link.receive(now, frame, size, attachment)
@@ -245,35 +243,12 @@ class LinkTable:
             session_match = SessionMatch.FIRST
         if session_match is SessionMatch.FIRST:
             link.adopt(sender)
-            self._compare_clocks(node_id, frame)
+            self._clocks.compare(node_id, frame)
             return link
         self.statistics.dropped_stale += 1
         if session_match is SessionMatch.FORGOTTEN:
             link.refuse_session(sender)
         return None
-
-    def _compare_clocks(self, node_id: str, frame: Frame) -> None:
-        """Report a large clock skew. If two peers show the same skew, report this node's own clock as wrong."""
-        age_ms = frame.age_ms if isinstance(frame, ReceivedFrame) else 0
-        ahead_ms = frame.timestamp + age_ms - self.runtime.wall_ms()
-        if abs(ahead_ms) <= MAX_CLOCK_SKEW_MS:
-            return
-        self._clock_skews_ms[node_id] = ahead_ms
-        alike = [
-            name for name, other_ms in self._clock_skews_ms.items() if abs(other_ms - ahead_ms) <= MAX_CLOCK_SKEW_MS
-        ]
-        where = "ahead of" if ahead_ms > 0 else "behind"
-        span = show_span(abs(ahead_ms))
-        if len(alike) == 1:
-            advice = "correct the wrong clock, or certificates will expire too early or too late"
-            text = f"the clock of {node_id} is {span} {where} this machine's clock: {advice}"
-            self.runtime.incidents.report(IncidentKind.WRONG_CLOCK, source=node_id, reason=text)
-        elif len(alike) == 2:
-            text = (
-                f"the clocks of {' and '.join(alike)} are {span} {where} this machine's clock, which is probably "
-                "wrong: correct it"
-            )
-            self.runtime.incidents.report(IncidentKind.WRONG_CLOCK, source=self.runtime.node_id, reason=text)
 
     def settle_later(self, link: Link) -> None:
         """Schedule the link's acknowledgement, if one is due. All links share one timer."""
@@ -377,7 +352,7 @@ class LinkTable:
     def forget_address(self, node_id: str) -> None:
         self._addresses.pop(node_id, None)
         self._incarnations.pop(node_id, None)
-        self._clock_skews_ms.pop(node_id, None)
+        self._clocks.forget(node_id)
 
     def forget_sessions(self, node_id: str, reason: str) -> None:
         """Close the link to a peer, and forget the peer's last session number.

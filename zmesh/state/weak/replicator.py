@@ -38,7 +38,7 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ShardPage,
     Unobserve,
 )
-from zmesh.state.protocol.crdt import MAX_SKEW_MS, SHARDS, CausalContext, HybridClock, Shard
+from zmesh.state.protocol.crdt import MAX_SKEW_MS, SHARDS, CausalContext, HybridClock, Shard, milliseconds_of
 from zmesh.state.protocol.placement import Epoch
 from zmesh.state.weak.access_check import WeakAccessCheck
 from zmesh.state.weak.committer import Committer
@@ -96,6 +96,7 @@ class Replicator:
         self.committer = Committer(recovery, redactor, epochs, self.perform, clock, incidents, timers)
         self.uses = [ShardUse(number) for number in range(SHARDS)]
         self.stamps = HybridClock()
+        self._ahead_ms = 0  # the latest time of a write that is too far ahead of this node's clock, or 0
         self.has_left = False
         self.interruptions = 0  # This counts the events after which a request may stay unanswered.
         # These callbacks get the digests of *full replicas*, the nodes that may store every key.
@@ -364,9 +365,20 @@ class Replicator:
         if not self.stamps.observe(effect.stamp, self._wall_ms()):
             skew_s = MAX_SKEW_MS // 1000
             reason = f"another node's clock is more than {skew_s} s ahead of this node's clock: check both clocks"
-            self._incidents.report(IncidentKind.CLOCK_SKEW, source="", reason=reason)
+            self._incidents.begin(IncidentKind.CLOCK_SKEW, source="", reason=reason)
+            if not self._ahead_ms:
+                self._timers.add(self._check_skew)
+            self._ahead_ms = max(self._ahead_ms, milliseconds_of(effect.stamp))
         self._watchers.notify(effect.keys)
         self.committer.schedule()
+
+    def _check_skew(self, now: float) -> float:
+        """End the problem once no write is ahead any more. Until then, such a write wins over concurrent later ones."""
+        if self._ahead_ms - self._wall_ms() <= MAX_SKEW_MS:
+            self._ahead_ms = 0
+            self._incidents.end(IncidentKind.CLOCK_SKEW, source="")
+            self._timers.remove(self._check_skew)
+        return self._timers.next_idle_check(now)
 
     def _synchronised(self, effect: Synchronised) -> None:
         self.recovery.check_rollback(self.copies[effect.shard].shard)

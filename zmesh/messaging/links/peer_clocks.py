@@ -1,0 +1,73 @@
+"""``PeerClocks``: reports peers whose clocks differ from this machine's, until they agree again."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+from typing import Final
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.messaging.links.link import NO_RECORD, Link
+from zmesh.messaging.protocol.frames import AskOutcome, Frame, ReceivedFrame
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.security.protocol.chains import show_span
+
+# A problem is reported if a peer's clock differs from the local clock by more than this. The limit is generous,
+# because the difference is estimated from a frame's timestamp, and a delayed frame looks like a slow clock.
+MAX_CLOCK_SKEW_MS: Final = 300_000
+PROBE_S: Final = 5.0  # At this interval, such a peer is made to send a frame, in case its link is idle.
+
+
+class PeerClocks:
+    """Compares clocks at the first frame of a session, and at every frame for as long as they differ."""
+
+    def __init__(self, runtime: NodeRuntime, link_of: Callable[[str], Link | None]) -> None:
+        self._runtime = runtime
+        self._link_of = link_of
+        self.skews_ms: dict[str, int] = {}  # how far each differing peer is ahead
+
+    def compare(self, node_id: str, frame: Frame) -> None:
+        age_ms = frame.age_ms if isinstance(frame, ReceivedFrame) else 0
+        ahead_ms = frame.timestamp + age_ms - self._runtime.wall_ms()
+        if abs(ahead_ms) <= MAX_CLOCK_SKEW_MS:
+            self.forget(node_id)
+        elif node_id not in self.skews_ms:
+            if not self.skews_ms:
+                self._runtime.timers.add(self._probe, PROBE_S)
+            self.skews_ms[node_id] = ahead_ms
+            self._report()
+
+    def forget(self, node_id: str) -> None:
+        if self.skews_ms.pop(node_id, None) is not None:
+            self._report()
+
+    def _probe(self, now: float) -> float:
+        for node_id in list(self.skews_ms):
+            link = self._link_of(node_id)
+            if link is None:
+                self.forget(node_id)
+            elif link.is_idle():
+                link.append_control(AskOutcome(NO_RECORD))
+        return now if self.skews_ms else inf
+
+    def _report(self) -> None:
+        """Name the first peer with each skew. If two peers show the same skew, name this node's own clock too."""
+        reasons: dict[str, str] = {}
+        named: dict[str, int] = {}
+        for node_id, ahead_ms in self.skews_ms.items():
+            alike = [name for name, other_ms in named.items() if abs(other_ms - ahead_ms) <= MAX_CLOCK_SKEW_MS]
+            where = "ahead of" if ahead_ms > 0 else "behind"
+            difference = f"{show_span(abs(ahead_ms))} {where} this machine's clock"
+            if alike:
+                text = f"the clocks of {alike[0]} and {node_id} are {difference}, which is probably wrong: correct it"
+                reasons.setdefault(self._runtime.node_id, text)
+            else:
+                named[node_id] = ahead_ms
+                advice = "correct the wrong clock, or certificates will expire too early or too late"
+                reasons[node_id] = f"the clock of {node_id} is {difference}: {advice}"
+        incidents = self._runtime.incidents
+        for source in incidents.sources(IncidentKind.WRONG_CLOCK):
+            if source not in reasons:
+                incidents.end(IncidentKind.WRONG_CLOCK, source=source)
+        for source, reason in reasons.items():
+            incidents.begin(IncidentKind.WRONG_CLOCK, source=source, reason=reason)
