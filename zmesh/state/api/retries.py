@@ -32,15 +32,14 @@ class TaskSignal:
 
     def __init__(self) -> None:
         # Blocking clients import this module, and start faster without asyncio.
-        self._asyncio = load("asyncio")
-        self._event = self._asyncio.Event()
+        self._event = load("asyncio").Event()
 
     def set(self) -> None:
         self._event.set()
 
     async def wait(self, timeout_s: float | None) -> bool:
         with suppress(TimeoutError):
-            async with self._asyncio.timeout(timeout_s):
+            async with load("asyncio").timeout(timeout_s):
                 await self._event.wait()
         return bool(self._event.is_set())
 
