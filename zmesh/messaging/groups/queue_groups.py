@@ -58,7 +58,8 @@ class Queues:
     gets the message. A stalled member is asked to return messages that it has not begun, if another member has fewer.
 
     A member's handler never waits for room in its own queue group, because all members might do so. Its message is
-    *deferred* instead: a background task sends it once a member has room.
+    *deferred* instead: a background task sends it once a member has room. So is a message that finds no room while all
+    members are unreachable, because they may return within the resume window.
     """
 
     def __init__(
@@ -161,8 +162,12 @@ class Queues:
                 queued.append(message)
                 continue
             deferred = self._deferred.get((queue, options.priority))
-            if deferred is not None:
+            if deferred is not None and not self._is_unreachable(queue):
                 await deferred.messages[-1].next_change().wait()
+            if (queue, options.priority) in self._deferred and self._is_unreachable(queue):
+                self._hold(message)
+                queued.append(message)
+                continue
             # A member's handler does not wait for a slot, because the messages in its own mailbox may hold them all.
             if self._unhandled < MAX_UNHANDLED or (sender is not None and self._queues_of(sender)):
                 self._unhandled += 1
@@ -179,9 +184,9 @@ class Queues:
                 if is_plain and self.of(group) == [queue] and (queue, options.priority) not in self._deferred:
                     self.models[group] = replace(message, envelope=group.encode() + b"\0\0", destination=None)
             elif message.tried:
-                error = PeerLost(f"node {message.tried[-1].node_id} was lost, and the buffer for redelivery is full")
+                self._free_slots(1)
+                self._hold(message)
                 queued.append(message)
-                self._lose(message, error)
             else:
                 # There is no receiver, because the publisher is the queue group's only member.
                 self._end(message)
@@ -297,7 +302,7 @@ class Queues:
         self._routes[destination] = message.group, route
         return route
 
-    # -- handlers that publish to their own queue group ----------------------------------------------------------------
+    # -- deferred messages ---------------------------------------------------------------------------------------------
 
     def _queues_of(self, mailbox: Mailbox) -> Sequence[tuple[str, str]]:
         record = self._registry.agents_of(self._runtime.node_id).get(mailbox.agent_id)
@@ -326,6 +331,26 @@ class Queues:
             partial(self._backlog_bytes, key),
             is_only_receiver=len(self._registry.table.index.all_members(message.queue)) == 1,
         )
+        self._append_deferred(message)
+
+    def _is_unreachable(self, queue: tuple[str, str]) -> bool:
+        """Whether a queue group has members, but only on nodes that are presumed dead."""
+        members = self._registry.members(queue)
+        return bool(members) and all(self._registry.table.is_gone(node_id) for _, node_id, _ in members)
+
+    def _hold(self, message: QueuedMessage) -> None:
+        """Keep a message for an unreachable queue group. Beyond one window it is lost, so that no publisher waits."""
+        held_bytes = self._backlog_bytes((message.queue, message.options.priority))
+        if self._is_unreachable(message.queue) and held_bytes < self._runtime.window_bytes:
+            message.tried = ()
+            self._append_deferred(message)
+        else:
+            self._unhandled += 1
+            node = f"node {message.tried[-1].node_id}" if message.tried else "the node of each member"
+            self._lose(message, PeerLost(f"{node} was lost, and the buffer for redelivery is full"))
+
+    def _append_deferred(self, message: QueuedMessage) -> None:
+        key = message.queue, message.options.priority
         if key not in self._deferred:
             self.models.clear()  # The fast path would overtake the deferred messages.
             context = copy_context()
@@ -344,7 +369,14 @@ class Queues:
 
     async def _send_deferred(self, key: QueueAndPriority) -> None:
         deferred = self._deferred[key]
+        queue, _ = key
         while deferred.messages:
+            if self._is_unreachable(queue):
+                # Publishers may be waiting behind any of these messages.
+                for message in deferred.messages:
+                    message.notify_change()
+                await asyncio.sleep(STALL_CHECK_S)
+                continue
             if self._unhandled < MAX_UNHANDLED:
                 self._unhandled += 1
             else:
@@ -353,8 +385,13 @@ class Queues:
         del self._deferred[key]
 
     async def _send_oldest(self, deferred: DeferredMessages) -> None:
-        is_sent = await self._send(deferred.messages[0])
-        message = deferred.pop_oldest()
+        message = deferred.messages[0]
+        is_sent = await self._send(message)
+        if not is_sent and not self._is_handing_over and self._is_unreachable(message.queue):
+            message.tried = ()
+            self._free_slots(1)
+            return
+        deferred.pop_oldest()
         if is_sent:
             message.notify_change()
         else:
