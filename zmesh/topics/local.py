@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -18,7 +18,6 @@ from zmesh.messaging.agent import Agent
 from zmesh.messaging.durable.groups.table import LOOP_PREFIX
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
-from zmesh.messaging.validation import checked_group_name
 from zmesh.node_interface import SERVING, NodeParts, NodeReference
 from zmesh.security.policy.rules import Act
 from zmesh.topics.backend import (
@@ -163,22 +162,21 @@ async def publish(
     durable = options.durable
     sealed = options.sealed
     classes = "" if sealed else options.classes
-    if options.retain and not _retained_of(node).writer.is_retaining(topic):
-        await _retained_of(node).writer.retain(checked_group_name(topic))
-    if durable:
-        await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
-    event_id = batch.event_id if len(batch.events) == 1 else None
-    receipt = None
-    for payload, key in map(astuple, batch.events):
-        if classes or (durable and event_id is not None):
-            receipt = await agent.publish_event(topic, payload, key, classes, durable, sealed, event_id)
-        else:
-            receipt = await agent.publish(
-                topic, payload, key=key, priority=priority, sealed=sealed, durable=durable, encoding=encoding
-            )
-        if options.ttl_s:
-            _retained_of(node).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
-            node.agent_manager.groups.publisher.topic(topic).set_ttl(receipt._number, options.ttl_s)
+    with _retained_of(node).writer.retaining(topic) if options.retain else nullcontext():
+        if durable:
+            await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
+        event_id = batch.event_id if len(batch.events) == 1 else None
+        receipt = None
+        for payload, key in map(astuple, batch.events):
+            if classes or (durable and event_id is not None):
+                receipt = await agent.publish_event(topic, payload, key, classes, durable, sealed, event_id)
+            else:
+                receipt = await agent.publish(
+                    topic, payload, key=key, priority=priority, sealed=sealed, durable=durable, encoding=encoding
+                )
+            if options.ttl_s:
+                _retained_of(node).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
+                node.agent_manager.groups.publisher.topic(topic).set_ttl(receipt._number, options.ttl_s)
     return cast("Receipt", receipt)
 
 

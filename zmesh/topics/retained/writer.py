@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
@@ -14,6 +15,7 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.messaging.groups.publisher import MAX_GROUPS
 from zmesh.messaging.groups.retention import MAX_KEYS, report_retained_topics
 from zmesh.messaging.protocol.topics import RetainedMessage, RetainedStore
+from zmesh.messaging.validation import checked_group_name
 from zmesh.node_interface import NodeParts
 from zmesh.topics.retained.channel import RetainedChannel
 from zmesh.topics.retained.messages import (
@@ -53,6 +55,8 @@ class RetainedWriter:
         self._channel = channel
         # The retained topics, oldest first.
         self._topics: dict[str, None] = {}
+        # This counts the open ``retaining`` blocks of each topic.
+        self._in_use: Counter[str] = Counter()
         self._pending: dict[RegisterId, RetainedMessage] = {}
         # A timestamp has whole milliseconds, so this has the exact time of publication of the pending messages. One
         # that is written again has no entry: it counts from the start of its millisecond, and cannot win a second race.
@@ -65,20 +69,46 @@ class RetainedWriter:
         self._writing = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         channel.receivers[ValuesSuperseded] = self._receive_superseded
+        self._groups.retained_admission.release_topics = self._store_and_evict
 
     def is_retaining(self, topic: str) -> bool:
-        return topic in self._topics and self._memory_of(topic) is not None
+        """Whether a message that is published now is retained without waiting, and so needs no ``retaining`` block."""
+        published = self._groups.publisher.published.get(topic)
+        return (
+            topic in self._topics and published is not None and published.retained is not None and published.budget > 0
+        )
 
-    async def retain(self, topic: str) -> None:
-        """Retain and store the topic's messages from now on."""
-        if len(self._topics) >= MAX_GROUPS:
-            await self.flush()
-            unstored = self._declined_topics() | self._pending_topics()
-            for stored in [each for each in self._topics if each not in unstored][:EVICTED_TOPICS]:
-                del self._topics[stored]
-                self._groups.forget_last_values(stored)
-        self._topics[topic] = None
-        self._groups.retain_last_values(topic, self._add_published)
+    @contextmanager
+    def retaining(self, topic: str) -> Iterator[None]:
+        """Retain and store the topic's messages from now on. The topic is not evicted within the block.
+
+        Publish within the block. A publication may have to wait, and would not be retained after an eviction.
+        """
+        if topic not in self._topics and len(self._topics) - len(self._in_use) >= MAX_GROUPS:
+            self._evict_stored()
+        if not self.is_retaining(topic):
+            self._groups.retain_last_values(checked_group_name(topic), self._add_published)
+            self._topics[topic] = None
+        self._in_use[topic] += 1
+        try:
+            yield
+        finally:
+            self._in_use[topic] -= 1
+            if not self._in_use[topic]:
+                del self._in_use[topic]
+
+    async def _store_and_evict(self) -> None:
+        await self.flush()
+        self._evict_stored()
+
+    def _evict_stored(self) -> None:
+        """Drop the oldest topics from memory whose values are all in the store."""
+        # A message becomes pending only when its frame is sent.
+        self._groups.publisher.flush()
+        needed = self._declined_topics() | self._pending_topics() | self._in_use.keys()
+        for topic in [each for each in self._topics if each not in needed][:EVICTED_TOPICS]:
+            del self._topics[topic]
+            self._groups.forget_last_values(topic)
 
     def _pending_topics(self) -> set[str]:
         return {topic for (topic, _), message in self._pending.items() if message.payload}
