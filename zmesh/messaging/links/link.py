@@ -80,6 +80,9 @@ MAX_PINNED_BUNDLES: Final = 3
 # is no connection, but a new link queues up to this many until it first connects. Without the queue, a wildcard
 # subscriber could miss the first messages of a new topic.
 MAX_EARLY_REPAIRS: Final = 16
+# A wildcard subscription causes a control message for each matching topic. Thousands in one frame would block the
+# peer's event loop, and could exceed the size limit of a frame.
+MAX_FRAME_CONTROLS: Final = 64
 # Records of these kinds are acknowledged after a longer delay, because no sender waits for the acknowledgement. The
 # delay usually lets the acknowledgement piggyback on the next outgoing frame.
 LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
@@ -233,6 +236,8 @@ class Link(FrameOutbox):
         self._flush_scheduled = False
         if self.closed is not None:
             return
+        if self.controls and len(self.controls) > MAX_FRAME_CONTROLS:
+            self._send_bare(0)
         if not self.record_groups or self.repairs:
             self._flush_bare()
         if self.record_groups:
@@ -391,8 +396,8 @@ class Link(FrameOutbox):
             flags |= FLAG_ACK_NOW
         controls = None
         if self.controls:
-            controls = self.controls
-            self.controls = []
+            controls = self.controls[:MAX_FRAME_CONTROLS]
+            self.controls = self.controls[MAX_FRAME_CONTROLS:]
         now = self._wall_ns() // 1_000_000
         remote = 0 if inbound.is_over else inbound.number
         frame = Frame(
@@ -427,8 +432,12 @@ class Link(FrameOutbox):
         # connection as idle.
         self.connection.last_used = self._clock()
         controls = self.controls
-        if not self.connection.send((self.encode_frame(first, [], flags),)):
-            # ``encode_frame`` has emptied ``self.controls``, but the frame was not sent. Restore the control messages,
+        is_sent = self.connection.send((self.encode_frame(first, [], flags),))
+        while is_sent and self.controls:
+            controls = self.controls
+            is_sent = self.connection.send((self.encode_frame(0, []),))
+        if not is_sent:
+            # ``encode_frame`` has taken control messages, but the frame was not sent. Restore the control messages,
             # and tell the link table that this link needs a connection.
             self.controls = controls
             if controls:
