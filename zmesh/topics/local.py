@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -162,7 +162,9 @@ async def publish(
     durable = options.durable
     sealed = options.sealed
     classes = "" if sealed else options.classes
-    with _retained_of(node).writer.retaining(topic) if options.retain else nullcontext():
+    if options.retain:
+        _retained_of(node).writer.pin(topic)
+    try:
         if durable:
             await node.agent_manager.recipients.ask_earlier_nodes(agent.agent_id, topic)
         event_id = batch.event_id if len(batch.events) == 1 else None
@@ -177,6 +179,9 @@ async def publish(
             if options.ttl_s:
                 _retained_of(node).writer.set_ttl(topic, key, receipt._number, options.ttl_s)
                 node.agent_manager.groups.publisher.topic(topic).set_ttl(receipt._number, options.ttl_s)
+    finally:
+        if options.retain:
+            _retained_of(node).writer.unpin(topic)
     return cast("Receipt", receipt)
 
 

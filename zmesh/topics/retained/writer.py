@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -55,7 +55,7 @@ class RetainedWriter:
         self._channel = channel
         # The retained topics, oldest first.
         self._topics: dict[str, None] = {}
-        # This counts the open ``retaining`` blocks of each topic.
+        # This counts the pins of each topic.
         self._in_use: Counter[str] = Counter()
         self._pending: dict[RegisterId, RetainedMessage] = {}
         # A timestamp has whole milliseconds, so this has the exact time of publication of the pending messages. One
@@ -72,17 +72,16 @@ class RetainedWriter:
         self._groups.retained_admission.release_topics = self._store_and_evict
 
     def is_retaining(self, topic: str) -> bool:
-        """Whether a message that is published now is retained without waiting, and so needs no ``retaining`` block."""
+        """Whether a message that is published now is retained without waiting, and so needs no ``pin``."""
         published = self._groups.publisher.published.get(topic)
         return (
             topic in self._topics and published is not None and published.retained is not None and published.budget > 0
         )
 
-    @contextmanager
-    def retaining(self, topic: str) -> Iterator[None]:
-        """Retain and store the topic's messages from now on. The topic is not evicted within the block.
+    def pin(self, topic: str) -> None:
+        """Retain and store the topic's messages from now on. The topic is not evicted until ``unpin``.
 
-        Publish within the block. A publication may have to wait, and would not be retained after an eviction.
+        Publish between the two calls. A publication may have to wait, and would not be retained after an eviction.
         """
         if topic not in self._topics and len(self._topics) - len(self._in_use) >= MAX_GROUPS:
             self._evict_stored()
@@ -90,12 +89,11 @@ class RetainedWriter:
             self._groups.retain_last_values(checked_group_name(topic), self._add_published)
             self._topics[topic] = None
         self._in_use[topic] += 1
-        try:
-            yield
-        finally:
-            self._in_use[topic] -= 1
-            if not self._in_use[topic]:
-                del self._in_use[topic]
+
+    def unpin(self, topic: str) -> None:
+        self._in_use[topic] -= 1
+        if not self._in_use[topic]:
+            del self._in_use[topic]
 
     async def _store_and_evict(self) -> None:
         await self.flush()
