@@ -212,6 +212,11 @@ class StrongService:
             return [self._own, *found]
         if not found:
             self._founder.seek()
+        elif self._quorum_monitor.relay_setup_s():
+            # Only the leader names the voters in its record.
+            records = self._placement.current.member_records()
+            leaders = {self._host.host_of(record.node_id) for record in records if record.voters}
+            found.sort(key=lambda name: name not in leaders)
         return found
 
     def _keys_of(self, lease: int) -> list[str]:

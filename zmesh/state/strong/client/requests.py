@@ -183,7 +183,11 @@ class GroupRequests:
 
     def _attempt(self, requests: list[GroupRequest], make: Submit) -> None:
         waiting = self._unanswered_of(requests)
-        target = self._target(waiting[0].index + waiting[0].attempts if waiting else 0)
+        index = waiting[0].index + waiting[0].attempts if waiting else 0
+        if waiting and not self._leader and self._relay_setup_s():
+            # A redirect would cost a new node behind a NAT another slow connection, so it begins with the likeliest.
+            index = waiting[0].attempts
+        target = self._target(index)
         if not target:
             self._retry_later(waiting, make)
             return
