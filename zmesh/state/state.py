@@ -157,7 +157,9 @@ class State(SharedState):
         This is meant for tools that do not know a key's data type. A document is returned as one Yjs update. A value
         that is encrypted for other nodes stays encrypted.
         """
-        shard = await self._store.readable(self._store.use_of(check_state_key(key)), key)
+        if self._store.pacer.must_yield((check_state_key(key), None), is_write=False):
+            await self._store.pacer.pause()
+        shard = await self._store.readable(self._store.use_of(key), key)
         found: dict[str, Any] = {}
         for kind in self._local.kinds(key):
             if kind is ItemKind.DOCUMENT:
@@ -189,6 +191,7 @@ class LocalState:
         self.versioned = versioned
         self.peers = peers
         self.retries = RetryQueue(TaskSignal)
+        self._pacer = weak.pacer
         self._levels = levels
         self._sealer = sealer
 
@@ -214,8 +217,13 @@ class LocalState:
             data = self._sealed(key, data, readers)
         self.weak.access_check.check_sealed(key, data)
         level = self._level(given.consistency_level, Act.WRITE, key)
+        if self._pacer.must_yield((key, None), is_write=True):
+            await self._pacer.pause()
         with marking_user_timeout(timeout_s):
-            return await level.put(replace(given, data=data), ttl_s, seen, timeout_s)
+            written = await level.put(replace(given, data=data), ttl_s, seen, timeout_s)
+        if self._pacer.must_yield_after_write:
+            await self._pacer.pause()
+        return written
 
     def _sealed(self, key: str, data: bytes, readers: Sequence[str]) -> bytes:
         if self._sealer is None:
@@ -235,13 +243,19 @@ class LocalState:
             ) from None
 
     async def get(self, key: str, consistency: ConsistencyLevel, timeout_s: float) -> DistributedState | None:
+        if self._pacer.must_yield((key, None), is_write=False):
+            await self._pacer.pause()
         with marking_user_timeout(timeout_s):
             found = await self._level(consistency, Act.READ, key).get(key, timeout_s)
         return None if found is None else self.opened(found)
 
     async def delete(self, key: str, consistency: ConsistencyLevel, timeout_s: float) -> None:
+        if self._pacer.must_yield((key, None), is_write=True):
+            await self._pacer.pause()
         with marking_user_timeout(timeout_s):
             await self._level(consistency, Act.WRITE, key).delete(key, timeout_s)
+        if self._pacer.must_yield_after_write:
+            await self._pacer.pause()
 
     def _level(self, consistency: ConsistencyLevel, act: Act, key: str) -> Level:
         """Authorize an access to ``key``, and return the implementation of its consistency level.
@@ -268,6 +282,8 @@ class LocalState:
         return limit_waits(watch_key(self.weak, key, read), timeout)
 
     async def siblings(self, key: str) -> list[DistributedState]:
+        if self._pacer.must_yield((key, None), is_write=False):
+            await self._pacer.pause()
         shard = await self.weak.readable(self.weak.use_of(check_state_key(key)), key)
         return [self.opened(state) for state in self.versioned.siblings(shard, key)]
 

@@ -50,9 +50,13 @@ class LocalCrdt:
         self._store = store
         self._key = key
         self._kind = kind
+        self._pacer = store.pacer
+        self._whole_key = (key, None)
         self._use = store.use_of(key)
 
     async def read(self, name: bytes | None = None) -> Any:
+        if self._pacer.must_yield((self._key, name), is_write=False):
+            await self._pacer.pause()
         shard = await self._store.readable(self._use, self._key)
         items = shard.items(self._key) if name is None else shard.part(self._key, self._kind, name)
         match self._kind:
@@ -83,6 +87,8 @@ class LocalCrdt:
         return self._build(view.read(await self._store.readable(self._use, self._key)))
 
     async def count(self, amount: int) -> None:
+        if self._pacer.must_yield(self._whole_key, is_write=True):
+            await self._pacer.pause()
         shard = self._store.writable_now(self._use, None) or await self._store.writable(self._use, self._key, None)
         if not shard.count(self._key, amount):
             raise UsageError(
@@ -90,15 +96,23 @@ class LocalCrdt:
                 "2^63"
             )
         self._store.wrote(self._use, self._key)
+        if self._pacer.must_yield_after_write:
+            await self._pacer.pause()
 
     async def put(self, name: bytes, value: bytes, ttl_s: float | None) -> None:
         need = (self._key, name)
+        if self._pacer.must_yield(need, is_write=True):
+            await self._pacer.pause()
         shard = self._store.writable_now(self._use, need) or await self._store.writable(self._use, self._key, need)
         shard.put(self._key, self._kind, name, value, self._store.stamp(), self._store.expiry(ttl_s))
         self._store.wrote(self._use, self._key)
+        if self._pacer.must_yield_after_write:
+            await self._pacer.pause()
 
     async def discard(self, name: bytes | None) -> None:
         need = (self._key, name)
+        if self._pacer.must_yield(need, is_write=True):
+            await self._pacer.pause()
         shard = self._store.writable_now(self._use, need)
         if shard is None:
             shard = await self._store.writable(self._use, self._key, need, is_removal=True)
@@ -107,6 +121,8 @@ class LocalCrdt:
         else:
             shard.discard(self._key, self._kind, name)
         self._store.wrote(self._use, self._key)
+        if self._pacer.must_yield_after_write:
+            await self._pacer.pause()
 
     def _parts(self, items: Items) -> dict[bytes, bytes | int]:
         """The encoded elements of a set or values of a map, sorted by name."""

@@ -20,6 +20,7 @@ from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import Act
 from zmesh.state.channel import Channel, Service
+from zmesh.state.pacing import StatePacer
 from zmesh.state.protocol.anti_entropy import AntiEntropy, ShardCopy
 from zmesh.state.protocol.crdt import MAX_SKEW_MS, Dot, Shard, shard_of
 from zmesh.state.protocol.interests import Need
@@ -134,6 +135,7 @@ class WeakStore:
             timers=timers,
         )
         self.committer = self.replicator.committer
+        self.pacer = StatePacer(clock, self.committer, self._thread)
         self.uses = self.replicator.uses
         self.on_full_replica_digest = self.replicator.on_full_replica_digest
 

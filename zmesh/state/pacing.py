@@ -1,0 +1,149 @@
+"""``StatePacer`` lets the event loop run during a loop of reads and writes that never have to wait."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Final
+
+from zmesh.base.process.loop import LoopThread
+from zmesh.messaging.groups.groups import PAUSE_TICKS
+from zmesh.messaging.mailboxes.handlers import OVERDRAWN
+from zmesh.messaging.pacing import LATE_YIELD_AFTER_S, MAX_WAIT_S
+from zmesh.state.weak.committer import Committer
+
+# A task yields between two iterations of its loop after this time.
+YIELD_AFTER_S: Final = 0.1
+# A run that repeats no operation is interrupted after this time, unless it has at most ``SHORT_RUN`` operations.
+LONG_RUN_S: Final = 0.25
+SHORT_RUN: Final = 4
+
+# A key, with the name of an element or field if the operation concerns only that.
+Target = tuple[str, bytes | None]
+
+
+class _Turn:
+    """The operations of one task since it last suspended for any other reason than the pacer."""
+
+    __slots__ = ("began_at", "is_writing", "loop_start", "run_began_at", "run_length", "targets", "task_id")
+
+    def __init__(self, task_id: int, now: float, is_writing: bool) -> None:
+        # A reference to a handler's task would prevent the reuse of that task.
+        self.task_id = task_id
+        self.began_at = now
+        self.begin_run(now, is_writing)
+
+    def begin_run(self, now: float, is_writing: bool) -> None:
+        self.run_began_at = now
+        self.is_writing = is_writing
+        self.run_length = 0
+        self.targets: set[Target] = set()
+        # The first target that the run has repeated.
+        self.loop_start: Target | None = None
+
+
+# The turn in which the current handler was first due to yield, and the time of that.
+_HANDLER_DUE: Final[ContextVar[tuple[_Turn, float] | None]] = ContextVar("zmesh_state_due", default=None)
+
+
+class StatePacer:
+    """Decides when a task that keeps using the weak store must yield to the event loop.
+
+    Operations on this node's copy do not suspend, but replication needs the event loop. Programs also rely on no other
+    task running between a read and the write that is based on it. So the pacer divides a task's operations into *runs*
+    of only reads or only writes. A task that has held the event loop for long yields before its next run of reads, and
+    never before a run of writes. A run is interrupted only if it is long by itself, and if possible where it repeats.
+
+        if pacer.must_yield((key, None), is_write=True):
+            await pacer.pause()
+        ...
+        if pacer.must_yield_after_write:
+            await pacer.pause()
+    """
+
+    def __init__(self, clock: Callable[[], float], committer: Committer, thread: LoopThread) -> None:
+        self._clock = clock
+        self._loop = asyncio.get_running_loop()
+        self._committer = committer
+        self._thread = thread
+        self._turn: _Turn | None = None
+        # Repeating this write needs no bookkeeping until that time. Otherwise a counter would be half as fast.
+        self._repeated_write: Target | None = None
+        self._repeat_until = 0.0
+        # A loop that writes only one value yields after the write, so that other nodes are not one value behind.
+        self.must_yield_after_write = False
+
+    def must_yield(self, target: Target, *, is_write: bool) -> bool:
+        """Record an operation, and return whether to ``pause`` before it. Raises ``UsageError`` on another thread."""
+        now = self._clock()
+        if target is self._repeated_write and now < self._repeat_until and is_write:
+            return False
+        self._repeated_write = None
+        task_id = id(asyncio.current_task(self._loop))
+        turn = self._turn
+        if turn is None or turn.task_id != task_id:
+            self._thread.check()
+            turn = _Turn(task_id, now, is_write)
+            self._begin_turn(turn)
+        is_due = False
+        if is_write != turn.is_writing:
+            is_due = not is_write and now - turn.began_at >= YIELD_AFTER_S
+            turn.begin_run(now, is_write)
+        turn.run_length += 1
+        if target not in turn.targets:
+            turn.targets.add(target)
+        elif turn.loop_start is None:
+            turn.loop_start = target
+        run_s = now - turn.run_began_at
+        if run_s >= YIELD_AFTER_S:
+            is_due = target == turn.loop_start or (run_s >= LONG_RUN_S and turn.run_length > SHORT_RUN)
+        elif is_write and turn.loop_start is not None:
+            self._repeated_write = target
+            self._repeat_until = turn.run_began_at + YIELD_AFTER_S
+        if not is_due or _is_short_handler(turn, now):
+            return False
+        self.must_yield_after_write = is_write and len(turn.targets) == 1
+        turn.targets = {target}
+        turn.loop_start = None
+        return not self.must_yield_after_write
+
+    async def pause(self) -> None:
+        """Let this node store and send its writes, and receive those of other nodes."""
+        turn = self._turn
+        self.must_yield_after_write = False
+        if self._committer.disk_error is None:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(MAX_WAIT_S):
+                    await self._committer.wait_until_committed()
+        for _ in range(PAUSE_TICKS):
+            await asyncio.sleep(0)
+        if turn is not None:
+            turn.began_at = self._clock()
+            turn.run_began_at = turn.began_at
+            self._begin_turn(turn)
+
+    def _begin_turn(self, turn: _Turn) -> None:
+        if self._turn is None:
+            asyncio.get_running_loop().call_soon(self._end_turn)
+        self._turn = turn
+        self.must_yield_after_write = False
+
+    def _end_turn(self) -> None:
+        self._turn = None
+        self._repeated_write = None
+
+
+def _is_short_handler(turn: _Turn, now: float) -> bool:
+    """Whether the caller is a message handler that must not yield yet, because the next message would overtake it.
+
+    Successive handlers may share a task, so only a context variable can tell one long handler from many short ones.
+    """
+    if OVERDRAWN.get() is None:
+        return False
+    due_turn, due_at = _HANDLER_DUE.get() or (None, now)
+    if due_turn is not turn:
+        _HANDLER_DUE.set((turn, now))
+        return True
+    return now - due_at < LATE_YIELD_AFTER_S
