@@ -595,10 +595,10 @@ class AntiEntropy:
         self._find_home(copy)
         return self._take_effects()
 
-    def ask_replicas(self, number: int) -> list[Effect]:
-        """Compare an open shard with each replica that has not described its copy yet."""
+    def ask_replicas(self, number: int, nodes: Sequence[str] = ()) -> list[Effect]:
+        """Compare an open shard with each replica, or each of ``nodes``, that has not described its copy yet."""
         copy = self.copies[number]
-        for node in copy.replicas:
+        for node in nodes or copy.replicas:
             if node not in copy.peers:
                 self._compare(node, [copy])
         return self._take_effects()

@@ -321,6 +321,15 @@ def replicas_in(candidates: tuple[PlacementCandidate, ...]) -> tuple[tuple[str, 
     return replicas
 
 
+def successive_first_replicas(shard: int, nodes: Iterable[str]) -> list[str]:
+    """Return each node that became the preferred replica of a shard when it joined, if they joined in this order."""
+    found: list[str] = []
+    for node in nodes:
+        if not found or _scores_of(node)[shard] > _scores_of(found[-1])[shard]:
+            found.append(node)
+    return found
+
+
 def with_shards(candidates: tuple[PlacementCandidate, ...]) -> tuple[PlacementCandidate, ...]:
     """Return those of the ``candidates`` that would store a shard. They alone result in the same placement."""
     replicas = set(chain(*replicas_in(candidates)))

@@ -263,6 +263,27 @@ class Replicator:
                     while node not in copy.synchronised and copy.lacks(node):
                         await self.wait_for_message()
 
+    async def merge_earlier_replicas(self, number: int, timeout_s: float) -> None:
+        """Merge an open shard from its earlier replicas, because nodes that join together may all have empty copies.
+
+        Only the oldest one is awaited for long, because a program that has just started often blocks its event loop.
+        """
+        began_at = self._clock()
+        asked = {self._own}
+        while self.machine is not None and number in self.copies and self._clock() < began_at + timeout_s:
+            copy = self.copies[number]
+            nodes = self._shard_map.earlier_replicas(number, {self._own, *copy.synchronised}, self._wall_ms())
+            for node in nodes:
+                if node not in asked:
+                    asked.add(node)
+                    self._connect(node)
+                    self.perform(self.machine.ask_replicas(number, (node,)))
+            awaited = nodes if self._clock() < began_at + DIGEST_S else nodes[:1]
+            unmerged = [node for node in nodes if node not in copy.synchronised]
+            if not any(copy.lacks(node) or (node in awaited and node in copy.asked) for node in unmerged):
+                return
+            await asyncio.sleep(POLL_S)
+
     async def merge_one_replica(self, number: int, timeout_s: float) -> None:
         """Wait for the copy of a replica that is up, if an open shard has only been compared with other nodes.
 

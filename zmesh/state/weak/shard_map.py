@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Container, Hashable, Mapping, Sequence
 from itertools import chain, zip_longest
 from operator import attrgetter
 from typing import Final
@@ -23,9 +23,13 @@ from zmesh.state.protocol.placement import (
     majority,
     one_per_machine,
     replicas_in,
+    successive_first_replicas,
     with_shards,
 )
 from zmesh.state.weak.access_check import WeakAccessCheck
+
+# A node that has run for this long has met the mesh, and has received its shards.
+SETTLED_MS: Final = 15_000
 
 # This lists the names of each shard's replicas, indexed by shard number.
 ReplicasByShard = Sequence[tuple[str, ...]]
@@ -237,6 +241,26 @@ class ShardMap:
             if len(down) >= majority(group):
                 blocking.update(down)
         return sorted(blocking)
+
+    def earlier_replicas(self, number: int, merged: Container[str], now_ms: int) -> list[str]:
+        """Return the live nodes that may have data which a shard's new replicas still lack, the oldest node first.
+
+        The result is empty if a replica that is known to have the data is among the ``merged`` nodes. Without an agreed
+        move, the nodes' start times show where the shard was before.
+        """
+        started_ms = self._registry.incarnation_of
+        if self.epoch is not None and self.epoch.number > 1:
+            previous = self._previous_placement[number]
+            has_data = any(node in merged for node in previous)
+            return [] if has_data else sorted(filter(self.is_up, previous), key=started_ms)
+        candidates = self.epoch.nodes if self.epoch is not None else self.announced or self.candidates
+        by_age = sorted((node for node, _ in candidates if self.is_up(node)), key=started_ms)
+        settled = {*by_age[:1], *(node for node in by_age if now_ms - started_ms(node) >= SETTLED_MS)}
+        if any(node in settled and node in merged for node in self._placement[number]):
+            return []
+        replicas = successive_first_replicas(number, by_age)
+        last_settled = [node for node in replicas if node in settled][-1:]
+        return last_settled + [node for node in replicas if node not in settled]
 
     def is_alone(self, number: int) -> bool:
         """Whether all other nodes that store shard ``number`` are down."""

@@ -344,6 +344,7 @@ class WeakStore:
             if not self._is_client:
                 use.is_synchronised = True
         if is_first:
+            await self.replicator.merge_earlier_replicas(use.number, FIRST_S)
             await self.replicator.merge_one_replica(use.number, FIRST_S)
             use.was_read = use.is_synchronised or not self._is_client
             self._late_copies.discard(use.number)
