@@ -103,7 +103,11 @@ class LocalCrdt:
         need = (self._key, name)
         if self._pacer.must_yield(need, is_write=True):
             await self._pacer.pause()
-        shard = self._store.writable_now(self._use, need) or await self._store.writable(self._use, self._key, need)
+        shard = self._store.writable_now(self._use, need)
+        if shard is None:
+            # A multi-register would keep showing each earlier value that this write fails to remove.
+            is_removal = self._kind is ItemKind.MULTI_REGISTER
+            shard = await self._store.writable(self._use, self._key, need, is_removal=is_removal)
         shard.put(self._key, self._kind, name, value, self._store.stamp(), self._store.expiry(ttl_s))
         self._store.wrote(self._use, self._key)
         if self._pacer.must_yield_after_write:
