@@ -372,6 +372,26 @@ async def test_durable_events_of_a_departed_machine_are_judged_by_its_role(tmp_p
         assert (event.value, event.publisher) == (1, "web")
 
 
+@in_loop
+async def test_sealed_message_that_a_deploy_loses_is_reported(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    async with site_in(tmp_path) as (site, server):
+        old = await site.start("old", "old", server.invite(ephemeral=True))
+        await old.register_agent(7)
+        await until(lambda: server.registry.home_of(7) == "old", "the server knows the agent")
+        sender = await server.register_agent()
+        sealed = await sender.send(7, b"secret", durable=True, sealed=True)
+        plain = await sender.send(7, b"plain", durable=True)
+        await plain.delivered(PATIENCE_S)
+        await old.leave_network()
+        assert "1 that its agents have not handled" in caplog.text
+        new = await site.start("new", "new", server.invite(ephemeral=True))
+        await new.register_agent(7, handler=lambda _message: None)
+        with pytest.raises(zmesh.NetworkError, match="cannot decrypt a sealed message"):
+            await sealed.handled(PATIENCE_S)
+        await plain.handled(PATIENCE_S)
+        assert "cannot decrypt a sealed message" in str(await new.why(sealed.message_id))
+
+
 async def leave_event_on(server: zmesh.AgentNetwork, site: Site, policy: bytes) -> zmesh.AgentNetwork:
     """Let the machine "web" publish an event and leave. Returns the node whose queue group the event waits for."""
     if policy:
