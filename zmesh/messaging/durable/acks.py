@@ -186,6 +186,13 @@ class DurableBatchAcks:
         for at in range(0, len(reports), LETTERS_PER_ACK):
             self._transmit(route, encode_durable(LetterAck(journal_id, letters=reports[at : at + LETTERS_PER_ACK])))
 
+    def send_hand_over(self, node_id: str, journal_id: bytes, positions: list[SequencePosition]) -> None:
+        """Send a request to delete kept messages, or its answer, to another node now."""
+        route = Route(self._link_to(node_id), Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
+        for at in range(0, len(positions), MAX_DURABLE_BATCH):
+            ack = LetterAck(journal_id, handed_over=positions[at : at + MAX_DURABLE_BATCH])
+            self._transmit(route, encode_durable(ack))
+
     def _transmit(self, route: Route, payload: bytes) -> None:
         if len(payload) > INLINE_BYTES:
             self._runtime.tasks.spawn(_send_large(route, payload))
@@ -232,9 +239,8 @@ class WorkProgress:
         self._machine = machine
         self._acks = acks
         self._uncommitted: dict[tuple[int, int], SequenceKey] = {}  # dead letters, by row and number
-        self._uncopied: dict[
-            SequenceKey, set[int]
-        ] = {}  # the numbers of dead letters that their sender has yet to copy
+        # The senders have yet to copy the dead letters with these numbers.
+        self._uncopied: dict[SequenceKey, set[int]] = {}
         self.is_ephemeral = is_ephemeral
 
     def report_attempts(self, stored: StoredSpan, first: int, last: int, attempts: int) -> None:

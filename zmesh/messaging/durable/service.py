@@ -285,14 +285,9 @@ class DurableMessages:
                     await self.outbox.assigner.drain_and_transfer()
 
     async def hand_over(self, timeout_s: float) -> None:
-        """Before an ephemeral node leaves, give a permanent machine the messages that wait. Log those that remain.
-
-        A program that is no server may not run again for days. It would not learn that an ephemeral receiver has
-        handled its last messages, and would repeat them after each deploy. So it leaves them to that receiver.
-        """
-        own = self._registry.table.nodes.get(self._runtime.node_id)
-        if self.outbox is not None and own is not None and own.record.voter_preference != VoterPreference.STAYS:
-            self.outbox.kept.release_own()
+        """Before an ephemeral node leaves, give a permanent machine the messages that wait. Log those that remain."""
+        if self.outbox is not None:
+            await self.outbox.kept.finish(hands_over=not self._stays_up(self._runtime.node_id))
         if self.inbox is not None and self.inbox.reporter is not None:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self.inbox.reporter.wait_for_answers(), timeout_s)
@@ -308,7 +303,7 @@ class DurableMessages:
     async def _log_remaining(self) -> None:
         if self.outbox is None or self.inbox is None or (reporter := self.inbox.reporter) is None:
             return
-        received = filter(self._may_be_only_copy, self.inbox.spans.by_row.values())
+        received = filter(partial(self._may_be_only_copy, self.inbox), self.inbox.spans.by_row.values())
         counts = [self.outbox.count_unstored(), sum(len(span.senders) - span.ended_behind for span in received), 0]
         with suppress(JournalError):
             messages = [letter.message for letter in await self.inbox.written_dead_letters()]
@@ -320,11 +315,18 @@ class DurableMessages:
             else:
                 logger.warning("the durable messages that existed only on this machine are safe now")
 
-    def _may_be_only_copy(self, received: StoredSpan) -> bool:
+    def _may_be_only_copy(self, inbox: DurableInbox, received: StoredSpan) -> bool:
         """A sender's copy of a sealed message does not count, because only this machine can decrypt it."""
         sender = received.from_node
         is_kept = self.locator.is_up(sender) and self.locator.keeps_copies(sender, self._runtime.node_id)
+        if inbox.may_be_handed_over(received) and not self._stays_up(sender):
+            is_kept = False
         return not (received.is_reassignable or (is_kept and received.message_type < SEALED))
+
+    def _stays_up(self, node_id: str) -> bool:
+        """Whether a node is configured to vote. Any other hands over its own kept messages when it leaves."""
+        node = self._registry.table.nodes.get(node_id)
+        return node is not None and node.record.voter_preference == VoterPreference.STAYS
 
     def stop_delivering(self) -> None:
         """Stop delivering before the handlers are cancelled, so that their interrupted attempts do not count."""
@@ -507,6 +509,11 @@ class DurableMessages:
             return
         if isinstance(ack, LetterAck) and ack.letters:
             self._receive_letters(node_id, ack, self.inbox)
+        elif isinstance(ack, LetterAck) and ack.handed_over:
+            if ack.journal_id == self._journal.journal_id:
+                self.outbox.kept.receive_hand_over(node_id, ack.handed_over)
+            elif self.inbox.reporter is not None:
+                self.inbox.accept_hand_over(node_id, ack.journal_id, ack.handed_over)
         elif ack.journal_id == self._journal.journal_id:
             if self._forwarder is not None:
                 self._forwarder.receive_outcomes(node_id, ack.handled)

@@ -271,6 +271,17 @@ class OutboxTable(SpanTable):
 
         self._producers.store(move, (), done)
 
+    def shorten(self, firsts: Mapping[int, int]) -> None:
+        """Delete the messages of each row that come before the given number."""
+
+        def write(connection: sqlite3.Connection) -> None:
+            for row, first in firsts.items():
+                if (span := self._table.undamaged_span(connection, row)) is not None:
+                    span.drop_before(first)
+                    self._table.replace(connection, span)
+
+        self.journal.submit(write, None)
+
     def _number(self, spans: Sequence[StoredSpan]) -> list[int]:
         """Record that the spans' numbers are used. Returns the id of each span's sequence."""
         keys = [_OUTBOX_KEY.pack(span.to_agent, span.priority) for span in spans]

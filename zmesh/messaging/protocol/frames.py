@@ -1434,9 +1434,11 @@ class LetterReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
 
 class LetterAck(DurableBatchAck, frozen=True):
-    """An ack with reports about dead letters. Only nodes of revision 9 read them."""
+    """An ack between a permanent sender and an ephemeral receiver. Only nodes of revision 9 read these fields."""
 
     letters: Annotated[list[LetterReport], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    # A sender that leaves asks to delete its copies up to these numbers, and the receiver repeats them to agree.
+    handed_over: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
 
 
 _batch_decoder = LateDecoder(_ReceivedDurableBatch)

@@ -90,6 +90,115 @@ async def test_only_a_server_keeps_messages_beyond_its_graceful_exit(mesh, is_se
     assert in_outbox(sender) == (1 if is_server else 0)
 
 
+@pytest.mark.parametrize("is_server", [True, False])
+@directed
+async def test_program_that_sends_and_exits_repeats_nothing_after_a_deploy(mesh, is_server):
+    await mesh.node("hub", voter=True)
+    sender = await mesh.node("sender", voter=is_server)
+    old = await ephemeral(mesh, "old")
+    await old.agent(7, handler=collect(got := [], 0.2))
+    await mesh.until(lambda: sender.network.registry.home_of(7), 5)
+    (receipt,) = await send(sender, [0])
+    await sender.call(receipt.handled)
+    await send(sender, [1, 2])
+    await sender.leave()
+    await mesh.until(lambda: len(got) == 3, 5)
+    await old.leave()
+    await (await ephemeral(mesh, "new")).agent(7, handler=collect(got))
+    await sender.start()
+    await mesh.until(lambda: not in_outbox(sender), 10)
+    assert got == [(number, "sender") for number in range(3)]
+
+
+@directed
+async def test_sender_that_restarts_during_two_deploys_remembers_what_was_handled(mesh):
+    await mesh.node("hub")
+    sender = await mesh.node("sender")
+    receipts = await send(sender, range(6))
+    ids = []
+
+    async def handle(message):
+        await asyncio.sleep(1)
+        ids.append((message.payload[0], message.message_id))
+
+    for goal, pause_s in ((2, 0), (4, 10), (6, 0)):
+        container = await ephemeral(mesh, f"web{goal}")
+        await container.agent(7, handler=handle)
+        await mesh.until(lambda goal=goal: len(ids) == goal, 25)
+        await container.leave()
+        await asyncio.sleep(pause_s)
+        await sender.leave()
+        await sender.start()
+    assert ids == list(enumerate(each.message_id for each in receipts))
+
+
+@pytest.mark.parametrize("is_server", [True, False])
+@directed
+async def test_container_logs_the_messages_that_a_restarted_sender_no_longer_has(mesh, caplog, is_server):
+    await mesh.node("hub")
+    sender = await mesh.node("sender", voter=is_server)
+    old = await ephemeral(mesh)
+    await old.agent(7, handler=collect([], 100))
+    receipts = await send(sender, [1, 2])
+    await sender.call(receipts[-1].delivered)
+    await sender.leave()
+    await sender.start()
+    (receipt,) = await send(sender, [3])
+    await sender.call(receipt.delivered)
+    await old.leave()
+    assert ("2 that its agents have not handled" in caplog.text) is not is_server
+
+
+@pytest.mark.parametrize("delay_s", [0, 0.003, 0.01])
+@directed
+async def test_sender_and_container_that_stop_together_keep_or_log_the_message(mesh, caplog, delay_s):
+    await mesh.node("hub")
+    sender = await mesh.node("sender")
+    old = await ephemeral(mesh)
+    await old.agent(7, handler=collect([], 100))
+    (receipt,) = await send(sender, [1])
+    await sender.call(receipt.delivered)
+    leaving = old.leave()
+    await asyncio.sleep(delay_s)
+    await asyncio.gather(leaving, sender.leave())
+    await sender.start()
+    assert in_outbox(sender) or "1 that its agents have not handled" in caplog.text
+
+
+@pytest.mark.parametrize("state", ["killed", "stopping"])
+@directed
+async def test_sender_hands_nothing_over_to_a_container_that_will_not_handle_it(mesh, state):
+    await mesh.node("hub")
+    sender = await mesh.node("sender")
+    old = await ephemeral(mesh, "old")
+    await old.agent(7, handler=collect([], 100))
+    (receipt,) = await send(sender, [1])
+    await sender.call(receipt.delivered)
+    if state == "killed":
+        mesh.power_off("old")
+    else:
+        await old.call(node_of(old.network).durable.stop_delivering)
+    began = mesh.now
+    await sender.leave()
+    assert state == "killed" or mesh.now - began < 1
+    await sender.start()
+    assert in_outbox(sender) == 1
+
+
+@directed
+async def test_handled_message_does_not_expire_with_the_rest_of_its_span(mesh):
+    server = await mesh.node("server")
+    old = await ephemeral(mesh)
+    await old.agent(7, handler=collect([], 1))
+    first, second = await send(server, [1, 2], ttl_ms=8000)
+    await server.call(first.handled)
+    await old.leave()
+    with pytest.raises(zmesh.MessageFailed, match="expired"):
+        await server.call(second.handled, 10)
+    await server.call(first.handled)
+    assert node_of(server.network).plane.runtime.losses.log.find("", 0, first.message_id) is None
+
+
 @pytest.mark.parametrize("receiver", ["permanent", "earlier", "ephemeral"])
 @directed
 async def test_only_messages_for_ephemeral_machines_are_kept_and_they_take_no_room(mesh, receiver):

@@ -98,7 +98,7 @@ class DurableOutbox:
         # On an ephemeral machine, this is offered each new span, and returns whether it will store the span elsewhere.
         self.divert: Callable[[SubmittedSpan], bool] | None = None
         self._work = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
-        self.kept = KeptMessages(self._spans, self._shipper, self._work, locator)
+        self.kept = KeptMessages(runtime, acks, self._spans, self._shipper, self._work, locator)
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self.producer_id)
         self._submitted: list[SubmittedSpan] = []  # the spans that were submitted in this tick
         self._open: dict[OutboxKey, SubmittedSpan] = {}  # each sequence's last span in ``_submitted``
@@ -133,6 +133,7 @@ class DurableOutbox:
     def flush(self) -> None:
         """Submit all waiting deletions, because the journal will be closed."""
         self._spans.flush()
+        self.kept.store_progress()
 
     # -- storing -------------------------------------------------------------------------------------------------------
 
@@ -469,6 +470,8 @@ class DurableOutbox:
         if ack.asked:
             self._work.receive_questions(node_id, ack.asked)
         self.assigner.ack_arrived()
+        if self.kept.ack_arrived is not None:
+            self.kept.ack_arrived.set()
 
     def _receive_positions(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process up to which numbers a node has stored its sequences."""

@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import groupby, islice
 from typing import Final
 
 from zmesh.base.limits import INLINE_BYTES
@@ -218,12 +218,18 @@ class Shipper:
         self.receipts.acked(span)
 
     def lose(self, span: SentSpan, stored: StoredSpan, cause: LossCause, outcome: str, detail: str) -> None:
-        """Record that the messages of a span will not be handled."""
-        for message_id, from_agent in zip(stored.ids(), stored.senders, strict=True):
-            self._runtime.losses.record_durable(
-                cause, message_id, from_agent=from_agent, to_agent=stored.to_agent, detail=detail
-            )
-        self.receipts.ended(span, outcome, detail)
+        """Record that the messages of a span will not be handled, except for those that have already ended."""
+        ids = stored.ids()
+        for has_ended, run in groupby(range(len(ids)), lambda at: stored.attempts.get(span.first + at) == ENDED):
+            if has_ended:
+                continue
+            offsets = list(run)
+            for at in offsets:
+                self._runtime.losses.record_durable(
+                    cause, ids[at], from_agent=stored.senders[at], to_agent=stored.to_agent, detail=detail
+                )
+            lost = span._replace(first=span.first + offsets[0], last=span.first + offsets[-1])
+            self.receipts.ended(lost, outcome, detail)
 
     def lose_damaged(self, span: SentSpan, stored: StoredSpan) -> None:
         detail = "the message is corrupt in the sender's journal (checksum mismatch)"
