@@ -29,11 +29,17 @@ class ClockSteps:
         self._origin_ms = wall_ms() - round(1000 * steady_clock())
         self._forward: deque[ForwardStep] = deque(maxlen=MAX_STEPS)
         self._count = 0
+        self._offset_ms = 0
 
     def count(self) -> int:
         """How often the clock has been set, in either direction."""
         self._compare()
         return self._count
+
+    def offset_ms(self) -> int:
+        """The sum of all steps, forwards and backwards. Its change converts an earlier time to the present setting."""
+        self._compare()
+        return self._offset_ms
 
     def skipped_ms(self, within_ms: float) -> int:
         """How far the clock was set forwards in the last ``within_ms``. Add this to an age limit of that length."""
@@ -45,6 +51,7 @@ class ClockSteps:
         step_ms = self._wall_ms() - round(1000 * self._steady_clock()) - self._origin_ms
         if abs(step_ms) >= MIN_STEP_MS:
             self._origin_ms += step_ms
+            self._offset_ms += step_ms
             self._count += 1
             if step_ms > 0:
                 self._forward.append(ForwardStep(self._steady_clock(), step_ms))

@@ -6,6 +6,7 @@ import asyncio
 from bisect import bisect_left, insort
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Final, NamedTuple
 
 from zmesh.base.process.tasks import Tasks
@@ -15,6 +16,7 @@ from zmesh.functions.jobs.replay.journal import JobJournal
 from zmesh.functions.jobs.replay.running.claim import Claim
 from zmesh.functions.jobs.replay.running.lifecycle import Lifecycle
 from zmesh.functions.jobs.replay.running.slot import JobSlot
+from zmesh.functions.jobs.replay.timing.deadlines import ClockWatcher, Deadline
 from zmesh.functions.jobs.retry import StalledWrites
 from zmesh.functions.jobs.settings import JobSettings
 from zmesh.functions.jobs.store import JobStore
@@ -36,6 +38,7 @@ class WorkerContext(NamedTuple):
     slots: Slots
     tasks: Tasks
     stalled_writes: StalledWrites
+    clock_watcher: ClockWatcher
     # A job fails once its workers have crashed this many times.
     max_crashes: int
     grace_s: float  # A cancelled job has this long to clean up.
@@ -94,15 +97,28 @@ class AttemptContext:
         self.claim.update(question="", question_id="", schema=None, complaint="")
 
     @contextmanager
-    def waking_at(self, wall_ms: int) -> Iterator[None]:
-        """Show ``wall_ms`` as a wakeup time in the job's status, until the ``with`` block ends."""
-        insort(self._wakeups_ms, wall_ms)
+    def waking_at(self, deadline: Deadline, store: Callable[[int], None]) -> Iterator[None]:
+        """Show a deadline as a wakeup time in the job's status, until the ``with`` block ends.
+
+        If setting the clock moves the deadline, ``store`` is called to put the new time into the job's history.
+        """
+        insort(self._wakeups_ms, deadline.stored_ms)
         self.journal.flush_soon()
         try:
-            yield
+            with self.context.clock_watcher.calling(partial(self._correct_deadline, deadline, store)):
+                yield
         finally:
-            del self._wakeups_ms[bisect_left(self._wakeups_ms, wall_ms)]
+            del self._wakeups_ms[bisect_left(self._wakeups_ms, deadline.stored_ms)]
             self.journal.flush_soon()
+
+    def _correct_deadline(self, deadline: Deadline, store: Callable[[int], None]) -> None:
+        wall_ms = deadline.wall_ms()
+        if wall_ms != deadline.stored_ms and not self.lifecycle.is_over:
+            del self._wakeups_ms[bisect_left(self._wakeups_ms, deadline.stored_ms)]
+            insort(self._wakeups_ms, wall_ms)
+            deadline.stored_ms = wall_ms
+            store(wall_ms)
+            self.journal.flush_soon(0.0)
 
     def set_obstacle(self, owner: object, reason: str) -> None:
         """Show in the job's status why ``owner``, a part of the job, is waiting. An empty reason ends that."""

@@ -14,6 +14,7 @@ from math import inf
 from typing import Any, Final, TypeGuard
 
 import msgspec
+from msgspec.structs import replace
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.process.tasks import sliding_timeout
@@ -27,6 +28,7 @@ from zmesh.functions.jobs.replay.history import OperationKind
 from zmesh.functions.jobs.replay.journal import MAX_DATA_BYTES
 from zmesh.functions.jobs.replay.names import Call
 from zmesh.functions.jobs.replay.scope import Scope, Unstorable, Work
+from zmesh.functions.jobs.replay.timing.deadlines import Deadline
 from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.steps import Step
 from zmesh.messaging.protocol.frames import encodable
@@ -40,8 +42,6 @@ from zmesh.state.strong.access_check import JOB_ANSWER
 logger = logging.getLogger("zmesh.jobs")
 # A job retries a call with this backoff while the store or the called function is unavailable.
 OUTAGE_BACKOFF: Final = Backoff(0.25, 5.0)
-# A sleeping job checks the wall clock at this interval, because timers stop while a laptop is suspended.
-CLOCK_CHECK_S: Final = 60.0
 # Progress reports and error messages are truncated to this length.
 MAX_TEXT_CHARS: Final = 4096
 MAX_QUESTION_BYTES: Final = 64 * KIB
@@ -56,17 +56,22 @@ _encode: Final = msgspec.msgpack.Encoder().encode
 Fetch = Callable[[float | None], Awaitable[bytes]]
 
 
-def _pause_until_s(attempt: AttemptContext, wall_ms: int) -> float:
-    return min((wall_ms - attempt.runtime.wall_ms()) / 1000, CLOCK_CHECK_S)
-
-
-async def _sleep_until(attempt: AttemptContext, wall_ms: int) -> None:
-    """Sleep without the job's concurrency slot, unless the time has already come."""
-    if wall_ms > attempt.runtime.wall_ms():
+async def _sleep_until(attempt: AttemptContext, deadline: Deadline, store: Callable[[int], None]) -> None:
+    """Sleep without the job's concurrency slot, unless the time has already come. See ``waking_at`` for ``store``."""
+    if deadline.pause_s() > 0:
         async with attempt.slot.waiting():
-            with attempt.waking_at(wall_ms):
-                while (pause_s := _pause_until_s(attempt, wall_ms)) > 0:  # noqa: ASYNC110  # the clock has no event
+            with attempt.waking_at(deadline, store):
+                while (pause_s := deadline.pause_s()) > 0:  # noqa: ASYNC110  # the clock has no event
                     await asyncio.sleep(pause_s)
+
+
+def _amend_progress(attempt: AttemptContext, operation: Work, progress: object) -> None:
+    """Replace the data that ``Scope.note_open`` has recorded. The entry keeps its position in the history."""
+    opened = operation.opened
+    if opened is not None:
+        step = replace(opened.step, ended_ms=operation.ended_ms or opened.step.ended_ms)
+        operation.opened = replace(opened, step=step, data=_encode(progress))
+        attempt.journal.add(attempt.journal.put(operation.opened))
 
 
 @contextmanager
@@ -183,14 +188,15 @@ class StepOperation(Work):
         attempt = scope.attempt
         policy = self.step.retry_policy
         failures = 0
-        retry_at_ms = 0
+        retry_at = None
         if self.opened is not None and self.opened.data:
             failures, retry_at_ms = msgspec.msgpack.decode(self.opened.data, type=tuple[int, int])
+            retry_at = Deadline(attempt.runtime, retry_at_ms, is_from_history=True)
         outage = None
         try:
             while True:
-                if retry_at_ms:
-                    await _sleep_until(attempt, retry_at_ms)
+                if retry_at is not None:
+                    await _sleep_until(attempt, retry_at, partial(self._store_retry_time, attempt, failures))
                 if attempt.journal.is_behind:
                     await attempt.journal.flush_shielded()
                 checkpoint = self.step.checkpoint() if self.arguments else NO_CONTENTS
@@ -211,14 +217,17 @@ class StepOperation(Work):
                     if attempt.journal.entries_of(self.scope_id):
                         checkpoint.roll_back(ignore=scope.objects.is_shared)
                     failures += 1
-                    retry_at_ms = attempt.runtime.wall_ms() + policy.delay_ms(failures, self.scope_id)
+                    retry_at = Deadline.after(attempt.runtime, policy.delay_ms(failures, self.scope_id))
                     text = attempt.credentials.mask(repr(error))
                     logger.warning("the step %s of job %r will be retried: %s", self.label, attempt.claim.job_id, text)
-                    scope.note_open(self, _encode((failures, retry_at_ms)))
+                    scope.note_open(self, _encode((failures, retry_at.stored_ms)))
                     await attempt.journal.flush_shielded()
         finally:
             if outage is not None:
                 outage.close()
+
+    def _store_retry_time(self, attempt: AttemptContext, failures: int, retry_at_ms: int) -> None:
+        _amend_progress(attempt, self, (failures, retry_at_ms))
 
     async def _call(self, scope: Scope) -> Any:
         attempt = scope.attempt
@@ -262,14 +271,20 @@ class SleepOperation(Work):
     async def perform(self, scope: Scope) -> tuple[bytes, Any]:
         attempt = scope.attempt
         if self.opened is None:
-            self.ended_ms = attempt.runtime.wall_ms() + int(self._seconds * 1000)
+            deadline = Deadline.after(attempt.runtime, int(self._seconds * 1000))
+            self.ended_ms = deadline.stored_ms
             attempt.claim.update(crashes=0)
             scope.note_open(self, _encode(self.ended_ms))
             await attempt.journal.flush_shielded()
         else:
             self.ended_ms = msgspec.msgpack.decode(self.opened.data, type=int)
-        await _sleep_until(attempt, self.ended_ms)
+            deadline = Deadline(attempt.runtime, self.ended_ms, is_from_history=True)
+        await _sleep_until(attempt, deadline, partial(self._store_end, attempt))
         return _encode(self.ended_ms), None
+
+    def _store_end(self, attempt: AttemptContext, ended_ms: int) -> None:
+        self.ended_ms = ended_ms
+        _amend_progress(attempt, self, ended_ms)
 
     async def restore(self, data: bytes) -> None:
         return None
@@ -302,8 +317,8 @@ class InputOperation(Work):
         question = self._question
         self._id = question.id or self.identity.alias
         self._key = f"{attempt.journal.prefix}{JOB_ANSWER}{self._id}"
-        deadline_ms = self._deadline_ms(scope)
-        if question.id is not None or deadline_ms is not None:
+        deadline = self._deadline(scope)
+        if question.id is not None or deadline is not None:
             attempt.claim.require_format_5()
         # If ``context.input`` was called with an id, keep the answer in the store, so that a duplicate answer is
         # refused. Otherwise, delete the answer after use.
@@ -318,9 +333,9 @@ class InputOperation(Work):
                     if attempt.claim.record.question_id == self._id:
                         attempt.clear_question()
                     return answer
-            if deadline_ms is None:
+            if deadline is None:
                 return await self._ask(attempt)
-            return await self._ask_until(attempt, deadline_ms)
+            return await self._ask_until(attempt, deadline)
 
     async def restore(self, data: bytes) -> Any:
         try:
@@ -328,19 +343,20 @@ class InputOperation(Work):
         except Mismatch as error:
             raise TypeError(f"the answer does not match its type: {error}") from None
 
-    def _deadline_ms(self, scope: Scope) -> int | None:
+    def _deadline(self, scope: Scope) -> Deadline | None:
+        runtime = scope.attempt.runtime
         if self._question.timeout_s is None:
             return None
         if self.opened is not None and self.opened.data:
-            return msgspec.msgpack.decode(self.opened.data, type=int)
-        deadline_ms = scope.attempt.runtime.wall_ms() + int(self._question.timeout_s * 1000)
-        scope.note_open(self, _encode(deadline_ms))
-        return deadline_ms
+            return Deadline(runtime, msgspec.msgpack.decode(self.opened.data, type=int), is_from_history=True)
+        deadline = Deadline.after(runtime, int(self._question.timeout_s * 1000))
+        scope.note_open(self, _encode(deadline.stored_ms))
+        return deadline
 
-    async def _ask_until(self, attempt: AttemptContext, deadline_ms: int) -> tuple[bytes, Any]:
+    async def _ask_until(self, attempt: AttemptContext, deadline: Deadline) -> tuple[bytes, Any]:
         try:
-            with attempt.waking_at(deadline_ms):
-                async with sliding_timeout(partial(_pause_until_s, attempt, deadline_ms)):
+            with attempt.waking_at(deadline, partial(_amend_progress, attempt, self)):
+                async with sliding_timeout(deadline.pause_s):
                     return await self._ask(attempt)
         except TimeoutError:
             # ``_ask`` has removed the question from the job's status. Save that change, so that no more answers are

@@ -16,6 +16,7 @@ from zmesh.errors import NetworkError, NotJoined, PeerLost
 from zmesh.functions.jobs.children import StoreOf
 from zmesh.functions.jobs.dispatch.messages import DispatchChannel
 from zmesh.functions.jobs.replay.attempt import STEP_GRACE_S, WorkerContext
+from zmesh.functions.jobs.replay.timing.deadlines import ClockWatcher
 from zmesh.functions.jobs.retry import StalledWrites
 from zmesh.functions.jobs.settings import JobSettings
 from zmesh.functions.jobs.store import JobStore
@@ -54,12 +55,14 @@ class WorkerSupervisor:
         channel = DispatchChannel(node.state_host.channel, self._processes, self._runtime.access)
         self._shared = SharedByWorkers(self._processes, store_of, channel)
         self._stalled_writes = StalledWrites(self._runtime.incidents)
+        self._clock_watcher = ClockWatcher(self._runtime)
         self._shutdown_grace_s: float | None = None  # set when the node's grace period begins
         escape_logs()  # the loggers of jobs did not exist yet when the node was created
         self._runtime.access.on_policy.append(self.nodes_changed)
         self._is_draining = add_drainable(node.coordination, self)
         with without_deadline():
             self._runtime.tasks.supervise("job worker supervisor", self._watch_agents)
+            self._runtime.tasks.supervise("job clock watcher", self._clock_watcher.run)
 
     def add(self, server: FunctionServer, settings: JobSettings, agent_id: int, store: JobStore) -> None:
         """Run jobs of a function until its agent is closed."""
@@ -67,7 +70,7 @@ class WorkerSupervisor:
         max_crashes = self._node.config.durable_attempts
         grace_s = self._node.config.grace_period_s
         self._contexts[agent_id] = WorkerContext(
-            store, server, slots, self._tasks, self._stalled_writes, max_crashes, grace_s, settings
+            store, server, slots, self._tasks, self._stalled_writes, self._clock_watcher, max_crashes, grace_s, settings
         )
         with without_deadline():
             self._start_workers()
@@ -131,6 +134,7 @@ class WorkerSupervisor:
             worker_task.cancel()
             return
         worker.stop_claiming()
+        self._clock_watcher.check()  # The next worker must find the corrected deadlines.
         self._hand_overs[worker] = self._tasks.spawn(self._hand_over(worker, worker_task), "job handover")
 
     async def _hand_over(self, worker: Worker, worker_task: asyncio.Task[None]) -> None:
