@@ -371,7 +371,12 @@ class Replicator:
                 self._quorum_answers[effect.ticket](effect)
 
     def _transmit(self, effect: SendShardMessage) -> None:
-        if self.machine is None or not self._access_check.may_get(effect.node, effect.message):
+        if self.machine is None:
+            return
+        if not self._access_check.may_get(effect.node, effect.message):
+            if isinstance(effect.message, ShardPage):
+                # Without an answer, the node would not ask again for a minute, even if it regained its rights.
+                self.send(effect.node, Unobserve(effect.message.shard))
             return
         message = self._access_check.as_sent(effect.node, effect.message)
         parts = self.recovery.incomplete.disclaimed(message) if isinstance(message, Digest) else (message,)

@@ -410,6 +410,8 @@ class StrongClient(StrongStore):
 
     async def snapshot(self, timeout_s: float) -> StrongStatus:
         """Make all members write a snapshot of everything committed until now, and truncate their logs."""
+        clock = asyncio.get_running_loop().time
+        deadline = clock() + timeout_s
         before = await self._existing(timeout_s)
         names = [member.node_id for member in (*before.voters, *before.learners)]
         pending = dict.fromkeys(names)
@@ -424,7 +426,7 @@ class StrongClient(StrongStore):
             await asyncio.gather(*questions)  # a member that is writing a snapshot already continues it
             return not pending
 
-        if not await _until(poll, timeout_s):
+        if not await _until(poll, deadline - clock()):
             raise NetworkError(
                 f"{', '.join(pending)} did not take a snapshot within {timeout_s:g} s; the other members did"
             )
