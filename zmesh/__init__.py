@@ -35,9 +35,9 @@ To add a machine, run ``zmesh invite`` here, and ``zmesh-node --join STRING`` th
 import sys as _sys
 from typing import TYPE_CHECKING
 
+from zmesh.base.interpreter.moved import add_former_modules
 from zmesh.base.lazy import load as _load
 from zmesh.base.lazy import load_small as _load_small
-from zmesh.base.moved import add_former_modules
 from zmesh.base.version import __version__ as __version__
 
 add_former_modules()

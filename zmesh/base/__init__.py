@@ -17,7 +17,6 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     public.py       gives public classes and functions the name of their public module
     extras.py       the optional dependencies, and the command that installs them
     lazy.py         deferred imports and cached properties, which keep the start of a program short
-    moved.py        former module paths, so that pickles of earlier releases still load
     version.py      the version of zmesh
     http/           HTTP clients for etcd and Consul
     interpreter/    all patches of Python, and all uses of asyncio's private names

@@ -25,6 +25,6 @@ method, and with ``assembly`` to see what depends on what.
 - ``clients/``: accepts attached clients, and carries out their requests.
 """
 
-from zmesh.base.moved import former_names
+from zmesh.base.interpreter.moved import former_names
 
 __getattr__ = former_names(__name__, "zmesh", "AuthorityMember Incident NetworkInfo")

@@ -16,6 +16,6 @@ notices, and are applied to a table of which every node has its own copy. So loo
 - ``discovery``: finds addresses by mDNS, DNS, Consul, etcd and the configuration
 """
 
-from zmesh.base.moved import former_names
+from zmesh.base.interpreter.moved import former_names
 
 __getattr__ = former_names(__name__, "zmesh", "Registry")

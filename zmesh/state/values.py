@@ -15,8 +15,8 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final
 
 from zmesh.base.extras import install_advice
+from zmesh.base.interpreter.moved import former_names
 from zmesh.base.model import ConsistencyLevel, DistributedState
-from zmesh.base.moved import former_names
 from zmesh.base.public import exported_from
 from zmesh.errors import (
     ConcurrentWrites,

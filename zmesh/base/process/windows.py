@@ -15,6 +15,7 @@ USE_WSL: Final = (
 PORTABLE: Final = (
     "base",
     "base.backoff",
+    "base.clock_steps",
     "base.incidents",
     "base.lazy",
     "base.model",

@@ -14,6 +14,6 @@ and only while its host holds its lease (docs/design/15-work-done-once.md).
 - ``turns``: one turn of an agent, and the detection of deadlocks between agents.
 """
 
-from zmesh.base.moved import former_names
+from zmesh.base.interpreter.moved import former_names
 
 __getattr__ = former_names(__name__, "zmesh", "KeyedAgents")

@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
-from zmesh.base.moved import former_names
+from zmesh.base.interpreter.moved import former_names
 from zmesh.functions.jobs.status import JobState, JobStatus, JobStep
 from zmesh.state.protocol.chunks import JOBS, MAX_JSON_VALUE_BYTES
 from zmesh.state.protocol.kv_store import (

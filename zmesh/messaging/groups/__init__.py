@@ -10,15 +10,12 @@ By default, each member of a group gets every message. In a *queue group*, each 
 - ``groups``: the entry point, and the checks of a publication.
 - ``memberships``: joining and leaving.
 - ``publisher``: all published topics, and their subscribers.
-- ``topic_admission``: backpressure and limits for new topics.
 - ``topics``: one published topic, from ``append`` to the frame, and its rate.
 - ``broadcast_topic``: the topic of broadcasts, with its history.
 - ``subscriber``: the subscriptions to peers, and the replay of retained messages.
 - ``interests``: which nodes connect to which publishers, and how a late subscriber catches up.
 - ``local_members``: which local agents receive which topic, and delivery to their mailboxes.
-- ``cyclic_publishing``: keeps a subscriber that publishes to its own topic from waiting for itself.
-- ``slow_consumers``: keeps one slow agent from stalling a group.
-- ``throttling``: publishing at the pace of a slow subscriber.
+- ``backpressure``: when a publisher waits for its subscribers, and when it continues without them.
 - ``queue_groups``: load balancing and redelivery within a queue group.
 - ``conflating_publisher``, ``conflating_subscriber``: the two sides of ``newest=True``.
 - ``observer_feeds``, ``observers``: the two sides of watching a group without slowing its publishers.
@@ -27,6 +24,6 @@ By default, each member of a group gets every message. In a *queue group*, each 
 - ``broadcast_trees``: broadcasts in a mesh that is too large for all nodes to subscribe to each other.
 """
 
-from zmesh.base.moved import former_names
+from zmesh.base.interpreter.moved import former_names
 
 __getattr__ = former_names(__name__, "zmesh", "Retention")

@@ -20,8 +20,8 @@ from msgspec import Struct
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.base.process.timers import TimerGroup, earliest
 from zmesh.errors import PeerLost, ProtocolViolation
+from zmesh.messaging.groups.backpressure.slow_consumers import BEHIND_S, ConsumerCredit
 from zmesh.messaging.groups.local_members import BROADCAST_TOPIC, LocalMembers, Newcomers, PublishedMessages
-from zmesh.messaging.groups.slow_consumers import BEHIND_S, ConsumerCredit
 from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import Link
 from zmesh.messaging.links.link_table import LinkTable

@@ -20,8 +20,8 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import MessagePriority, MessageType, MissedMessages
 from zmesh.base.wildcards import WildcardIndex, is_pattern, matches, overlaps
 from zmesh.errors import Refused
-from zmesh.messaging.groups.slow_consumers import GroupSource, SlowConsumers
-from zmesh.messaging.groups.throttling.busy_notices import BusyNotices
+from zmesh.messaging.groups.backpressure.busy_notices import BusyNotices
+from zmesh.messaging.groups.backpressure.slow_consumers import GroupSource, SlowConsumers
 from zmesh.messaging.mailboxes.batches import UNMETERED, Batch, CreditWindow
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import (

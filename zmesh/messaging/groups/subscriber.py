@@ -16,6 +16,8 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import matches
 from zmesh.errors import ProtocolViolation
+from zmesh.messaging.groups.backpressure.busy_notices import NOTICE_INTERVAL_S, BusyNotices
+from zmesh.messaging.groups.backpressure.slow_consumers import BEHIND_S, ConsumerCredit
 from zmesh.messaging.groups.conflating_subscriber import ConflatingSubscribers
 from zmesh.messaging.groups.local_members import (
     BROADCAST_TOPIC,
@@ -33,8 +35,6 @@ from zmesh.messaging.groups.local_members import (
     topic_of,
 )
 from zmesh.messaging.groups.observers import Observers
-from zmesh.messaging.groups.slow_consumers import BEHIND_S, ConsumerCredit
-from zmesh.messaging.groups.throttling.busy_notices import NOTICE_INTERVAL_S, BusyNotices
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.mailboxes.batches import Batch

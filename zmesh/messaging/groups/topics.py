@@ -30,6 +30,8 @@ from zmesh.base.model import Encoding, MessageType, clean
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
+from zmesh.messaging.groups.backpressure.slow_consumers import BEHIND_S, REMEDIES, ConsumerCredit
+from zmesh.messaging.groups.backpressure.throttles import Throttles
 from zmesh.messaging.groups.conflating_publisher import ConflatingPublisher
 from zmesh.messaging.groups.interests.history import FrameHistory
 from zmesh.messaging.groups.local_members import (
@@ -44,8 +46,6 @@ from zmesh.messaging.groups.local_members import (
 )
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
 from zmesh.messaging.groups.retention import OnRetained
-from zmesh.messaging.groups.slow_consumers import BEHIND_S, REMEDIES, ConsumerCredit
-from zmesh.messaging.groups.throttling.throttles import Throttles
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt

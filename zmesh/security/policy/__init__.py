@@ -16,6 +16,6 @@ receives. Without a policy, every member may do everything.
     diff.py       the difference between two policies, in sentences
 """
 
-from zmesh.base.moved import former_names
+from zmesh.base.interpreter.moved import former_names
 
 __getattr__ = former_names(__name__, "zmesh.security.policy.rules", "Act Actor Grant Party Policy _Rights")

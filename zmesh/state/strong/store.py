@@ -20,8 +20,8 @@ import msgspec
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.interpreter.moved import former_names
 from zmesh.base.model import RESERVED_KEYS
-from zmesh.base.moved import former_names
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.public import exported_from
 from zmesh.errors import (

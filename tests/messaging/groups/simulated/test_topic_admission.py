@@ -11,8 +11,8 @@ import zmesh
 from tests.messaging.groups.real.test_subscriptions import groups_at
 from tests.support.directed import directed
 from tests.support.meshes import simulated
+from zmesh.messaging.groups.backpressure.topic_admission import BATCH_TOPICS
 from zmesh.messaging.groups.publisher import SPARE_TOPICS, Publisher
-from zmesh.messaging.groups.topic_admission import BATCH_TOPICS
 
 
 async def publisher_and_subscriber(mesh):

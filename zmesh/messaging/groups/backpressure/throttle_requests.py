@@ -9,8 +9,8 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.wildcards import is_pattern, matches
+from zmesh.messaging.groups.backpressure.slow_consumers import BEHIND_S, CHECK_INTERVAL_S, Consumer
 from zmesh.messaging.groups.local_members import LocalMembers, group_of
-from zmesh.messaging.groups.slow_consumers import BEHIND_S, CHECK_INTERVAL_S, Consumer
 from zmesh.messaging.groups.unicast import UnicastChannel
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import Origin

@@ -6,8 +6,8 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
+from zmesh.messaging.groups.backpressure.slow_consumers import Consumer
 from zmesh.messaging.groups.local_members import HIGH, LocalMembers
-from zmesh.messaging.groups.slow_consumers import Consumer
 from zmesh.messaging.groups.topics import PublishedTopic
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.cycles import CHECK_INTERVAL_S, MESSAGE_OVERHEAD_BYTES, CycleLimiter, wait_unless

@@ -1,0 +1,9 @@
+"""Decides when a publisher waits for its subscribers, and when it continues without them.
+
+- ``slow_consumers``: keeps one stalled agent from blocking a group.
+- ``throttles``: publishes at the pace of a slow subscriber, unless that holds back a faster one.
+- ``throttle_requests``: the subscriber's side of that, which reports progress and backlogs.
+- ``busy_notices``: reports the progress of handlers that block the event loop.
+- ``cyclic_publishing``: keeps a subscriber that publishes to its own topic from waiting for itself.
+- ``topic_admission``: limits how many topics a publisher has, and how fast it creates them.
+"""
