@@ -125,7 +125,7 @@ def exported_by(module: str):
 
 @pytest.mark.parametrize("module", PUBLIC)
 def test_todays_pickles_name_only_public_modules(module):
-    """So moving a definition needs no entry in ``zmesh/base/interpreter/moved.py``. The remedy is ``@exported_from``."""
+    """So moving a definition needs no entry in ``base/interpreter/moved.py``. The remedy is ``@exported_from``."""
     offered = exported_by(module)
     assert [each.__qualname__ for each in offered if each.__module__ not in PUBLIC] == []
     assert [loaded(pickle.dumps(each)) for each in offered] == offered
