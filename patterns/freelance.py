@@ -449,6 +449,11 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
                 return True
         return False
 
+    def _is_working_on(self, now: float, server: _KnownServer, request: _OpenRequest) -> bool:
+        """Whether a server has the request, and is too busy to answer pings."""
+        is_busy = server.pinged_at is not None and now >= server.pinged_at + self._pulse.heartbeat_s
+        return is_busy and server.connection.expects_reply(request)
+
     def _try(self, now: float, number: bytes, request: _OpenRequest) -> list[Effect[list[bytes]]]:
         request.begin_attempt(now, self._timeout_s)
         self._requests.move_to_end(number)
@@ -468,6 +473,11 @@ class FreelanceClientMachine(PatternMachine[list[bytes]]):
         if not untried:
             request.tried.clear()
         chosen = (untried or present)[: self._at_once]
+        if not untried and all(self._is_working_on(now, self._servers[each], request) for each in chosen):
+            # A copy would only run after the original, and delay the next request.
+            request.asked = dict.fromkeys(chosen)
+            request.tried |= request.asked
+            return []
         request.has_lost_server = False
         request.transmissions.append(dict.fromkeys(chosen, now))
         request.asked = dict.fromkeys(chosen)

@@ -132,3 +132,13 @@ def test_a_burst_that_exceeds_the_send_queue_reaches_a_late_server():
             for _ in futures:
                 server.send(server.recv())
             assert [future.result() for future in futures] == [[b"%d" % number] for number in range(200)]
+
+
+def test_freelance_queues_no_copy_behind_a_running_request():
+    machine = FreelanceClientMachine([SERVER])
+    machine.start(0.0)
+    machine.receive(0.0, SERVER, [PONG])
+    (sent,) = machine.request(0.5, 1, [b"x"])
+    machine.update_health(SERVER, ALIVE)
+    assert not requests_in(run(machine, 5.5))
+    assert machine.receive(5.5, SERVER, sent.frames) == [DeliverItem([b"x"], 1)]

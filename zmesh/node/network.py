@@ -17,7 +17,15 @@ from zmesh.base.config import NetworkConfig, parse_peer_addresses
 from zmesh.base.function_history import FunctionHistory
 from zmesh.base.incidents import Incident
 from zmesh.base.lazy import load, load_small
-from zmesh.base.model import AgentMessage, Capability, DistributedState, Encoding, Overflow, is_builtin, message_sources
+from zmesh.base.model import (
+    AgentMessage,
+    Capability,
+    DistributedState,
+    Encoding,
+    Overflow,
+    is_builtin_echo,
+    message_sources,
+)
 from zmesh.base.process.loop import finished
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.base.public import exported_from
@@ -365,8 +373,8 @@ class AgentNetwork(RemoteFactory, Messenger):
             payload_views=payload_views,
             concurrency=concurrency,
         )
-        listed = self._joined.registry.agent(agent.agent_id)
-        if listed is None or not is_builtin(listed):
+        is_of_gateway = metadata is not None and metadata.get("kind") == "gateway"
+        if not is_of_gateway and not is_builtin_echo(agent.agent_id, self._joined.plane.runtime.node_id):
             self._joined.agent_manager.groups.local_members.add_broadcast_listener(agent.agent_id)
         return self._joined.definitions.note(handler, agent) if handler is not None and capabilities else agent
 

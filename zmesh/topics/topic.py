@@ -423,7 +423,7 @@ class Subscription(Generic[T]):
             self._has_gap = True
             too_slow = (
                 "because it was read too slowly or the network was interrupted: subscribe with newest=True to skip old "
-                "events, or publish with durable=True to keep them all"
+                "events, or with its own queue= to get every one, and publish with durable=True for outages"
             )
             self._warn(f"has missed {batch.missed:,} events, {FORBIDDEN_GAP if batch.was_forbidden else too_slow}")
 

@@ -22,6 +22,7 @@ from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES
 from zmesh.base.model import MessagePriority, MessageType
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.errors import MessageFailed, NetworkError, PeerLost, UnknownAgent
+from zmesh.messaging.groups.backpressure.throttles import MAX_OUTAGE_S
 from zmesh.messaging.groups.topics import PublishedTopic
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import DeliveryProgress, Receipt, failure_of
@@ -71,6 +72,7 @@ class Queues:
     ) -> None:
         self._runtime = runtime = plane.runtime
         self._mailboxes = plane.mailboxes
+        self._links = plane.links
         self._cycles = CycleLimiter(runtime, plane.mailboxes)
         self._deferred: dict[QueueAndPriority, DeferredMessages] = {}
         self._registry = registry
@@ -162,8 +164,8 @@ class Queues:
                 queued.append(message)
                 continue
             deferred = self._deferred.get((queue, options.priority))
-            if deferred is not None and not self._is_unreachable(queue):
-                await deferred.messages[-1].next_change().wait()
+            if deferred is not None:
+                await self._wait_behind(deferred, queue)
             if (queue, options.priority) in self._deferred and self._is_unreachable(queue):
                 self._hold(message)
                 queued.append(message)
@@ -338,6 +340,25 @@ class Queues:
         members = self._registry.members(queue)
         return bool(members) and all(self._registry.table.is_gone(node_id) for _, node_id, _ in members)
 
+    async def _wait_behind(self, deferred: DeferredMessages, queue: tuple[str, str]) -> None:
+        """Wait until the deferred messages are sent, unless the queue group is unreachable.
+
+        A member that was setting the pace gets ``MAX_OUTAGE_S`` to return, or its publisher would overrun the buffer.
+        """
+        clock = self._runtime.clock
+        if deferred.wait_until is None and self._is_unreachable(queue) and self._has_full_member(queue):
+            deferred.wait_until = clock() + MAX_OUTAGE_S
+        while self._is_unreachable(queue):
+            if deferred.wait_until is None or clock() >= deferred.wait_until or self._has_left:
+                return
+            await asyncio.sleep(STALL_CHECK_S)
+        if deferred.messages:
+            await deferred.messages[-1].next_change().wait()
+
+    def _has_full_member(self, queue: tuple[str, str]) -> bool:
+        links = ((agent_id, self._links.get(node_id)) for agent_id, node_id, _ in self._registry.members(queue))
+        return any(link is not None and agent_id in link.full_mailboxes for agent_id, link in links)
+
     def _hold(self, message: QueuedMessage) -> None:
         """Keep a message for an unreachable queue group. Beyond one window it is lost, so that no publisher waits."""
         held_bytes = self._backlog_bytes((message.queue, message.options.priority))
@@ -345,6 +366,14 @@ class Queues:
             message.tried = ()
             self._append_deferred(message)
         else:
+            deferred = self._deferred.get((message.queue, message.options.priority))
+            if deferred is not None and not deferred.has_overflowed:
+                deferred.has_overflowed = True
+                logger.warning(
+                    "events of %r are being dropped, because no member of its queue group is reachable: publish with "
+                    "durable=True to keep them",
+                    message.group,
+                )
             self._unhandled += 1
             node = f"node {message.tried[-1].node_id}" if message.tried else "the node of each member"
             self._lose(message, PeerLost(f"{node} was lost, and the buffer for redelivery is full"))
@@ -604,6 +633,9 @@ class DeferredMessages(Struct):
     task: asyncio.Task[None]
     messages: deque[QueuedMessage]
     size: int = 0
+    # Publishers wait for an unreachable member until this time.
+    wait_until: float | None = None
+    has_overflowed: bool = False
 
     def append(self, message: QueuedMessage) -> None:
         self.messages.append(message)

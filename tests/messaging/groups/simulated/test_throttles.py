@@ -37,8 +37,8 @@ class Reader:
         await node.call(self.agent.join_group, topic)
         return self
 
-    async def as_function(self, node):
-        @zmesh.subscriber("rows.*")
+    async def as_function(self, node, queue=None):
+        @zmesh.subscriber("rows.*", queue=queue)
         async def save(payload: bytes) -> None:
             await self.read(payload)
 
@@ -114,6 +114,47 @@ async def test_a_throttled_publisher_keeps_moving_and_regains_its_speed(mesh):
     assert writer.longest_s < 4
     reader.seconds = 0
     await mesh.until(lambda: len(reader.got) == 600, 2)
+
+
+@directed
+async def test_a_slow_queue_member_that_stays_away_is_given_up_with_a_warning(mesh, caplog):
+    a, b = await nodes(mesh, "ab")
+    await Reader().as_function(b, "savers")
+    writer = Writer(a, 200, pause_s=0.01)
+    await asyncio.sleep(5)
+    mesh.power_off("b")
+    await asyncio.wait_for(writer.done, 23)
+    assert caplog.text.count("are being dropped") == 1
+
+
+@pytest.mark.parametrize("queue", [None, "savers"])
+@directed
+async def test_a_slowed_publisher_waits_through_two_short_outages(mesh, queue):
+    a, b = await nodes(mesh, "ab")
+    reader = await Reader().as_function(b, queue)
+    writer = Writer(a, 200, pause_s=0.01)
+    for _ in range(2):
+        await asyncio.sleep(20)
+        with mesh.partition("b"):
+            await asyncio.sleep(8)
+        assert (writer.sent - len(reader.got)) * ROW_BYTES < 3 * WINDOW
+    reader.seconds = 0
+    await finished(reader)
+    assert reader.got == list(range(200))
+
+
+@pytest.mark.parametrize(("is_graceful", "within_s"), [(True, 2), (False, 16)])
+@directed
+async def test_a_throttle_ends_with_its_node(mesh, is_graceful, within_s):
+    a, b = await nodes(mesh, "ab")
+    await Reader().as_agent(b)
+    writer = Writer(a, 200)
+    await asyncio.sleep(5)
+    if is_graceful:
+        await b.leave()
+    else:
+        mesh.power_off("b")
+    await asyncio.wait_for(writer.done, within_s)
 
 
 @directed

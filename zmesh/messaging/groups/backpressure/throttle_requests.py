@@ -27,7 +27,7 @@ from zmesh.messaging.runtime import NodeRuntime
 # Each topic has a window of its own, so an agent with many topics may fill none of them. It throttles all of its
 # publishers once its whole backlog has reached this many windows.
 MAX_BACKLOG_WINDOWS: Final = 8
-# Publishers may send this share of what the agent has handled, so its backlog shrinks while they keep moving.
+# While the backlog is too large, publishers may send this share of what the agent has handled, and so keep moving.
 ALLOWANCE_SHARE: Final = 0.5
 
 
@@ -47,8 +47,8 @@ class _Target(Struct, frozen=True):
 
 class _SlowAgent(Struct):
     consumer: Consumer
-    # The throttles end when the backlog has shrunk to this size.
-    resume_bytes: int
+    # The throttles keep the backlog at this size. They end if it shrinks to half of that.
+    wanted_bytes: int
     # Publishers know of the progress up to this time, when the agent had handled this many bytes in all.
     reported_at: float
     reported_bytes: int
@@ -89,14 +89,15 @@ class ThrottleRequests:
             self._add_targets(consumer, now)
         for agent_id, agent in list(self._agents.items()):
             consumer = agent.consumer
-            if consumer not in holding or consumer.held_bytes <= agent.resume_bytes:
+            if consumer not in holding or consumer.held_bytes <= agent.wanted_bytes // 2:
                 del self._agents[agent_id]
                 self._send(agent, None)
             elif consumer.worked_at > agent.reported_at and agent.targets:
                 handled_bytes = consumer.released_bytes - agent.reported_bytes
                 agent.reported_at = consumer.worked_at
                 agent.reported_bytes = consumer.released_bytes
-                self._send(agent, int(ALLOWANCE_SHARE * handled_bytes / len(agent.targets)))
+                share = ALLOWANCE_SHARE if consumer.held_bytes > agent.wanted_bytes else 1.0
+                self._send(agent, int(share * handled_bytes / len(agent.targets)))
 
     def _add_targets(self, consumer: Consumer, now: float) -> None:
         """Find the publishers that an agent is blocking, or whose messages it is missing."""
@@ -104,17 +105,17 @@ class ThrottleRequests:
         credits_held = consumer.credits_held
         if consumer.held_bytes >= MAX_BACKLOG_WINDOWS * window_bytes:
             targets = self._by_subscription(consumer, [*(source.origin for source in credits_held), *consumer.gaps])
-            resume_bytes = MAX_BACKLOG_WINDOWS * window_bytes // 2
+            wanted_bytes = MAX_BACKLOG_WINDOWS * window_bytes // 2
         else:
             blocked = [source.origin for source, credit in credits_held.items() if source.is_blocked(credit, now)]
             targets = [_Target(origin.node_id, origin.group) for origin in blocked]
             if consumer.gaps:
                 targets += self._by_subscription(consumer, list(consumer.gaps))
-            resume_bytes = min(consumer.held_bytes // 2, window_bytes)
+            wanted_bytes = min(consumer.held_bytes // 2, window_bytes)
         if targets and consumer.agent_id not in self._agents:
             # Progress from before the publisher was blocked does not count, because the agent may have stopped then.
             reported_at = now - BEHIND_S + 2 * CHECK_INTERVAL_S
-            self._agents[consumer.agent_id] = _SlowAgent(consumer, resume_bytes, reported_at, consumer.released_bytes)
+            self._agents[consumer.agent_id] = _SlowAgent(consumer, wanted_bytes, reported_at, consumer.released_bytes)
         for target in targets:
             self._agents[consumer.agent_id].targets.setdefault(target, -inf)
 
@@ -132,8 +133,10 @@ class ThrottleRequests:
         consumer = agent.consumer
         subscriber = self._consumers.describe(consumer.agent_id)[:MAX_DESCRIPTION_LENGTH]
         for target in list(agent.targets):
-            if target.node_id in self._away or target.node_id not in self._unicast.supporting_throttles:
+            if target.node_id not in self._unicast.supporting_throttles:
                 del agent.targets[target]
+                continue
+            if target.node_id in self._away and allowance_bytes is not None:
                 continue
             request = ThrottleRequest(target.group, consumer.agent_id, subscriber, consumer.held_bytes, allowance_bytes)
             self._unicast.send_control(target.node_id, request)

@@ -24,6 +24,9 @@ MAX_SURVEYED_NODES: Final = 32
 # Of two subscribers that are both behind, one counts as faster once it is this many windows ahead. That limits the
 # backlog of the other.
 MAX_LEAD_WINDOWS: Final = 3
+# A granted throttle lasts this long if its node is cut off. Otherwise the publisher, which has been waiting, would
+# overrun its history at once.
+MAX_OUTAGE_S: Final = 15.0
 # These two limit the memory that peers can claim. Further requests are not granted.
 MAX_SLOW_GROUPS: Final = 10_000
 MAX_THROTTLES_PER_GROUP: Final = 10_000
@@ -41,6 +44,7 @@ class _Throttle(Struct):
     """The limit that one slow agent has requested."""
 
     request: ThrottleRequest
+    requested_at: float = 0.0
     expires_at: float = 0.0
     # This is negative after a frame that was larger than the allowance.
     room_bytes: int = 0
@@ -126,7 +130,9 @@ class Throttles:
             if now < slow.survey_at:
                 continue
             for (node_id, agent_id), throttle in list(slow.throttles.items()):
-                if now >= throttle.expires_at or node_id in self._away:
+                if node_id in self._away and throttle.is_granted:
+                    throttle.expires_at = throttle.requested_at + MAX_OUTAGE_S
+                if now >= throttle.expires_at or node_id not in self._unicast.supporting_throttles:
                     self._end(group, node_id, agent_id)
             slow.busy_until = {node_id: until for node_id, until in slow.busy_until.items() if now < until}
             if slow.throttles or slow.busy_until:
@@ -173,7 +179,8 @@ class Throttles:
             return
         throttle = slow.throttles.setdefault((node_id, request.agent_id), _Throttle(request))
         throttle.request = request
-        throttle.expires_at = self._runtime.clock() + self._lifetime_s
+        throttle.requested_at = self._runtime.clock()
+        throttle.expires_at = throttle.requested_at + self._lifetime_s
         if throttle.is_granted:
             throttle.room_bytes = min(throttle.room_bytes + request.allowance_bytes, self._runtime.window_bytes)
             self._unicast.send_control(node_id, ThrottleGrant(group, request.agent_id))
