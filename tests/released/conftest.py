@@ -1,3 +1,4 @@
+import os
 import tarfile
 import time
 from pathlib import Path
@@ -5,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.released.stored_home import MESH
+from tests.support import SHIFTED_CLOCK
 from zmesh.security import Keystore
 from zmesh.transport import connections  # imported now, or it would keep the patched clock for later tests
 
@@ -15,10 +17,11 @@ DAY_S = 86_400
 def unpack(tmp_path, monkeypatch):
     """Unpacks an archive, and sets the date to some days after it was written: certificates and tokens expire.
 
-    ``days=None`` keeps the real date, for a test with child processes.
+    Child processes get that date too. Otherwise the test's nodes would refuse them, once the real date is far enough
+    from the archive's.
     """
 
-    def unpacked(name: str, days: int | None) -> Path:
+    def unpacked(name: str, days: int) -> Path:
         with tarfile.open(Path(__file__).parent / name) as archive:
             members = archive.getmembers()
             for member in members:  # with the modes, which keys must have, and without the owner
@@ -33,12 +36,12 @@ def unpack(tmp_path, monkeypatch):
         # A node would dial the stored addresses, and any program may be listening on those ports.
         for addresses in tmp_path.rglob("addresses"):
             addresses.unlink()
-        if days is None:
-            return tmp_path
         real = time.time_ns
         ahead_ns = (int(max(member.mtime for member in members)) + days * DAY_S) * 10**9 - real()
         monkeypatch.setattr(time, "time_ns", lambda: real() + ahead_ns)
         monkeypatch.setattr(connections, "time_ns", time.time_ns)
+        monkeypatch.setenv("TEST_CLOCK_SHIFT_NS", str(ahead_ns))
+        monkeypatch.setenv("PYTHONPATH", str(SHIFTED_CLOCK), prepend=os.pathsep)
         return tmp_path
 
     return unpacked

@@ -210,6 +210,7 @@ def check_home(home, size, days):
             assert exactly(plan.get()) == exactly(TEA)
         incidents = [each for each in vault.events + worker.events if each["event"] == "incident"]
         assert [each["reason"] for each in incidents if each["kind"].startswith(DAMAGE)] == []
+        assert [each["reason"] for each in incidents if each["kind"] == "refused_introduction"] == []
     printed_by(home, "audit verify --offline")
 
 
@@ -229,7 +230,7 @@ def test_the_backup_of_5c7896a0_restores_whole(unpack):
 @pytest.mark.slow
 def test_a_loop_over_a_set_resumes_with_the_hash_seed_of_5c7896a0(unpack, monkeypatch):
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)
-    home = unpack("5c7896a0/homes.tar.gz", None) / "encrypted"
+    home = unpack("5c7896a0/homes.tar.gz", NEXT_DAY) / "encrypted"
     with start_node(home, "--name", "vault", "--agent", str(PROGRAM), more=SETTINGS) as node:
         node.event("banner")
         with connect(home) as mesh:

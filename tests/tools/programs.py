@@ -454,6 +454,8 @@ class NodeHere(Running):
             _as_a_process(environment(home, more), home, path=[*sys.path], **streams),  # --agent extends the path
             mock.patch.object(node, "stop_on_signals", return_value=contextlib.nullcontext(self._stop)),
             mock.patch.object(node, "notify_systemd", self._note_readiness),
+            # The watchdog would end pytest's process without a report. ``wait`` notices a hung shutdown instead.
+            mock.patch.object(node, "limiting_shutdown", return_value=contextlib.nullcontext()),
         ):
             self._thread.start()
             assert self._started.wait(PATIENCE_S), f"it does not start: {self.events}"
