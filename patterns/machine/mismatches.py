@@ -17,6 +17,9 @@ WRONG_PATTERN: Final = "WrongPattern"
 # These match the header and the first credit of Transfer's FETCH message (docs/spec/19-socket-patterns.md).
 _FETCH_HEADER: Final = re.compile(rb"\x01.{4}\x00{4}.{4}", re.DOTALL)
 _FETCH_CREDIT: Final = re.compile(rb"\x00{7}[\x01-\x40].{8}", re.DOTALL)
+# This byte replaces the first one of a FETCH header, to make the header of an error.
+_TRANSFER_ERROR: Final = b"\x13"
+_REQUEST_NUMBER_BYTES: Final = 4
 
 
 class ClientProtocol(enum.Enum):
@@ -30,17 +33,27 @@ class ClientProtocol(enum.Enum):
 
 def protocol_of(frames: Frames) -> ClientProtocol | None:
     """Identify the client of a message that a ROUTER has received. Returns None if the client is unknown."""
-    if len(frames) < 3:
-        return ClientProtocol.FREELANCE if len(frames) == 2 and frames[1] == b"PING" else None
-    if frames[1].startswith(ACCEPTS_ERRORS):
-        return ClientProtocol.FREELANCE
-    if not frames[0].startswith(ACCEPTS_ERRORS):
-        is_fetch = len(frames) == 4 and _FETCH_HEADER.fullmatch(frames[1]) and _FETCH_CREDIT.fullmatch(frames[3])
-        return ClientProtocol.TRANSFER if is_fetch else None
-    if len(frames) > 4 and (frames[1], frames[2]) in ((b"", b"MDPC01"), (b"MDPC02", b"\x01")):
-        return ClientProtocol.MAJORDOMO
-    is_numbered = len(frames) > 3 and len(frames[1]) == 4 and not frames[2]
-    return ClientProtocol.LAZY_PIRATE if is_numbered or not frames[1] else None
+    match frames:
+        case [_, b"PING"]:
+            return ClientProtocol.FREELANCE
+        case [_, correlation_id, _, *_] if correlation_id.startswith(ACCEPTS_ERRORS):
+            return ClientProtocol.FREELANCE
+        case [routing_id, *request] if routing_id.startswith(ACCEPTS_ERRORS):
+            return _protocol_of_envelope(request)
+        case [_, header, _, credit] if _FETCH_HEADER.fullmatch(header) and _FETCH_CREDIT.fullmatch(credit):
+            return ClientProtocol.TRANSFER
+    return None
+
+
+def _protocol_of_envelope(request: Frames) -> ClientProtocol | None:
+    match request:
+        case [b"", b"MDPC01", _, _, *_] | [b"MDPC02", b"\x01", _, _, *_]:
+            return ClientProtocol.MAJORDOMO
+        case [b"", _, *_]:
+            return ClientProtocol.LAZY_PIRATE
+        case [number, b"", _, *_] if len(number) == _REQUEST_NUMBER_BYTES:
+            return ClientProtocol.LAZY_PIRATE
+    return None
 
 
 def reject(socket: str, frames: Frames, server: str, expected: ClientProtocol) -> list[SendMessage]:
@@ -49,18 +62,26 @@ def reject(socket: str, frames: Frames, server: str, expected: ClientProtocol) -
     if protocol is None or protocol is expected:
         return []
     reason = f"the server is a {server}, which does not support this client: use {expected.value}"
+    routing_id, *request = frames
+    return [SendMessage(socket, [routing_id, *_error_reply(protocol, request, reason)])]
+
+
+def _error_reply(protocol: ClientProtocol, request: Frames, reason: str) -> Frames:
     error = ErrorReply.of(WRONG_PATTERN, reason)
-    if protocol is ClientProtocol.TRANSFER:
-        reply = [b"\x13" + frames[1][1:], reason.encode()]
-    elif protocol is ClientProtocol.FREELANCE:
-        # This client sends its request only after a pong.
-        reply = [b"PONG"] if len(frames) == 2 else [frames[1], *error]
-    elif protocol is ClientProtocol.MAJORDOMO:
-        header = [b"MDPC02", b"\x03"] if frames[1] else [b"", b"MDPC01"]
-        reply = [*header, frames[3], *error]
-    else:
-        reply = [*frames[1 : frames.index(b"", 1)], b"", *error]
-    return [SendMessage(socket, [frames[0], *reply])]
+    match protocol, request:
+        case ClientProtocol.TRANSFER, [header, *_]:
+            return [_TRANSFER_ERROR + header[1:], reason.encode()]
+        case ClientProtocol.FREELANCE, [b"PING"]:
+            # This client sends its request only after a pong.
+            return [b"PONG"]
+        case ClientProtocol.FREELANCE, [correlation_id, *_]:
+            return [correlation_id, *error]
+        case ClientProtocol.MAJORDOMO, [b"MDPC02", _, service, *_]:
+            return [b"MDPC02", b"\x03", service, *error]
+        case ClientProtocol.MAJORDOMO, [b"", _, service, *_]:
+            return [b"", b"MDPC01", service, *error]
+    envelope = request[: request.index(b"")]
+    return [*envelope, b"", *error]
 
 
 def has_req_envelope(frames: Frames) -> bool:
