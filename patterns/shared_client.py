@@ -307,7 +307,11 @@ class SharedClientMachine(PatternMachine[list[bytes]]):
     def _send(self, now: float, number: bytes, request: MultiplexedRequest) -> list[Effect[list[bytes]]]:
         if self._connection.overflow:
             self._connection.overflow.pop(number, None)
-        if len(request.transmissions) >= self._tries:
+        limit = self._tries
+        if request.tries_left and len(request.transmissions) > 1:
+            # After its first resend, a request saves one try for its last attempt, in case the server is restarted.
+            limit -= 1
+        if len(request.transmissions) >= limit:
             return []
         request.transmissions.append({SERVER: now})
         return [SendMessage(SERVER, request.frames)]

@@ -113,6 +113,15 @@ def test_the_shared_client_reconnects_without_exceeding_its_tries(health, tries)
     assert effects.count(ReopenSocket(SERVER)) >= 2
 
 
+@pytest.mark.parametrize("tries", [3, 5])
+def test_reconnects_leave_each_request_its_last_attempt_for_a_restarted_server(tries):
+    machine, first_attempts = shared_client(ALIVE, tries, requests=4)
+    restarted_at = tries - 0.9
+    run(machine, restarted_at)
+    machine.update_health(SERVER, ALIVE._replace(ended_at=restarted_at))
+    assert requests_in(run(machine, tries - 0.1)) == first_attempts[1:]
+
+
 @pytest.mark.parametrize(("health", "reconnects"), [(ALIVE, False), (UNREACHABLE, True), (CRASHED, True)])
 def test_one_timeout_does_not_discard_the_other_replies_of_a_live_server(health, reconnects):
     machine, _ = shared_client(health, tries=1, requests=2)
