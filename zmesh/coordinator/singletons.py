@@ -41,21 +41,28 @@ from zmesh.state.strong.store import ANSWER_S, RELEASE_S, StrongStore, change
 
 logger = logging.getLogger("zmesh.work")
 
-VALIDITY_S: Final = 0.6  # short, so that a take-over is quick
-# the minimum validity as a fraction of ``dead_after_s``, since a renewal takes longer on slow links
+# A renewal is valid only briefly, so that another node can take over quickly.
+VALIDITY_S: Final = 0.6
+# The validity is at least this fraction of ``dead_after_s``, because a renewal takes longer on slow links.
 VALIDITY_FRACTION: Final = 0.3
 QUEUE: Final = "/queue"
-LEASE_CHECK_S: Final = 0.1  # between two checks of a lease that was not renewed in time
-# the number of failed checks after which the work is cancelled; a node is declared dead later than that
+# The holder checks at this interval whether its lease has been renewed.
+LEASE_CHECK_S: Final = 0.1
+# The work is cancelled after this many failed checks in a row. Declaring a node dead takes longer than that.
 MAX_FAILED_CHECKS: Final = 18
-RETRY_S: Final = 0.5  # after the Raft store could not be reached
-FAILURE_BACKOFF: Final = Backoff(1.0, 60.0)  # after work has failed, before its node offers it again
-RECOVERED_S: Final = 10.0  # without another failure after that pause, until the work no longer counts as failing
-HEALTHY_AFTER_S: Final = 600.0  # a singleton that has run for so long is not what ended the processes before
-HARMLESS_AFTER_S: Final = (
-    5.0  # the same for one that is then cancelled, as by a cut: the fatal attempts were not in a row
-)
-ENDING_S: Final = 10.0  # for cancelled work, before it is reported
+# A node waits this long before it retries an unreachable Raft store.
+RETRY_S: Final = 0.5
+# After the work has failed, its node applies this backoff before offering it again.
+FAILURE_BACKOFF: Final = Backoff(1.0, 60.0)
+# The work counts as recovered if it does not fail again within this time after the backoff.
+RECOVERED_S: Final = 10.0
+# Once a singleton has run for this long, it is no longer blamed for earlier crashes, and its crash backoff is reset.
+HEALTHY_AFTER_S: Final = 600.0
+# The crash backoff is also reset if the singleton runs for this long and then ends without harming its process, for
+# example when a partition cancels it. The crashes are then no longer consecutive.
+HARMLESS_AFTER_S: Final = 5.0
+# Work that is still running this long after its cancellation is reported.
+ENDING_S: Final = 10.0
 
 T = TypeVar("T")
 
@@ -86,14 +93,15 @@ class OfferRetry:
 
 
 def with_term(work: object) -> Work:
-    """The work as a function of its term, even if it takes no argument. Raises ``UsageError``."""
+    """Adapt the work so that it can always be called with its term. Raises ``UsageError`` if it is unsuitable."""
     if not callable(work):
         raise UsageError(f"a singleton must be a function, not {work!r:.80}")
     if inspect.isgeneratorfunction(work) or inspect.isasyncgenfunction(work):
         raise UsageError(f"{work!r:.80} is a generator function, so its body would never run: remove the 'yield'")
     try:
         parameters = inspect.signature(work).parameters.values()
-    except (TypeError, ValueError):  # some built-in functions have no signature
+    except (TypeError, ValueError):
+        # Some built-in functions have no signature.
         return work
     needed = [each for each in parameters if each.default is each.empty and each.kind is not each.VAR_KEYWORD]
     if len(needed) > 1:
@@ -126,7 +134,8 @@ class LeasedWork(Awaitable[T]):
         try:
             while True:
                 if is_ended and not is_cancelled() and not self._term.is_lost:
-                    is_ended = False  # the cancellation was the work's own, as that of ``asyncio.timeout``
+                    # The work has cancelled itself, as ``asyncio.timeout`` does, so the lease applies again.
+                    is_ended = False
                 if error is None and not is_ended and not self._term.is_held:
                     error = yield from self._until_held().__await__()
                 is_ended = is_ended or isinstance(error, asyncio.CancelledError)
@@ -173,8 +182,10 @@ class ContinuousWork:
         self._store = store
         self._backoff = backoff
         self._tasks = Tasks(incidents)
-        self._has_ended_well = False  # and the store does not know yet
-        self._is_done = False  # it returned after it had blocked beyond its lease, so the next term belongs to it
+        # The work has ended harmlessly, and ``settle`` has yet to record that in the store.
+        self._has_ended_well = False
+        # If the function returned after blocking beyond its lease, the next term does not call it again.
+        self._is_done = False
 
     async def run(self, term: Lock, ending: asyncio.Event) -> None:
         backoff = self._backoff
@@ -190,9 +201,11 @@ class ContinuousWork:
             helpers.append(self._tasks.spawn(self._reset_backoff_later()))
             await self._call(term, ending)
         except LockLost:
-            if len(helpers) > 1:  # the user's function has started, so the error is its own
+            if len(helpers) > 1:
+                # The user's function has started, so the error comes from that function.
                 raise
-            await term.lost()  # this node notices the loss later than the store
+            # This node notices the loss later than the store does.
+            await term.lost()
             return
         finally:
             for task in helpers:
@@ -211,7 +224,8 @@ class ContinuousWork:
 
     async def _reset_backoff_later(self) -> None:
         await asyncio.sleep(HEALTHY_AFTER_S)
-        with suppress(NetworkError):  # a refusal ends the term
+        # A refusal needs no handling here, because it ends the term.
+        with suppress(NetworkError):
             reset = partial(self._reset_backoff, ANSWER_S, has_ended=False)
             await retry_until_available(reset, backoff=STEADY_BACKOFF)
 
@@ -267,13 +281,14 @@ class Singleton:
         self._incidents = incidents
         self._queue = f"{WORK}{name}{QUEUE}/"
         self._marker_key = f"{WORK}{name}/at-work"
-        # a node leaves without waiting for the first
+        # The node ends ``_node_tasks`` when it leaves, but does not wait for ``_tasks``.
         self._tasks = Tasks(incidents)
         self._node_tasks = node_tasks
         self._settling: asyncio.Task[None] | None = None
         self._task: asyncio.Task[None] | None = None
         self._clearing: asyncio.Task[None] | None = None
-        self._predecessor: KeyValue | None = None  # while this node waits in the queue
+        # While this node waits in the queue, this holds the entry before its own.
+        self._predecessor: KeyValue | None = None
         self._is_known: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._pause_s = FAILURE_BACKOFF.first_s
         self._recovering: asyncio.TimerHandle | None = None
@@ -351,7 +366,8 @@ class Singleton:
         """Queue for the work and do it, in an endless loop."""
         retry = OfferRetry(self.name, self._store)
         while True:
-            own = self._own().encode()  # it changes if the node is renumbered
+            # Read the identity each time, because it changes if the node takes a new incarnation.
+            own = self._own().encode()
             term = Lock(self._store, self._queue, self._ttl_s, None, own, self._on_queued, self._validity_s)
             failure: BaseException | None = None
             try:
@@ -364,7 +380,8 @@ class Singleton:
                     self._report_blocked(self._store.absence or str(error))
                 if self._is_known.done():
                     await retry.pause(error)
-                else:  # the caller is still waiting, and gets a refusal as an exception
+                else:
+                    # The caller is still waiting in ``known``, and gets a refusal as an exception.
                     self._mark_known(error)
                     await asyncio.sleep(RETRY_S)
             finally:
@@ -385,7 +402,8 @@ class Singleton:
         return entry if entry is not None and self._is_gone(process_of(entry)) else None
 
     async def _clear(self) -> None:
-        with suppress(NetworkError):  # after a refusal the leases expire
+        # If the store refuses to revoke the leases, they expire by themselves.
+        with suppress(NetworkError):
             await retry_until_available(self._remove_dead_predecessors, backoff=STEADY_BACKOFF)
 
     async def _remove_dead_predecessors(self) -> None:
@@ -400,9 +418,11 @@ class Singleton:
 
     async def _begin(self, term: Lock) -> AdaptiveLease:
         """Wait until the previous holder no longer relies on its lease, and mark the work as started."""
-        acquired_at = self._store.clock()  # the previous lease ended before this
+        # The previous holder's lease ended before this time.
+        acquired_at = self._store.clock()
         if (before := await self._store.value(self._marker_key, ANSWER_S)) is not None:
-            _, _, validity_s = process_of(before).partition(" trust ")  # earlier versions do not store the time
+            # The markers of earlier versions contain no validity.
+            _, _, validity_s = process_of(before).partition(" trust ")
             await asyncio.sleep(acquired_at + float(validity_s or VALIDITY_S) * GRACE - self._store.clock())
         adaptive_lease = AdaptiveLease(
             self.name, self._store, term, self._marker_key, self._marker_writes, self._incidents
@@ -415,7 +435,7 @@ class Singleton:
         return adaptive_lease
 
     def _marker_writes(self, validity_s: float) -> tuple[Put]:
-        """The marker says that the work has started and not ended, and how long the next holder must wait."""
+        """Return the write that marks the work as running, and tells the next holder how long it must wait."""
         return (Put(self._marker_key, b"%s trust %g" % (self._own().encode(), validity_s)),)
 
     async def _back_off(self, failure: BaseException) -> None:
@@ -448,7 +468,8 @@ class Singleton:
         self.is_running = True
         adapting = self._tasks.supervise(f"lease of {self.name}", adaptive_lease.adapt)
         try:
-            failed_checks = 0  # failed checks, which are counted to leave out time in which this process was suspended
+            # Count checks instead of measuring time, so that a suspension of this process does not count.
+            failed_checks = 0
             while not term.is_lost and failed_checks < MAX_FAILED_CHECKS:
                 held_until = term.held_until
                 if not work.done():
@@ -458,7 +479,8 @@ class Singleton:
                 else:
                     # The work is done, and does not start again while this node is up.
                     await asyncio.sleep(LEASE_CHECK_S)
-                is_renewed = term.is_held or term.held_until > held_until  # a late renewal counts
+                # A renewal counts even if it came too late to make the term valid.
+                is_renewed = term.is_held or term.held_until > held_until
                 failed_checks = 0 if is_renewed else failed_checks + 1
         finally:
             ending.set()
@@ -485,7 +507,8 @@ class Singleton:
         error = None if was_done or work.cancelled() else work.exception()
         if error is not None:
             logger.error("the singleton %s raised an exception while it was being cancelled", self.name, exc_info=error)
-        with suppress(NetworkError):  # then it is done before this node queues again
+        # If this fails, ``_compete`` repeats it before this node queues again.
+        with suppress(NetworkError):
             await self._work.settle(RELEASE_S)
         if term.is_held:
             with suppress(NetworkError):
@@ -493,7 +516,10 @@ class Singleton:
 
 
 def _failure_of(work: asyncio.Task[None]) -> BaseException | None:
-    """The error that ended the work. During its term it is only cancelled from within, as by a task that it awaits."""
+    """Return the error that ended the work, or None.
+
+    A cancellation counts as an error. During the term it can only come from within, such as from an awaited task.
+    """
     return (
         asyncio.CancelledError("a task or future that the singleton awaited was cancelled")
         if work.cancelled()

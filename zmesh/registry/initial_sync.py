@@ -10,16 +10,23 @@ from typing import Final
 from zmesh.base.model import Capability, NodeStatus
 from zmesh.registry.registry import Registry
 
-MEETING_S: Final = 2.0  # after this node's start; expected nodes that have not even answered by then count as absent
-# The same for nodes that have answered, or run on this machine: the network or the node is slow.
+# Expected nodes count as absent if they have not answered this long after this node's start.
+MEETING_S: Final = 2.0
+# This longer timeout applies to nodes that have answered, or run on this machine. They exist, but may be slow.
 SLOW_PEER_TIMEOUT_S: Final = 15.0
-GOSSIP_S: Final = 0.1  # for the nodes that were met to name all others
-RECOUNT_S: Final = 0.25  # between two counts of the expected nodes
-POLL_INTERVAL_S: Final = 0.05  # between two checks of who has answered
-POLL_SHARE: Final = 0.1  # of the time since the start, if that is longer: the machine may be starting many nodes
+# The nodes that were met get this long to name all other members.
+GOSSIP_S: Final = 0.1
+# The expected nodes are counted at most once per interval.
+RECOUNT_S: Final = 0.25
+# A waiting caller initially checks its condition at this interval.
+POLL_INTERVAL_S: Final = 0.05
+# The interval grows to this fraction of the time since the start, because the machine may be starting many nodes.
+POLL_SHARE: Final = 0.1
 MAX_POLL_INTERVAL_S: Final = 0.5
-MAX_RELOAD_S: Final = 30.0  # of one wait for a reload, whose startup code may hang
-# For so long, a starting node holds published events for its own subscribers. Startup code may itself be the publisher.
+# A caller waits at most this long for a reload, because the workers' startup code may hang.
+MAX_RELOAD_S: Final = 30.0
+# A starting node holds published events for its own subscribers for this long. The wait needs a limit, because the
+# startup code may itself be the publisher.
 SUBSCRIBERS_STARTUP_S: Final = 5.0
 
 
@@ -42,10 +49,11 @@ class InitialSync:
         least_wait_s: float = 0.0,
         stalled: Callable[[], set[str]] = set,
     ) -> None:
-        """``count_expected`` returns how many other nodes there should be, and whether they run on this machine.
+        """Start the timeouts of both stages.
 
-        It is only called when that matters. ``awaited`` is that of ``ControlPlaneApi``. ``stalled`` returns the names
-        or addresses of nodes that are known to run, but do not answer.
+        ``count_expected`` returns how many other nodes there should be, and whether they run on this machine. It is
+        called only when needed. ``awaited`` returns the nodes that the control plane has found, but not reported yet.
+        ``stalled`` returns the names or addresses of nodes that are known to run, but do not answer.
         """
         self._registry = registry
         self._count_expected = count_expected
@@ -58,13 +66,19 @@ class InitialSync:
         self._are_local = False
         self._count_at = 0.0
         self._are_met = False
-        self._gossiped_at = 0.0  # when the nodes that were met should have named all others; 0 if none were met
-        self._unreported: set[str] | None = None  # the nodes that those that were met have named
-        self._was_complete = False  # at the last ``wait_for_agent``
+        # By this time, the nodes that were met should have named all others. It is 0 unless the expected nodes were
+        # met.
+        self._gossiped_at = 0.0
+        # These nodes were awaited when the gossip ended, and have not reached the registry yet.
+        self._unreported: set[str] | None = None
+        # This caches the result of ``is_complete`` from the last ``wait_for_agent``.
+        self._was_complete = False
         self._reloads = registry.table.index.reloads
         self._subscribers_due = self._began_at + max(SUBSCRIBERS_STARTUP_S, least_wait_s)
-        self._publishing = asyncio.Lock()  # Publishers stop waiting in the order in which they began.
-        self.awaits_workers = False  # True while this node is a supervisor whose first workers are starting
+        # The lock makes publishers resume in the order in which they began to wait.
+        self._publishing = asyncio.Lock()
+        # A supervisor sets this while its first workers are starting.
+        self.awaits_workers = False
 
     @property
     def is_synced(self) -> bool:
@@ -77,11 +91,13 @@ class InitialSync:
         if not self._are_met and now >= self._deadline:
             self._are_met = True
         elif not self._are_met:
-            if now >= self._count_at:  # repeatedly, since some may be about to leave
+            # Count repeatedly, because some of the expected nodes may be about to leave.
+            if now >= self._count_at:
                 self._expected, self._are_local = self._count_expected()
                 # Counting reads files. A node that waits for a slow remote one must not add to the load.
                 self._count_at = now + (RECOUNT_S if self._are_local else max(RECOUNT_S, now - self._began_at))
-            has_met = len(self._registry.records_up()) > self._expected  # this node is one of them
+            # The records include this node's own.
+            has_met = len(self._registry.records_up()) > self._expected
             self._are_met = has_met or not self._may_come(now)
             self._gossiped_at = now + GOSSIP_S if has_met and self._expected else 0.0
         return self._are_met
@@ -103,7 +119,7 @@ class InitialSync:
         return not self._unreported
 
     def has_all_records(self) -> bool:
-        """Like ``is_complete``, but without a timeout: a large mesh takes long to list."""
+        """Whether the sync is complete and no node is still awaited. In a large mesh, that can outlast the timeout."""
         return self.is_complete() and not self._awaited()
 
     def undiscovered(self) -> set[str]:
@@ -156,18 +172,21 @@ class InitialSync:
         await self._wait(lambda: not self._is_reloading() or self._is_known(to), min(timeout_s, MAX_RELOAD_S))
 
     async def wait_for_subscribers(self) -> None:
-        """Wait until this node's first workers have subscribed, or have had their time for that."""
+        """Wait until this node's first workers have subscribed, or the deadline for that has passed."""
         async with self._publishing:
             await self._wait(lambda: not self.awaits_workers, self._subscribers_due - self._clock())
 
     def _is_reloading(self) -> bool:
-        """The workers themselves must not wait, because the reload waits for them."""
+        """Whether a reload is in progress that this node should wait for.
+
+        The reloaded workers themselves must not wait, because the reload waits for them.
+        """
         own = self._registry.table.own
         prefixes = tuple(prefix for node_id, prefix in self._reloads.items() if self._registry.is_alive(node_id))
         return bool(prefixes) and own is not None and not own.record.node_id.startswith(prefixes)
 
     async def _wait(self, condition: Callable[[], bool], timeout_s: float) -> None:
-        """Wait until the condition is true. Not only the registry's changes can make it true."""
+        """Wait until the condition is true, or the timeout ends. Poll, since it depends on more than the registry."""
         ends_at = self._clock() + timeout_s
         while not condition():
             left_s = ends_at - self._clock()

@@ -62,27 +62,35 @@ _lengths = _LENGTHS.pack
 _lengths_of = _LENGTHS.unpack_from
 MARKER_BYTES: Final = 8
 
-HANDSHAKE_S: Final = 5.0  # ZAP may hold a request for two seconds, and the other side's event loop may be busy
+# The timeout allows for ZAP, which may hold a request for two seconds, and for a busy event loop on the other side.
+HANDSHAKE_S: Final = 5.0
 BACKLOG: Final = 128
 # A handshake takes about a millisecond of the event loop, and any client can start one. This limits them to a tenth of
 # its time. A node that is turned away uses ZeroMQ, and retries later.
 HANDSHAKES_PER_S: Final = 100
-# How much a client may send before it has proved its identity. A normal handshake needs less than 2,500 bytes, and
-# 3,072 leave room for a hundred new TLS keys, which take 2 ms. Without a limit, a client could keep the event loop busy
-# with these.
+# A client may send this much before it has proved its identity. A normal handshake needs less than 2,500 bytes. The
+# limit leaves room for a hundred TLS key updates, which take 2 ms. Without a limit, a client could keep the event loop
+# busy with such updates.
 HANDSHAKE_BYTES: Final = 3072
-# The only group for TLS's own keys. By default, OpenSSL lets the client choose ffdhe8192, which takes 160 ms for each
-# handshake, and Python can set only one group. All versions of OpenSSL have this one.
+# The TLS key exchange uses only this group. By default, OpenSSL lets the client choose ffdhe8192, which takes 160 ms
+# per handshake. Python can set only one group, and all versions of OpenSSL have this one.
 GROUP: Final = "prime256v1"
-MAX_HANDSHAKES: Final = 128  # at the same time
-MAX_HANDSHAKES_FROM: Final = 16  # the same, from one address
-RECORD_BYTES: Final = 16 * 1024  # the maximum size of a TLS record
-READ_BYTES: Final = 256 * 1024  # at one read from the socket
-READ_ALL_BYTES: Final = 8 * 1024 * 1024  # before a frame from ZeroMQ; more than a socket's buffer can hold
-WRITE_BYTES: Final = 128 * 1024  # encrypted at one time
-LISTENED_BYTES: Final = 1024  # a dialler only receives single bytes
+# These limit the concurrent handshakes, in total and from one address.
+MAX_HANDSHAKES: Final = 128
+MAX_HANDSHAKES_FROM: Final = 16
+# A TLS record holds at most this much data.
+RECORD_BYTES: Final = 16 * 1024
+# One read from the socket returns at most this much.
+READ_BYTES: Final = 256 * 1024
+# Before a frame from ZeroMQ is handled, ``read_all`` reads up to this much. It is more than a socket's buffer holds.
+READ_ALL_BYTES: Final = 8 * 1024 * 1024
+# Large data is encrypted in pieces of this size.
+WRITE_BYTES: Final = 128 * 1024
+# A dialler needs only a small read buffer, because the listener's control messages are single bytes.
+LISTENED_BYTES: Final = 1024
 _NOTHING: Final = memoryview(b"")
-FRAMES_PER_TICK: Final = 32  # after these, the loop runs its other callbacks
+# After this many frames, a connection lets the event loop run its other callbacks.
+FRAMES_PER_TICK: Final = 32
 _FRAMES_OF_TICK: Final = range(FRAMES_PER_TICK)
 
 
@@ -90,13 +98,15 @@ class ListenerContext:
     """A new certificate that only this process can use, and the TLS context that presents it."""
 
     def __init__(self) -> None:
-        """Raises ``ImportError``, ``OSError``."""
+        """Generate the certificate and its context. Raises ``ImportError`` or ``OSError``."""
         password = os.urandom(32).hex().encode()
         certificate = TlsCertificate.generate(password)
         self.fingerprint = certificate.fingerprint
         self.tls = _context(ssl.PROTOCOL_TLS_SERVER)
-        self.tls.num_tickets = 0  # no session resumption, because each connection must prove its identity
-        with path_of_bytes(certificate.pem) as path:  # Python only reads keys from files
+        # Disable session resumption, because each connection must prove its identity.
+        self.tls.num_tickets = 0
+        # Python's ``ssl`` module reads keys only from files.
+        with path_of_bytes(certificate.pem) as path:
             self.tls.load_cert_chain(path, password=password)
 
 
@@ -136,7 +146,7 @@ class TlsStream:
         *,
         is_behind_nat: bool = False,
     ) -> None:
-        """``buffer`` is only used during ``fill``, so all streams of a loop can share one."""
+        """Wrap a connected socket. Only ``fill`` uses ``buffer``, so all streams of a loop can share one."""
         self._loop = loop
         self._socket = connection
         self.descriptor = connection.fileno()
@@ -149,11 +159,15 @@ class TlsStream:
         # ``SSLObject`` only passes these calls on, once for each TLS record. So use the object inside it.
         inner: Any = getattr(self._tls, "_sslobj", self._tls)
         self._encrypt = inner.write
-        self.read: Callable[[int], bytes] = inner.read  # decrypts; raises ``ssl.SSLWantReadError`` if it needs more
+        # Both functions decrypt received data, and raise ``ssl.SSLWantReadError`` if they need more of it.
+        self.read: Callable[[int], bytes] = inner.read
         self.read_into: Callable[[int, memoryview], int] = inner.read
-        self._waiting: deque[bytes | memoryview] = deque()  # not encrypted yet
-        self._unsent = _NOTHING  # encrypted, waiting for room in the socket
-        self._allowed = HANDSHAKE_BYTES  # bytes that may still be received in the handshake
+        # This data has not been encrypted yet.
+        self._waiting: deque[bytes | memoryview] = deque()
+        # This data is encrypted, and waits for room in the socket.
+        self._unsent = _NOTHING
+        # The peer may send this many more bytes during the handshake.
+        self._allowed = HANDSHAKE_BYTES
         self._awaits_room = False
         set_no_delay(connection)
         limit_unacknowledged(connection, UNACKED_MS)
@@ -229,7 +243,7 @@ class TlsStream:
                 else:
                     view = memoryview(piece)
                     self._waiting.extend(view[at : at + WRITE_BYTES] for at in range(0, len(view), WRITE_BYTES))
-            # at once: while a program sends in a loop, no callback runs, and the receiver would wait
+            # Write now. While a program sends in a loop, no callback runs, so the receiver would have to wait.
             self._write_waiting()
         else:
             self._encrypt(data)
@@ -261,7 +275,8 @@ class TlsStream:
         outgoing = self._outgoing
         while waiting and not self._unsent:
             self._encrypt(waiting.popleft())
-            if not waiting or outgoing.pending >= WRITE_BYTES:  # else it shares a system call with what follows
+            # Small pieces are collected, so that they share one system call.
+            if not waiting or outgoing.pending >= WRITE_BYTES:
                 self._send(outgoing.read())
 
     def _has_room(self) -> None:
@@ -270,7 +285,8 @@ class TlsStream:
         except OSError:
             self._unsent = _NOTHING
             with suppress(OSError):
-                self._socket.shutdown(socket.SHUT_RDWR)  # some data is lost: make the reader see the end
+                # Some data is lost, so make the reader see the end of the connection.
+                self._socket.shutdown(socket.SHUT_RDWR)
         if not self._unsent:
             self._awaits_room = False
             self._loop.remove_writer(self.descriptor)
@@ -285,7 +301,8 @@ class TlsStream:
             self._waiting.clear()
 
 
-Frame = tuple[bytes, bytes | None, int]  # data, attachment, and 0 if nothing follows before the next ``fill``
+# A frame has its data, its attachment, and a number that is 0 if no further frame can follow before the next ``fill``.
+Frame = tuple[bytes, bytes | None, int]
 
 
 def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
@@ -297,16 +314,19 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
     read = stream.read
     read_into = stream.read_into
     received = stream.received
-    rest = b""  # decrypted data that is not part of a frame yet
+    # This holds decrypted data that is not part of a frame yet.
+    rest = b""
     while True:
         try:
             if len(rest) < _LENGTHS_BYTES:
-                rest += read(RECORD_BYTES) or _hung_up()  # all of a TLS record: what follows is in ``received``
+                # Read a whole TLS record, so that ``received.pending`` shows whether more data follows.
+                rest += read(RECORD_BYTES) or _hung_up()
             data_bytes, attachment_bytes = _lengths_of(rest)
         except ssl.SSLWantReadError:
             yield None
             continue
-        except struct.error:  # the lengths continue in the next TLS record
+        except struct.error:
+            # The lengths continue in the next TLS record.
             continue
         end = _LENGTHS_BYTES + data_bytes
         if data_bytes and not attachment_bytes and end == len(rest):
@@ -332,7 +352,8 @@ def frames_of(stream: TlsStream) -> Iterator[Frame | None]:
                     filled += read_into(size - filled, room[filled:]) or _hung_up()
                 except ssl.SSLWantReadError:
                     yield None
-            room.release()  # only without a view does ``getvalue`` return the bytes themselves, and not a copy
+            # ``getvalue`` would copy the bytes if a view of them still existed.
+            room.release()
             parts.append(whole.getvalue())
         yield parts[0], parts[1] or None, 1
 
@@ -363,7 +384,8 @@ class _IncomingTls(IncomingConnection):
         self._loop = connections.loop
         self._stream = stream
         self._frames = frames_of(stream)
-        self._is_behind = False  # there are unread frames, and ``_continue_reading`` is scheduled
+        # The connection is behind while ``_continue_reading`` is scheduled to handle unread frames.
+        self._is_behind = False
         self.resume()
 
     def _read(self) -> None:
@@ -414,7 +436,7 @@ class _IncomingTls(IncomingConnection):
             except ProtocolViolation as violation:
                 self._refuse(violation)
             except BaseException:
-                # an interrupt in a handler, or a bug: the remaining frames must still be read
+                # The remaining frames must still be read after an interrupt in a handler, or after a bug.
                 self._continue_reading_soon()
                 raise
             if not has_more or is_reading_overdue(count):
@@ -422,12 +444,14 @@ class _IncomingTls(IncomingConnection):
         return True
 
     def read_all(self) -> None:
-        allowed = READ_ALL_BYTES  # a node that never stops sending must not block the others
+        # The amount is limited, so that a node that never stops sending cannot block the others.
+        allowed = READ_ALL_BYTES
         while self.is_open and not self._waits_for:
             if self._take_frames():
                 continue
             if allowed <= 0:
-                return  # the rest in the socket is read later
+                # The event loop reads the rest later.
+                return
             try:
                 allowed -= self._stream.fill()
             except BlockingIOError:
@@ -458,14 +482,15 @@ def tls_socket(data_socket: zmq.Socket[bytes], base_port: int) -> socket.socket 
 
 
 def listen_beside(host: str, base_port: int, ports: int) -> socket.socket | None:
-    """Open a listening socket at one of so many ports from a node's first. Returns None if they are taken.
+    """Listen on a free port among the ``ports`` that begin at ``base_port``. Returns None if all are taken.
 
     It tries the last port first, because another node's ports may begin directly after the four of this one. The port
     after these four is for pairing.
     """
     for port in reversed(range(base_port + PORTS_PER_NODE + 1, min(base_port + ports, 65_536))):
         try:
-            family, _, _, _, address = socket.getaddrinfo(  # bytes, because text would load the codec for names
+            # Pass the host as bytes, because a string would load the IDNA codec.
+            family, _, _, _, address = socket.getaddrinfo(
                 host.encode(), port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST
             )[0]
             is_dual = host == "::" and socket.has_dualstack_ipv6()
@@ -479,7 +504,7 @@ def listen_beside(host: str, base_port: int, ports: int) -> socket.socket | None
 
 
 def machine_at(address: str) -> str:
-    """The address itself, or its 64-bit network for IPv6, because a machine may use any address of that."""
+    """Identify a machine by its IPv4 address, or by its IPv6 /64 network, in which it may use any address."""
     if ":" not in address:
         return address
     return str(IPv6Network((address.partition("%")[0], 64), strict=False))
@@ -495,10 +520,7 @@ class TlsListener:
     def __init__(
         self, connections: IncomingConnections, keys: CurveKeys, listener: socket.socket, timeout_scale: float = 1.0
     ) -> None:
-        """``listener`` is a listening socket, which is closed with this object.
-
-        ``timeout_scale``: see ``timeout_scale_of``.
-        """
+        """Take ownership of the listening socket ``listener``. ``timeout_scale`` multiplies ``HANDSHAKE_S``."""
         self._timeout_scale = timeout_scale
         self._connections = connections
         self._loop = connections.loop
@@ -509,8 +531,10 @@ class TlsListener:
         self._tasks = Tasks(connections.incidents)
         self._preparing: asyncio.Task[None] | None = None
         self._handshakes: dict[asyncio.Task[None], None] = {}
-        self._handshakes_from: Counter[str] = Counter()  # running handshakes, by address
-        self._accepted = 0  # in the second that began at ``_second``
+        # This counts the running handshakes by source address.
+        self._handshakes_from: Counter[str] = Counter()
+        # This counts the connections accepted in the second that began at ``_second``.
+        self._accepted = 0
         self._second = 0.0
         self._pause: asyncio.TimerHandle | None = None
 
@@ -538,7 +562,8 @@ class TlsListener:
         """Take a connection that has come through the relay at this address. Safe on any thread."""
         try:
             self._loop.call_soon_threadsafe(self._adopt, connection, address)
-        except RuntimeError:  # the loop is closed
+        except RuntimeError:
+            # The event loop is closed.
             close_direct(connection)
 
     def _adopt(self, connection: socket.socket, address: str) -> None:
@@ -551,7 +576,8 @@ class TlsListener:
 
     async def _make_context(self) -> None:
         try:
-            self._context = await in_thread(ListenerContext)  # on a thread, as the import would block the loop
+            # Use a thread, because importing the certificate library would block the event loop.
+            self._context = await in_thread(ListenerContext)
         except (ImportError, OSError) as error:
             reason = f"this node has no TLS certificate, so other machines connect to it over ZeroMQ only: {error}"
             self._connections.incidents.report(IncidentKind.NO_TLS, source="this node", reason=reason)
@@ -572,7 +598,9 @@ class TlsListener:
             connection, address = self._listener.accept()
         except BlockingIOError:
             return
-        except OSError:  # too many open files: the connection keeps waiting, so the loop would call back endlessly
+        except OSError:
+            # Pause accepting. With too many open files, the connection stays pending, and the event loop would call
+            # this method endlessly.
             self._accepted = HANDSHAKES_PER_S
         else:
             self._accepted += 1
@@ -593,7 +621,8 @@ class TlsListener:
         task.add_done_callback(partial(self._handshake_ended, machine, connection))
 
     def _handshake_ended(self, machine: str, connection: socket.socket, task: asyncio.Task[None]) -> None:
-        if task.cancelled():  # perhaps before its first step
+        if task.cancelled():
+            # A task that is cancelled before its first step cannot close the connection itself.
             close_direct(connection)
         del self._handshakes[task]
         self._handshakes_from[machine] -= 1
@@ -622,7 +651,8 @@ class TlsListener:
                 public_key = proof.dialler(await stream.receive_packet(PROOF_BYTES))
                 node_id = await self._connections.zap.answer(public_key, address)
                 if node_id:
-                    # Before the welcome, because the node may send a marker over ZeroMQ right after it.
+                    # Register the connection first, because the node may send a marker over ZeroMQ right after the
+                    # welcome.
                     _IncomingTls(self._connections, node_id, public_key, address, stream)
                     is_admitted = True
                     stream.write(WELCOME)
@@ -630,7 +660,8 @@ class TlsListener:
             what = "it does not support TLS 1.3" if isinstance(error, ssl.SSLError) else str(error)
             self._connections.refuse("tls", address, what)
         except OSError:
-            pass  # the client has disconnected, or was too slow
+            # The client has disconnected, or was too slow.
+            pass
         finally:
             if not is_admitted:
                 stream.close()
@@ -680,7 +711,8 @@ class TlsConnection:
         is_ipv6 = ":" in address[0]
         self._socket = socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET)
         self._socket.setblocking(False)
-        direct_descriptors.add(self._socket.fileno())  # the process may fork before there is a stream
+        # Register the descriptor now, because the process may fork before the stream exists.
+        direct_descriptors.add(self._socket.fileno())
         self._connecting = tasks.spawn(
             self._connect(DiallerProof(PROTOCOL, keys, listener_key), address), "tls connection"
         )
@@ -697,7 +729,8 @@ class TlsConnection:
     def is_accepted(self) -> bool:
         """Whether the peer's machine has accepted the connection, so that no firewall is in the way."""
         try:
-            return self._stream is not None or bool(self._socket.getpeername())  # a busy loop may not have noticed yet
+            # Ask the socket too, because a busy event loop may not have noticed the connection yet.
+            return self._stream is not None or bool(self._socket.getpeername())
         except OSError:
             return False
 
@@ -726,7 +759,8 @@ class TlsConnection:
                 )
                 if await stream.receive_packet(len(WELCOME)) != WELCOME:
                     raise ValueError("unknown control message")
-        except (OSError, ValueError):  # not reported: the transport then uses ZeroMQ, which reports the node's faults
+        except (OSError, ValueError):
+            # No report is needed. The transport falls back to ZeroMQ, which reports any fault of the node.
             self._break()
             return
         self._loop.add_reader(stream.descriptor, self._listen)
@@ -738,7 +772,8 @@ class TlsConnection:
         try:
             if stream is not None:
                 stream.fill()
-                while True:  # read everything, because unread data would accumulate
+                # Read everything, because unread data would accumulate.
+                while True:
                     if stream.read(len(CAUGHT_UP)) != CAUGHT_UP:
                         raise ConnectionAbortedError("unknown control message, or end of stream")
                     self._caught_up()
@@ -780,7 +815,8 @@ class TlsConnection:
                 self._stream.write(_lengths(len(data), 0) + data)
             elif len(data) <= RECORD_BYTES:
                 self._stream.write(_lengths(len(data), sum(map(len, parts[1:]))) + data, parts[1:])
-            else:  # a TLS record for the lengths alone costs less than a copy
+            else:
+                # A separate TLS record for the lengths costs less than copying the data.
                 self._stream.write(_lengths(len(data), sum(map(len, parts[1:]))), parts)
         except OSError:
             self._break()
@@ -798,5 +834,6 @@ async def _resolve(family: int, host: str, port: int) -> Any:
     try:
         found = socket.getaddrinfo(host, port, family, socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:
-        found = await look_up(host, port, family=family, type=socket.SOCK_STREAM)  # the host is a name
+        # The host is a name, not a numeric address.
+        found = await look_up(host, port, family=family, type=socket.SOCK_STREAM)
     return found[0][4]

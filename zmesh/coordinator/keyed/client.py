@@ -50,15 +50,23 @@ from zmesh.state.strong.store import ANSWER_S, StrongStore
 __all__ = ["IDLE_S", "Factory", "KeyedAgent", "KeyedAgents"]
 
 KEY_BYTES: Final = 255
-IDLE_S: Final = 300.0  # without a message, before an agent ends
-SETTLE_S: Final = 0.25  # how long a leaving node still answers late requests, with ``NOT_HERE``
-LAST_STOP_S: Final = 3.0  # for the agents that are left when a leaving node has waited long enough
-WAIT_S: Final = 0.05  # between two attempts at a request whose slot is moving
-ABSENT_S: Final = 3.0  # how long requests wait for an absent Raft store: its node may only be restarting
-KEY_WINDOW_BYTES: Final = 256 * 1024  # a 64th of what a node holds for the handlers of one link, by default
-REQUEST_BYTES: Final = 1024  # counted for each request besides its payload, so that 256 small ones fill the window
-HERE: Final = 0  # the first byte of an answer from an agent; the agent's result follows
-# the first byte of a request: the length of the key, which follows; 0 is followed by a ``DeadlockProbe``
+# By default, an agent ends after this time without a message.
+IDLE_S: Final = 300.0
+# A leaving node answers late requests with ``NOT_HERE`` for this long.
+SETTLE_S: Final = 0.25
+# Agents that remain after a leaving node's timeout get this much more time to stop.
+LAST_STOP_S: Final = 3.0
+# A request whose slot is moving is retried at this interval, or as soon as the table changes.
+WAIT_S: Final = 0.05
+# Requests fail only once the Raft store has been unavailable for this long, because its node may be restarting.
+ABSENT_S: Final = 3.0
+# One key's window is a 64th of what a node buffers by default for the handlers of one link.
+KEY_WINDOW_BYTES: Final = 256 * 1024
+# Each request counts this much in addition to its size, so that about 256 small requests fill the window.
+REQUEST_BYTES: Final = 1024
+# An agent's answer begins with this byte, which is followed by the result.
+HERE: Final = 0
+# A request begins with one byte for the length of its key, and then the key. Length 0 introduces a ``DeadlockProbe``.
 LENGTHS: Final = [bytes((size,)) for size in range(KEY_BYTES + 1)]
 
 
@@ -108,15 +116,17 @@ class KeyedAgents:
         self._table = SlotTable(name, store, is_gone)
         self._slots = self._table.slots
         self._runner = None if factory is None else KeyedRunner(self._table, factory, store, runtime, idle_s)
-        # the handler of the agent that ``begin`` gets
         self.answer: Callable[[AgentMessage], bytes | Coroutine[Any, Any, bytes]]
         """Internal. The handler of the agent that is passed to ``begin``."""
         self.answer = (lambda _message: NOT_HERE) if self._runner is None else self._runner.answer
         self._host: KeyedHost | None = None
         self._agent: Agent | None = None
-        self._open: dict[str, int] = {}  # by key: the bytes of its window that are in use
-        self._queued: dict[str, OrderedDict[asyncio.Future[None], int]] = {}  # by key: requests without room, and sizes
-        self._absent_since = self._clock()  # of the Raft store, if it is absent
+        # This maps each key to the bytes of its window that are in use.
+        self._open: dict[str, int] = {}
+        # This maps each key to the requests that wait for room in its window, with their sizes.
+        self._queued: dict[str, OrderedDict[asyncio.Future[None], int]] = {}
+        # While the Raft store is unavailable, this holds the time at which the outage began.
+        self._absent_since = self._clock()
         self._was_absent = bool(store.absence)
         self._is_leaving = False
         self._is_closing = False
@@ -161,14 +171,14 @@ class KeyedAgents:
             ask = partial(self._ask, key, slot, request, began, timeout_s, idempotent=idempotent)
             return await unless_deadlocked(turn, key, ask, self._send_probe, self._tasks, self._incidents)
         agent = self._agent
-        if (
-            target and used < KEY_WINDOW_BYTES and not idempotent and agent is not None
-        ):  # the hot path: ``_ask`` inlined
+        # The hot path inlines the first attempt of ``_ask``.
+        if target and used < KEY_WINDOW_BYTES and not idempotent and agent is not None:
             size = len(request) + REQUEST_BYTES
             self._open[key] = used + size
             try:
                 answer = await agent.request(target, request, timeout_s=timeout_s)
-            except UnknownAgent:  # the host has ended just now
+            except UnknownAgent:
+                # The host has just ended, so ``_ask`` must find the next owner.
                 pass
             except NetworkError as error:
                 raise self._explained(error, key, target, self._time_for(began, timeout_s)) from None
@@ -177,7 +187,8 @@ class KeyedAgents:
                 if reply[0] == HERE:
                     answer.payload = reply[1:]
                     return answer
-            finally:  # ``_release``, without a call in the usual case
+            finally:
+                # This inlines ``_release``, to save a call in the usual case.
                 used = self._open.pop(key) - size
                 if used or self._queued:
                     self._admit(key, used)
@@ -201,7 +212,8 @@ class KeyedAgents:
                 if target := slot.target:
                     try:
                         answer = await self._own_agent.request(target, request, timeout_s=left_s)
-                    except UnknownAgent:  # the host has ended, or this node does not know it yet
+                    except UnknownAgent:
+                        # The host has ended, or this node does not know it yet.
                         pass
                     except NetworkError as error:
                         if not (idempotent and _is_lost(error)):
@@ -219,7 +231,7 @@ class KeyedAgents:
         raise self._no_answer(key, timeout_s)
 
     def _time_for(self, began: float, timeout_s: float) -> float:
-        """The timeout, or what is left of the time of the handler or ``stop()`` that makes the request."""
+        """Limit a timeout to the remaining time of the handler or ``stop()`` that makes the request."""
         inherited = DEADLINE.get()
         return timeout_s if inherited is None else max(0.0, min(timeout_s, inherited - began))
 
@@ -283,7 +295,7 @@ class KeyedAgents:
         self._admit(key, self._open.pop(key) - size)
 
     def _admit(self, key: str, used: int) -> None:
-        """Let waiting requests into a window of which ``used`` bytes are left in use."""
+        """Admit queued requests to a key's window, of which ``used`` bytes are still in use."""
         if (queue := self._queued.get(key)) is not None:
             while queue and used < KEY_WINDOW_BYTES:
                 admitted, size = queue.popitem(last=False)
@@ -306,13 +318,14 @@ class KeyedAgents:
             request = LENGTHS[0] + msgspec.msgpack.encode(probe)
             answer = await self._own_agent.request(target, request, timeout_s=ANSWER_S)
             return msgspec.msgpack.decode(answer.payload[1:], type=Cycle)
-        except (NetworkError, msgspec.DecodeError):  # the next probe may do better
+        except (NetworkError, msgspec.DecodeError):
+            # Report no cycle for now. A later probe can still find it.
             return []
 
     # -- errors --------------------------------------------------------------------------------------------------------
 
     def _explained(self, error: NetworkError, key: str, target: int, timeout_s: float) -> NetworkError:
-        """An error of the agent that stands for all keys, with the name and the key in place of that agent's id."""
+        """Reword an error, so that it names the keyed agent instead of the id of the agent that hosts all keys."""
         if isinstance(error, RequestTimeout):
             return self._no_answer(key, timeout_s)
         if isinstance(error, NotJoined):
@@ -413,7 +426,7 @@ class KeyedAgents:
             self._host.keep_last_slots(is_on=is_on)
 
     def leave_within(self, timeout_s: float) -> None:
-        """Internal. The node calls ``close`` after so long at the latest. This limits the time of each ``stop()``."""
+        """Internal. Prepare for a call of ``close`` within ``timeout_s``, which limits the time of each ``stop()``."""
         self._is_leaving = True
         self.keep_last_slots(is_on=False)
         if self._runner is not None:
@@ -429,9 +442,11 @@ class KeyedAgents:
         if self._runner is not None:
             self.leave_within(0.0)
             await self._runner.close()
-            await asyncio.sleep(SETTLE_S)  # late requests are answered, so that their senders ask another node
+            # Keep answering late requests, so that their senders retry on another node.
+            await asyncio.sleep(SETTLE_S)
         await self._tasks.close()
-        with suppress(ValueError):  # it has never begun
+        # The callback is not registered if ``begin`` was never called.
+        with suppress(ValueError):
             self._store.on_absence.remove(self._on_absence)
         self._is_closed = True
         self._table.notify()

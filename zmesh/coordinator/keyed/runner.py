@@ -38,25 +38,38 @@ from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.work")
 
-IDLE_CHECKS: Final = 10  # checks for idle agents in ``idle_s``
-WATCH_S: Final = 0.25  # between two checks for turns that must end
-STOP_S: Final = 10.0  # for ``stop()``, and for a handler whose requester has given up
-INTERRUPT_S: Final = 1.0  # for a handler that is cancelled because its agent must end
-SAVE_S: Final = 2.0  # the requests of ``stop()`` end so much earlier than its time, so that it can still save its state
-PAUSE_S: Final = 0.25  # how long a slot that is to move waits for its handlers, before it serves its other keys again
-STOPS_PAUSE_S: Final = 1.0  # and for its agents to stop
-REBALANCE_S: Final = 60.0  # after this, a move that is not urgent pauses ever longer too, or a busy slot never moves
-HELD_UP_S: Final = 10.0  # until an agent that holds up an urgent move is reported
-HAND_OVER_S: Final = 300.0  # until its handler is cancelled
-MAX_IDLE_STOPS: Final = 128  # at a time: each may write its state, and a flood of writes would time out
-MAX_WAITING: Final = 4096  # requests for one key; the senders of further ones try again
+# The runner looks for idle agents this many times per ``idle_s``.
+IDLE_CHECKS: Final = 10
+# The runner looks for overdue turns at this interval.
+WATCH_S: Final = 0.25
+# This timeout applies to ``stop()``, and to a handler whose caller has given up.
+STOP_S: Final = 10.0
+# A handler has this long to exit when it is cancelled because its agent must end.
+INTERRUPT_S: Final = 1.0
+# Requests made by ``stop()`` time out up to this long before its deadline, so that it can still save its state.
+SAVE_S: Final = 2.0
+# Before a move, a slot pauses this long for its handlers to finish. If they do not, it serves its other keys again.
+PAUSE_S: Final = 0.25
+# Once its handlers have finished, the slot waits at least this long for its agents to stop.
+STOPS_PAUSE_S: Final = 1.0
+# After this time, the pauses grow even for a move that is not urgent. Otherwise a busy slot would never move.
+REBALANCE_S: Final = 60.0
+# An agent that blocks an urgent move for this long is reported.
+HELD_UP_S: Final = 10.0
+# A handler that blocks an urgent move for this long is cancelled.
+HAND_OVER_S: Final = 300.0
+# At most this many idle agents stop at once. Each may write its state, and a flood of writes would time out.
+MAX_IDLE_STOPS: Final = 128
+# At most this many requests wait for one key. The senders of further requests must retry.
+MAX_WAITING: Final = 4096
 # While more keys than this are busy, only a few turns start in each iteration of the event loop. Thousands of turns
 # that advance together would make each iteration so long that the lease could not be renewed in time.
 BURST_KEYS: Final = 256
 STARTS_PER_ITERATION: Final = 32
-MIN_STARTS_PER_S: Final = 500  # If other code makes the iterations long, more turns start in each.
+# If other code makes the iterations long, more turns start in each, to keep up this rate.
+MIN_STARTS_PER_S: Final = 500
 
-# the first byte of an answer from an agent, and the whole answer that says "ask again"
+# An agent's answer begins with ``SERVED``. The answer ``NOT_HERE`` tells the caller to retry.
 SERVED = b"\0"
 NOT_HERE = b"\1"
 # Callers, including those of earlier releases, compare this text: do not reword it.
@@ -81,11 +94,14 @@ class ServedSlot:
     __slots__ = ("awaited", "fence", "is_open", "is_quiet", "keys")
 
     def __init__(self) -> None:
-        self.fence: Fence | None = None  # set while this node serves the slot
-        self.is_open = False  # it is served, and not paused for a move
+        # The fence is None unless this node serves the slot.
+        self.fence: Fence | None = None
+        # A slot is open while it is served and not paused for a move.
+        self.is_open = False
         self.keys: dict[bytes, RunningKey] = {}
-        self.awaited: dict[Turn, None] = {}  # turns that a move waits for; the end of the last one pauses the slot
-        self.is_quiet = asyncio.Event()  # set then
+        # A move waits for these turns. When the last of them ends, the slot pauses and ``is_quiet`` is set.
+        self.awaited: dict[Turn, None] = {}
+        self.is_quiet = asyncio.Event()
 
 
 class RunningKey:
@@ -100,7 +116,8 @@ class RunningKey:
         self.agent: KeyedAgent | None = None
         self.used_at = 0.0
         self.turn: Turn | None = None
-        self.is_ending = False  # the agent stops after this turn
+        # If this is set, the agent stops after its current turn.
+        self.is_ending = False
         self.waiting: OrderedDict[asyncio.Future[Turn | None], AgentMessage] | None = None
 
 
@@ -144,12 +161,16 @@ class KeyedRunner:
         self._slots = [ServedSlot() for _ in range(SLOTS)]
         self._busy: dict[RunningKey, Turn] = {}
         self._starting: deque[asyncio.Future[None]] = deque()
-        self._stopping = 0  # turns of ``stop()``
+        # This counts the turns that are running ``stop()``.
+        self._stopping = 0
         self._term: Lock | None = None
-        self._held_until = 0.0  # the lease can be relied on at least until then
-        self._lease_renewed = asyncio.Event()  # turns wait for it while the lease is not renewed in time
+        # The lease is known to be valid at least until this time.
+        self._held_until = 0.0
+        # Turns wait for this event while the renewal of the lease is overdue.
+        self._lease_renewed = asyncio.Event()
         self._lease_renewed.set()
-        self._ends_at = inf  # when the node leaves, whatever its agents do
+        # During a shutdown, all turns must end by this time.
+        self._ends_at = inf
         self._is_closing = False
         self._tasks = Tasks(runtime.incidents)
 
@@ -161,7 +182,7 @@ class KeyedRunner:
 
     @property
     def running(self) -> int:
-        """The number of agents, with those that start or stop."""
+        """The number of agents, including those that are starting or stopping."""
         keys = (running for slot in self._slots for running in slot.keys.values())
         return sum(running.agent is not None or running.turn is not None for running in keys)
 
@@ -308,7 +329,8 @@ class KeyedRunner:
             # This never happens, because the turns of a slot that is not served are interrupted.
             raise MinorityPartition(CUT_OFF).with_case("cut_off")
         state = StrongValue(self.states, f"{self._name}/{key}", TIMEOUT_S, lambda: fence)
-        context = copy_context()  # tasks that the agent starts now do not belong to its first request
+        # Tasks that the factory starts must not inherit the deadline and the turn of the first request.
+        context = copy_context()
         context.run(DEADLINE.set, None)
         context.run(TURN.set, None)
         agent = context.run(self._factory, key, state)
@@ -336,18 +358,21 @@ class KeyedRunner:
             raise
         finally:
             self._end_turn(running, turn)
-        await asyncio.Event().wait()  # the requester sees this node leave, as with the handler of any agent
+        # Never reply during a shutdown. The caller then sees this node leave, as it does with any other agent.
+        await asyncio.Event().wait()
         return NOT_HERE
 
     def _report_failure(self, running: RunningKey, error: BaseException) -> None:
         """Report the first error of each type. More would be noise, since errors may be a program's way to say no."""
-        error_type = type(error).__name__  # its text may quote a payload, and incidents go into the audit log
+        # Omit the error's message: it may quote a payload, and incidents go into the audit log.
+        error_type = type(error).__name__
         where = "handle()" if running.agent is not None else "the factory"
         reason = f"{running.name} raised {error_type} in {where}: see its node's log"
         self._incidents.report(IncidentKind.KEYED_FAILED, source=f"{self._name} {where} {error_type}", reason=reason)
 
     def _report_cancelled(self, running: RunningKey, turn: Turn, error: BaseException) -> None:
-        is_stream = turn.message is not None and turn.message.is_stream  # Its reader may stop at any time.
+        # A cancelled stream is no sign of a hang, because its reader may stop at any time.
+        is_stream = turn.message is not None and turn.message.is_stream
         if not is_cancelled():
             self._report_failure(running, error)
         elif (took_s := self._clock() - turn.began_at) >= self._stop_s and not is_stream:
@@ -376,7 +401,8 @@ class KeyedRunner:
 
     def _end_turn(self, running: RunningKey, turn: Turn) -> None:
         if running.turn is not turn:
-            return  # it has ended already
+            # The turn has already ended.
+            return
         if turn.message is None:
             self._stopping -= 1
         turn.end()
@@ -386,7 +412,8 @@ class KeyedRunner:
         if turn in slot.awaited:
             del slot.awaited[turn]
             if not slot.awaited:
-                slot.is_open = False  # before the next request takes its turn
+                # Pause the slot now, before the next request can begin its turn.
+                slot.is_open = False
                 slot.is_quiet.set()
         if running.waiting or running.is_ending or running.agent is None:
             self._advance(running)
@@ -452,7 +479,7 @@ class KeyedRunner:
                         self._end(running)
 
     async def _end_hung(self) -> None:
-        """Abandon turns that have had their time. Time in which this process was suspended does not count."""
+        """Abandon turns that are past their deadline. Time in which this process was suspended does not count."""
         while True:
             before = self._clock()
             await asyncio.sleep(WATCH_S)
@@ -461,7 +488,8 @@ class KeyedRunner:
             is_paused = bool(self._store.absence) and self._term is not None and not self._term.is_held
             for running, turn in list(self._busy.items()):
                 if is_paused:
-                    self._reject_waiting(running)  # so that their senders can say why
+                    # Reject the queued requests, so that their senders can report why the store is unavailable.
+                    self._reject_waiting(running)
                 if turn.ends_at is None:
                     if turn.message is not None and turn.message.is_cancelled:
                         turn.end_by(now + self._stop_s)
@@ -479,7 +507,8 @@ class KeyedRunner:
                 f"was still in handle() after {took_s:.0f} s, and was terminated: make the handler exit when it is "
                 "cancelled"
             )
-            running.is_ending = True  # nobody knows what state it has left
+            # The handler may have left the agent in an inconsistent state.
+            running.is_ending = True
         self._report(IncidentKind.KEYED_HUNG, running, what)
         turn.abandon()
         self._end_turn(running, turn)
@@ -602,7 +631,7 @@ class KeyedRunner:
     # -- leaving -------------------------------------------------------------------------------------------------------
 
     def end_within(self, limit_s: float) -> None:
-        """The node leaves: no ``stop()`` runs after this time."""
+        """Set the deadline of the node's shutdown, by which every ``stop()`` must have ended."""
         self._ends_at = min(self._ends_at, self._clock() + limit_s)
 
     async def close(self) -> None:

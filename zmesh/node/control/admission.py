@@ -134,7 +134,10 @@ class AllowList:
         return self._by_key.get(curve_public)
 
     def name_of(self, curve_public: bytes) -> str:
-        """The name of the node with that key if it is admitted, and its certificate valid; else "". For any thread."""
+        """Return the name of the admitted node with this key, or "" if there is none with an unexpired certificate.
+
+        This method is thread-safe.
+        """
         admitted = self._by_key.get(curve_public)
         return admitted.node_id if admitted is not None and admitted.not_after_ms >= now_ms() else ""
 
@@ -154,23 +157,26 @@ class AllowList:
 
 # -- ZAP ---------------------------------------------------------------------------------------------------------------
 
-REQUEST_FRAMES: Final = 9  # routing id, delimiter, version, request id, domain, address, identity, mechanism, CURVE key
+# A request consists of the routing id, delimiter, version, request id, domain, address, identity, mechanism and key.
+REQUEST_FRAMES: Final = 9
 KEY_BYTES: Final = 32
 
-# A client that ZAP tells to try again only does so after 3 s, when its CURVE handshake times out (libzmq 4.3.5).
-# An unknown node may be admitted in a moment. Therefore its request is held, and answered before that time.
-HOLD_S: Final = 1.0  # the request waits for this time, and until the next ``reconcile``
-CONTROL_HOLD_S: Final = 10.0  # the same at the control port, whose CURVE handshakes may take 12 s
+# A client that ZAP tells to try again only does so after 3 s, when its CURVE handshake times out (libzmq 4.3.5). An
+# unknown node may be admitted sooner than that. So its request is held for this long, and then until the next
+# ``reconcile``.
+HOLD_S: Final = 1.0
+# The control port holds requests for longer, because its CURVE handshakes may take 12 s.
+CONTROL_HOLD_S: Final = 10.0
 MAX_HELD: Final = 1024
-# How much later than its neighbours a node may learn of another one. This is the longest wait of joins for a common
-# view, plus two leaders that do nothing, plus the handshake that follows if that is not enough.
+# An unknown key is reported only after this time, because this node may learn of a member later than its neighbours.
+# The time covers the longest batching of joins, two leaders that do not act, and a handshake after that.
 STRANGER_GRACE_S: Final = 10.0
 MAX_STRANGERS: Final = 1024
 MAX_ADDRESSES: Final = 1024
 
 
 class _UnknownClient(Struct, frozen=True):
-    """A client with an unknown key: the monotonic time of its first request in seconds, the ZAP domain, its address."""
+    """A client with an unknown key. ``since`` is the monotonic time of its first request, in seconds."""
 
     since: float
     domain: str
@@ -188,9 +194,9 @@ class _HeldRequest(Struct, frozen=True):
 
 @lru_cache(maxsize=MAX_STRANGERS)
 def _in_z85(key: bytes) -> bytes:
-    """Convert a client's public key.
+    """Encode a client's public key in Z85.
 
-    Cached, because a client asks for each of our sockets, and again until it is admitted.
+    The result is cached, because a client connects to several sockets, and retries until it is admitted.
     """
     return z85_encode(key)
 
@@ -212,9 +218,10 @@ class ZapHandler:
         timeout_scale: float = 1.0,
         least_wait_s: float = 0.0,
     ) -> None:
-        """``timeout_scale``: see ``timeout_scale_of``.
+        """Bind the ZAP socket of ``context``.
 
-        ``least_wait_s`` is that of ``Timings``: a stalled node learns late.
+        ``timeout_scale`` multiplies ``HOLD_S`` and ``STRANGER_GRACE_S``. The grace period is at least ``least_wait_s``,
+        because a stalled node learns of new members late.
         """
         self._timeout_scale = timeout_scale
         self._grace_s = max(STRANGER_GRACE_S * timeout_scale, least_wait_s)
@@ -222,13 +229,17 @@ class ZapHandler:
         self._incidents = incidents
         self.now_ms = now_ms
         self._clock = clock
-        self.strangers: dict[bytes, _UnknownClient] = {}  # by key, in order of arrival
-        self._held: list[_HeldRequest] = []  # in order of arrival
-        self._addresses: dict[str, None] = {}  # from which any client was admitted, the latest last
-        self._addresses_of: dict[bytes, set[str]] = {}  # from which each key was admitted
+        # Unknown clients are indexed by their keys. Both they and the held requests are in order of arrival.
+        self.strangers: dict[bytes, _UnknownClient] = {}
+        self._held: list[_HeldRequest] = []
+        # Clients were accepted from these addresses, the most recent last.
+        self._addresses: dict[str, None] = {}
+        # This maps each admitted key to the addresses from which it has connected.
+        self._addresses_of: dict[bytes, set[str]] = {}
         self.accepted = 0
         self.refused = 0
-        self._expelled: dict[bytes, None] = {}  # keys of revoked nodes
+        # These keys belong to revoked nodes.
+        self._expelled: dict[bytes, None] = {}
         allowed.when_admitted(self._answer_held)
         allowed.when_expelled(self._remember_expelled)
         self.socket = context.socket(zmq.ROUTER)
@@ -279,7 +290,8 @@ class ZapHandler:
 
     def _answer(self, request: tuple[bytes, bytes], status: bytes, user_id: bytes) -> None:
         for part in (request[0], b"", ZAP_VERSION, request[1], status, b"", user_id):
-            self.socket.send(part, SNDMORE_NOBLOCK)  # a ROUTER never waits
+            # Sending on a ROUTER never blocks.
+            self.socket.send(part, SNDMORE_NOBLOCK)
         self.socket.send(b"")
 
     def _remember_expelled(self, expelled: AdmittedNode, _reason: str) -> None:
@@ -298,13 +310,15 @@ class ZapHandler:
             answer = self._retry_later() if admitted is None else self._decide_known(admitted, held.address)
             self._answer(held.request, *answer)
         if settled:
-            self.handle()  # the descriptor is edge-triggered, and sending may have consumed the edge of a new request
+            # The descriptor is edge-triggered, and sending may have consumed the edge of a new request.
+            self.handle()
 
     def _decide(self, frames: list[bytes]) -> tuple[bytes, bytes] | None:
-        """The answer, or None to hold the request."""
+        """Return the status and the User-Id with which to answer a request, or None if the request is held."""
         domain = frames[4].decode("utf-8", "replace")
         address = frames[5].decode("utf-8", "replace")
-        address = address.removeprefix("::ffff:")  # the form of an IPv4 address on a dual-stack socket
+        # A dual-stack socket reports IPv4 addresses with this prefix.
+        address = address.removeprefix("::ffff:")
         if frames[7] != b"CURVE" or len(frames) != REQUEST_FRAMES or len(frames[8]) != KEY_BYTES:
             return self._refuse(
                 IncidentKind.REFUSED_MECHANISM,
@@ -324,7 +338,8 @@ class ZapHandler:
         if admitted is not None:
             return self._decide_known(admitted, address)
         if key in self._expelled:
-            return self._retry_later()  # the revocation may be undone
+            # The refusal is temporary, because the revocation may be undone.
+            return self._retry_later()
         if len(self.strangers) < MAX_STRANGERS:
             self.strangers.setdefault(key, _UnknownClient(self._clock(), domain, address))
         if len(self._held) >= MAX_HELD:
@@ -339,9 +354,11 @@ class ZapHandler:
                 f"the certificate of {admitted.node_id} has expired: renew it on that machine with a new join string"
             )
             self._incidents.report(IncidentKind.EXPIRED_CERTIFICATE, source=admitted.node_id, reason=reason)
-            return self._retry_later()  # the certificate may be renewed, or this machine's clock corrected
+            # The refusal is temporary, because the certificate may be renewed, or this machine's clock corrected.
+            return self._retry_later()
         self._addresses_of.setdefault(admitted.curve_public, set()).add(address)
-        if len(self._addresses_of) > 1.25 * self.allowed.count():  # the margin makes the search cheap on average
+        # Prune the keys that are no longer admitted. The margin keeps the amortized cost low.
+        if len(self._addresses_of) > 1.25 * self.allowed.count():
             self._addresses_of = {key: known for key, known in self._addresses_of.items() if self.allowed.by_key(key)}
         return self._accept(address, admitted.node_id.encode())
 
@@ -355,7 +372,8 @@ class ZapHandler:
 
     def _retry_later(self) -> tuple[bytes, bytes]:
         self.refused += 1
-        return RETRY, b""  # not final: the client may be admitted a moment later
+        # Unlike ``REFUSED``, this status lets the client reconnect.
+        return RETRY, b""
 
     def _refuse(self, kind: IncidentKind, source: str, reason: str) -> tuple[bytes, bytes]:
         self.refused += 1
@@ -371,7 +389,9 @@ _MALFORMED = (IncidentKind.MALFORMED_HANDSHAKE, "it does not use the ZeroMQ prot
 _SILENT = (IncidentKind.SILENT_CONNECTION, "it connected but sent nothing")
 _ABANDONED = (IncidentKind.ABANDONED_HANDSHAKE, "it disconnected during the handshake, as clients without CURVE do")
 
-QUIET_S: Final = 5.0  # a node tries several connections at once and drops all but one, which is established by then
+# An unfinished handshake is judged only after this time. A node dials several addresses at once and keeps only one
+# connection, which is established by then.
+QUIET_S: Final = 5.0
 MAX_UNFINISHED: Final = 256
 
 
@@ -393,9 +413,10 @@ class ListenerMonitor:
         on_closed: Callable[[int], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """``has_admitted`` is the method of ``ZapHandler``.
+        """Watch the socket on ``port`` through its ``monitor``.
 
-        ``on_closed`` gets the descriptor of each closed connection.
+        ``has_admitted`` returns whether a node was admitted from an address. ``on_closed`` gets the descriptor of each
+        closed connection.
         """
         self._monitor = monitor
         self._port = port
@@ -403,10 +424,13 @@ class ListenerMonitor:
         self.has_admitted = has_admitted
         self._on_closed = on_closed
         self._clock = clock
-        self._addresses: dict[int, str] = {}  # of the open connections, by file descriptor
-        self._unproven: set[int] = set()  # connections without a reported handshake
+        # This maps the file descriptor of each open connection to the peer's address.
+        self._addresses: dict[int, str] = {}
+        # No handshake has been reported since these connections were accepted.
+        self._unproven: set[int] = set()
         self._failure: MonitorEvent | None = None
-        self.unfinished: dict[str, tuple[float, tuple[IncidentKind, str]]] = {}  # by address: when, and what happened
+        # This maps each address to the time and the description of its first unfinished handshake.
+        self.unfinished: dict[str, tuple[float, tuple[IncidentKind, str]]] = {}
 
     @property
     def connections(self) -> int:
@@ -425,7 +449,8 @@ class ListenerMonitor:
                 # connected for seconds.
                 self._unproven.clear()
             elif event.is_handshake_failure:
-                self._failure = event  # the next event closes the connection, and has its descriptor
+                # Keep the failure for the next event, which closes the connection and names its descriptor.
+                self._failure = event
             elif event.event == zmq.EVENT_DISCONNECTED:
                 self._close(event.value)
 
@@ -483,5 +508,6 @@ class ListenerMonitor:
         reason = f"a connection from {address or UNKNOWN} to port {self._port} was refused: {what}"
         if address:
             self._incidents.report(kind, source=address, reason=reason)
-        else:  # the connection was closed before its address could be read
+        else:
+            # The connection was closed before its address could be read.
             self._incidents.report_nameless(kind, reason=reason)

@@ -10,18 +10,28 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 
 # The shortest timeouts of the control plane are about a second, and cover a handshake with dozens of wake-ups.
 TOLERATED_LATENCY_S: Final = 0.01
-CONTENDED_SHARE: Final = 0.1  # of the tolerated latency; with less, a lack of CPUs does not explain late timers
-MAX_SLOWDOWN: Final = 10.0  # so that an overloaded node still detects failures
-SAMPLE_INTERVAL_S: Final = 0.5  # at least
+# The CPUs count as contended from this fraction of the tolerated latency. Below it, they do not explain late timers.
+CONTENDED_SHARE: Final = 0.1
+# The slowdown is limited, so that an overloaded node still detects failures.
+MAX_SLOWDOWN: Final = 10.0
+# The latency is sampled at most once per interval.
+SAMPLE_INTERVAL_S: Final = 0.5
 RISE_HALF_LIFE_S: Final = 1.0
-FALL_HALF_LIFE_S: Final = 3.0  # longer: when this node has caught up, its neighbours on the machine may not have
+# The average falls more slowly than it rises, because other nodes on the machine may take longer to catch up.
+FALL_HALF_LIFE_S: Final = 3.0
 OVERLOADED_SLOWDOWN: Final = 2.0
-RECOVERED_SLOWDOWN: Final = 1.5  # lower, so that a load near the threshold is one incident
-MIN_OVERLOAD_S: Final = 5.0  # shorter bursts are normal, as when many workers start
-AFTERMATH_S: Final = 15.0  # after an overload, for the timeouts that it has caused to be resolved
-LATE_S: Final = 0.25  # half of the shortest timeout that casts doubt on a path
-CALM_S: Final = 5.0  # without such a delay, after which the thread is on time again
-DEFER_S: Final = 30.0  # at most, so that a node that is always late still gets the relay that it needs
+# The threshold for recovery is lower, so that a load near the upper threshold causes only one incident.
+RECOVERED_SLOWDOWN: Final = 1.5
+# An overload is reported after this time. Shorter bursts are normal, for example when many workers start.
+MIN_OVERLOAD_S: Final = 5.0
+# An overload still explains lateness for this long after its end, while the timeouts that it caused are resolved.
+AFTERMATH_S: Final = 15.0
+# A longer delay than this counts as late. It is half of the shortest timeout that makes a path suspect.
+LATE_S: Final = 0.25
+# The thread counts as on time again after this long without such a delay.
+CALM_S: Final = 5.0
+# A step is deferred for at most this long, so that a node that is always late still gets the relay that it needs.
+DEFER_S: Final = 30.0
 
 T = TypeVar("T")
 RepairStep = Literal["check", "retry", "ask", "answer", "relay"]
@@ -43,17 +53,23 @@ class DilatedClock:
     def __init__(
         self, real_clock: Callable[[], float], cpu_waits: Callable[[], tuple[float, int]], timeout_scale: float = 1.0
     ) -> None:
-        """``cpu_waits``: see ``run_queue_waits``. A greater ``timeout_scale`` tolerates more latency."""
+        """Create a clock that starts at normal speed.
+
+        ``cpu_waits`` returns for how many seconds, and how often, the calling thread has waited for a CPU. A greater
+        ``timeout_scale`` tolerates more latency.
+        """
         self._real_clock = real_clock
         self._cpu_waits = cpu_waits
         self._tolerated_s = TOLERATED_LATENCY_S * timeout_scale
         self._sample_interval_s = SAMPLE_INTERVAL_S * timeout_scale
-        # The real time of the last change of speed, this clock's time then, and the slowdown. Replaced as a whole.
+        # The anchor holds the real time of the last change of speed, this clock's time then, and the slowdown. It is
+        # replaced as a whole, because other threads read it.
         self._anchor = (0.0, 0.0, 1.0)
         self._sampled_at = real_clock()
         self._waited_s = 0.0
         self._waits = 0
-        self._latency_s = 0.0  # an exponentially weighted moving average
+        # The latency is an exponentially weighted moving average of the samples.
+        self._latency_s = 0.0
 
     @property
     def slowdown(self) -> float:
@@ -70,7 +86,10 @@ class DilatedClock:
         return real_at + (at - own_at) * slowdown
 
     def adjust(self, take_delay_s: Callable[[], float] = float) -> bool:
-        """Measure the latency if that is due, always on the same thread. Returns whether ``slowdown`` has changed."""
+        """Sample the latency if that is due, and adapt the speed. Returns whether ``slowdown`` has changed.
+
+        Always call this on the same thread, because the system counts the waits per thread.
+        """
         elapsed_s = self._real_clock() - self._sampled_at
         if elapsed_s < self._sample_interval_s:
             return False
@@ -91,7 +110,8 @@ class DilatedClock:
 
     def _sample_latency_s(self) -> float:
         waited_s, waits = self._cpu_waits()
-        if waits <= self._waits:  # the system does not tell
+        if waits <= self._waits:
+            # The thread has not waited, or the system does not report its waits.
             return 0.0
         latency_s = (waited_s - self._waited_s) / (waits - self._waits)
         self._waited_s = waited_s
@@ -148,17 +168,19 @@ class OverloadReporter:
     """Keeps the incident ``overloaded`` open while a ``DilatedClock`` delays failure detection considerably."""
 
     def __init__(self, incidents: IncidentLog, node_id: str, least_wait_s: float) -> None:
-        """``least_wait_s`` is that of ``Timings``: a machine that is known to stall is reported later."""
+        """Create a reporter. ``least_wait_s`` delays the incident on a machine that is known to stall."""
         self._incidents = incidents
         self._node_id = node_id
         self._min_overload_s = max(MIN_OVERLOAD_S, least_wait_s)
         self._overloaded_since: float | None = None
         self._explains_until = -inf
-        self.explains_lateness = False  # the CPUs are overloaded, or were a moment ago
-        self.is_lasting = False  # that overload has been reported
+        # An overload explains lateness while it lasts, and for ``AFTERMATH_S`` afterwards.
+        self.explains_lateness = False
+        # That overload counts as lasting once it has been reported.
+        self.is_lasting = False
 
     def check(self, now: float, slowdown: float) -> None:
-        """Call this regularly, with the real time."""
+        """Begin or end the incident according to ``slowdown``. Call this regularly, with the real time."""
         if slowdown >= (RECOVERED_SLOWDOWN if self.explains_lateness else OVERLOADED_SLOWDOWN):
             self._explains_until = now + AFTERMATH_S
         self.explains_lateness = now < self._explains_until

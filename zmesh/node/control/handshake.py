@@ -100,15 +100,21 @@ logger = logging.getLogger("zmesh.control")
 
 
 _Address = tuple[str, int]
-FindAuthority = Callable[[], Authority | None]  # returns this machine's delegation, which may change
+# This callback returns the machine's CA, or None if it is not one. A delegation can change the result at any time.
+FindAuthority = Callable[[], Authority | None]
 
 REVOKED_KEYS: Final = "this machine's keys were revoked: it must join again with new ones"
-RETRY_WAITING_S: Final = 0.05  # between checks whether waiting requests can be answered
-HANDLE_S: Final = 0.1  # of answering at a time, so that a burst of enrolments or renewals does not stop the heartbeats
+# Requests that could not be answered yet are retried at this interval.
+RETRY_WAITING_S: Final = 0.05
+# The server yields the thread after this time, so that a burst of enrolments or renewals does not stop the heartbeats.
+HANDLE_S: Final = 0.1
 MAX_WAITING: Final = 256
-RENEW_INTERVAL_S: Final = 10.0  # for one member: each renewal waits for the disk, and blocks this thread
-SAME_ENROLMENT_S: Final = 15.0  # as long as a machine waits for its answer
-# Machines whose names are freed as soon as they leave. The others keep theirs until they are forgotten.
+# A member may renew its certificate once per interval, because each renewal blocks this thread on the disk.
+RENEW_INTERVAL_S: Final = 10.0
+# A repeated enrolment request gets the cached answer for this long, which is how long a machine waits for its answer.
+SAME_ENROLMENT_S: Final = 15.0
+# The server tracks this many ephemeral machines, to free their names as soon as they leave. Any others keep their names
+# until they are forgotten.
 MAX_EPHEMERAL: Final = 1024
 MAX_RENEWED: Final = 4096
 
@@ -143,19 +149,23 @@ class HandshakeServer:
         answer_question: Callable[[HandshakeRequest, Callable[[DialBack], None]], None] | None = None,
         ended_in: Callable[[Contact], int] = lambda contact: 0,
     ) -> None:
-        """``accept`` returns the answer to a request with a valid certificate, or None to be called again soon.
+        """Create a server for the bound socket ``router``.
+
+        ``accept`` returns the answer to a request with a valid certificate, or None to be called again soon.
 
         ``answer_question`` gets an accepted request that asks something, and a callback for the answer. ``ended_in``
         returns the incarnation in which a node has left or died, or 0.
         """
         self._ended_in = ended_in
-        self._ephemeral: dict[str, tuple[bytes, Contact]] = {}  # by machine: its keys, and the node that was met last
+        # This maps each ephemeral machine to the hash of its keys, and to the node of it that was met last.
+        self._ephemeral: dict[str, tuple[bytes, Contact]] = {}
         self._answer_question = answer_question
         self._rulings = rulings
         self._members = members
         self._waiting: list[_WaitingRequest] = []
-        self._renewed_at: dict[str, float] = {}  # the times of the members' last renewals, by name
-        self._enrolled: dict[Enrol, tuple[float, EnrolAnswer]] = {}  # the latest answers with their times, in order
+        self._renewed_at: dict[str, float] = {}
+        # The recent answers are cached with their times, the oldest first.
+        self._enrolled: dict[Enrol, tuple[float, EnrolAnswer]] = {}
         self._retry_at = 0.0
         self._router = router
         self._identity = identity
@@ -171,7 +181,8 @@ class HandshakeServer:
         until = time.monotonic() + limit_s
         while has_input(self._router):
             frames = self._router.recv_multipart(copy=False)
-            source = str(frames[-1].get("Peer-Address")).removeprefix("::ffff:")  # as in ``ZapHandler``
+            # Remove the prefix of an IPv4-mapped address, as ``ZapHandler`` does.
+            source = str(frames[-1].get("Peer-Address")).removeprefix("::ffff:")
             answer = self._answer(frames, source)
             if answer is not None:
                 self._send(frames[0].bytes, encode_answer(answer))
@@ -202,7 +213,7 @@ class HandshakeServer:
         except zmq.ZMQError as error:
             if error.errno not in (zmq.EHOSTUNREACH, zmq.EAGAIN):
                 raise
-            # Not an error: another of our addresses has answered the dialler, which has disconnected here.
+            # A dialler normally disconnects as soon as another of this node's addresses has answered.
             logger.debug("stopped waiting for a handshake: %s", error)
 
     def _answer(self, frames: list[zmq.Frame], source: str) -> HandshakeMessage | None:
@@ -239,7 +250,8 @@ class HandshakeServer:
             verified = self._verifier.verify(request.certificate, self._now_ms(), key)
         except CertificateRefused as refusal:
             rejection = self._reject(str(refusal.reason_code), str(refusal), source)
-            reads_rulings = bool(request.rulings)  # earlier versions cannot read rulings
+            # Earlier versions send no digest, and cannot read rulings.
+            reads_rulings = bool(request.rulings)
             return replace(
                 rejection, rulings=self._rulings.evidence_against(request.certificate) if reads_rulings else ()
             )
@@ -294,7 +306,10 @@ class HandshakeServer:
         return SealedEnrolment(answer.sealed, self._lacking(enrol.rulings))
 
     def _enrol_once(self, enrol: Enrol, request: EnrolRequest, authority: Authority) -> EnrolAnswer:
-        """A machine asks at all our addresses at once, and must not use up its invitation once for each."""
+        """Redeem an invitation, or return the cached answer if the request is a repetition.
+
+        A machine asks at all of this node's addresses at once, which must count as one use of its invitation.
+        """
         now = time.monotonic()
         while self._enrolled and next(iter(self._enrolled.values()))[0] < now - SAME_ENROLMENT_S:
             del self._enrolled[next(iter(self._enrolled))]
@@ -375,7 +390,8 @@ class HandshakeServer:
         if len(self._renewed_at) >= MAX_RENEWED:
             self._renewed_at.clear()
         self._renewed_at[verified.name] = time.monotonic()
-        self._ephemeral.pop(verified.name, None)  # it is starting again
+        # The machine is starting again, so it must not count as departed.
+        self._ephemeral.pop(verified.name, None)
         return SealedEnrolment(sealed, self._lacking(renew.rulings))
 
     def _reject(self, code: str, detail: str, source: str) -> Rejection:
@@ -391,10 +407,14 @@ class _Dealer(Struct):
     socket: zmq.Socket[bytes]
     monitor: SocketMonitor
     address: _Address
-    is_answering: bool = False  # it is connected, and may turn out to be a node of this mesh
-    is_connected: bool = False  # by its first TCP connection: the request is sent only once
-    is_broken: bool = False  # that connection has ended
-    has_spoken: bool = False  # the CURVE handshake has begun: it has succeeded, or failed with a reason
+    # A peer has accepted the connection, and may turn out to be a node of this mesh.
+    is_answering: bool = False
+    # The first TCP connection is up. Later connections do not count, because the request is sent only once.
+    is_connected: bool = False
+    # The first TCP connection has ended.
+    is_broken: bool = False
+    # The CURVE handshake has succeeded, or has failed with a reason.
+    has_spoken: bool = False
 
 
 class _Dial(Struct):
@@ -409,7 +429,8 @@ class DialFailure(enum.Enum):
     """The reasons why a CURVE handshake failed."""
 
     SILENT = "the port is open but did not respond, possibly because the node is busy"
-    HUNG_UP = "the connection was closed"  # by a node of another mesh, by one that has just stopped, or by a proxy
+    # The peer may be a node of another mesh, a node that has just stopped, or a proxy.
+    HUNG_UP = "the connection was closed"
     FOREIGN = "the process at that address is not a node of this mesh"
 
 
@@ -424,7 +445,9 @@ class HandshakeSockets:
         on_failure: Callable[[int, _Address, DialFailure], None],
         on_unresolved: Callable[[int, str], None],
     ) -> None:
-        """``request`` creates the message to send when a connection is up.
+        """Set the callbacks that all dials use.
+
+        ``request`` creates the message to send when a connection is up.
 
         ``on_answer(dial, address, frame)`` gets the answer.
 
@@ -449,7 +472,7 @@ class HandshakeSockets:
         return {endpoint_of(*dealer.address) for dial in dials for dealer in dial.dealers if dealer.is_answering}
 
     def connected(self) -> list[int]:
-        """The dials whose connection stands, so that an answer may still come."""
+        """Return the dials that are still connected, and so may still get an answer."""
         return [number for number, dial in self._dials.items() if any(each.is_connected for each in dial.dealers)]
 
     def open(
@@ -499,7 +522,8 @@ class HandshakeSockets:
                     self._context, identity.curve_public, identity.curve_secret, identity.gate_public
                 )
                 monitor = monitored(self._context, socket, DIALLER_EVENTS | int(zmq.EVENT_CONNECTED))
-        except NoMoreFiles as error:  # the dial times out, and is repeated
+        except NoMoreFiles as error:
+            # The dial will time out like any other that gets no answer.
             report_no_more_files(self._incidents, identity.node_id, shown_address(*address), error)
             return
         dealer = _Dealer(socket, monitor, address)
@@ -507,7 +531,8 @@ class HandshakeSockets:
         self.opened += 1
         self._reactor.watch(socket, partial(self._send_request, dial, address, socket), writable=True)
         self._reactor.watch(monitor.reader, partial(self._on_events, dial, address, dealer))
-        with contextlib.suppress(OSError):  # as above
+        # After an error, this dial times out too.
+        with contextlib.suppress(OSError):
             connect(socket, endpoint_of(*address), self._dials[dial].path)
 
     def _send_request(self, dial: int, address: _Address, dealer: zmq.Socket[bytes]) -> None:
@@ -516,12 +541,14 @@ class HandshakeSockets:
         request = replace(self._request(), question=self._dials[dial].question, report=self._dials[dial].report)
         try:
             frame = encode_handshake(request)
-        except MessageTooLarge:  # the contacts in a report come from other nodes
+        except MessageTooLarge:
+            # The contacts in a report come from other nodes, so this node does not control their size.
             frame = encode_handshake(replace(request, report=None))
         try:
             dealer.send(frame, zmq.NOBLOCK)
         except zmq.Again:
-            return  # not connected yet
+            # The socket is not connected yet.
+            return
         self._reactor.unwatch(dealer)
         self._reactor.watch(dealer, partial(self._receive, dial, address, dealer))
 
@@ -552,7 +579,8 @@ class HandshakeSockets:
                 dealer.has_spoken = True
             elif event.event == zmq.EVENT_DISCONNECTED and not dealer.has_spoken:
                 dealer.is_answering = False
-                self._on_failure(dial, address, DialFailure.FOREIGN)  # libzmq has no event for other protocols
+                # libzmq has no separate event for a peer that speaks another protocol.
+                self._on_failure(dial, address, DialFailure.FOREIGN)
 
 
 def _failure_of(event: MonitorEvent) -> DialFailure:
@@ -562,7 +590,9 @@ def _failure_of(event: MonitorEvent) -> DialFailure:
 
 
 LOOPBACK = "127.0.0.1"
-FAILURES_REPORTED = 3  # failed CURVE handshakes of one dial; fewer may come from a node that was just stopped
+# After this many hang-ups in one dial, the address is reported as belonging to another mesh. Fewer hang-ups may come
+# from a node that has just stopped.
+FAILURES_REPORTED = 3
 _WHY = {
     "duplicate_name": "a running node of the mesh already has this name: choose another",
     "superseded": (
@@ -578,7 +608,7 @@ MAX_ASKED_AGAIN = 64
 
 
 class HandshakeClient:
-    """Makes this node's handshakes with others. For the control thread only.
+    """Performs this node's handshakes with other nodes. Only the control thread may use it.
 
     The ``Dialler`` decides which addresses to dial and when, and ``HandshakeSockets`` connects to them. This class
     verifies each answer, and passes the node and the route at which it answered to the ``MembershipDriver``. It also
@@ -595,7 +625,9 @@ class HandshakeClient:
         find_direct_path: Callable[[Contact], None],
         is_informed: bool = True,
     ) -> None:
-        """``is_informed`` means that this machine knows all revocations, because it was not offline.
+        """Create a client that has no dials yet.
+
+        ``is_informed`` means that this machine knows all revocations, because it was not offline.
 
         ``find_direct_path`` searches a direct path to a node that is dialled through its relays.
         """
@@ -603,7 +635,8 @@ class HandshakeClient:
         self._welcomed = welcomed
         self._find_direct_path = find_direct_path
         self._admission_delay = AdmissionDelay(context.clock(), is_informed=is_informed)
-        self._held: list[tuple[int, _Address, Welcome]] = []  # from nodes that may be revoked
+        # These welcomes wait for the admission delay, because their senders may have been revoked.
+        self._held: list[tuple[int, _Address, Welcome]] = []
         self._mesh_id = context.identity.mesh_id
         self._verifier = context.verifier
         self._membership = membership
@@ -615,11 +648,16 @@ class HandshakeClient:
             timings.redial_interval_s, timings.redial_interval_max_s, context.random, timeout_scale_of(timings)
         )
         self._dials = HandshakeSockets(context, self.request, self._on_answer, self._on_failure, self._on_unresolved)
-        self._hang_ups: dict[int, int] = {}  # by dial
-        self._foreign: dict[str, None] = {}  # addresses that were just reported as belonging to another mesh
-        self._to_ask_again: dict[tuple[str, int], None] = {}  # addresses of nodes that refused our incarnation
-        self._proved: dict[str, tuple[VerifiedCertificate, bytes]] = {}  # by name, while an answer is handled
-        self.stalled_seeds = frozenset[str]()  # see ``ControlPlaneApi``; immutable, because other threads read it
+        # This counts, for each dial, how often the peer has closed the connection.
+        self._hang_ups: dict[int, int] = {}
+        # These addresses have just been reported as belonging to another mesh.
+        self._foreign: dict[str, None] = {}
+        # The nodes at these addresses have refused this node's incarnation.
+        self._to_ask_again: dict[tuple[str, int], None] = {}
+        # While a welcome is handled, this maps its sender's name to the verified and the encoded certificate.
+        self._proved: dict[str, tuple[VerifiedCertificate, bytes]] = {}
+        # These seeds accepted a connection, but did not answer. The set is immutable, because other threads read it.
+        self.stalled_seeds = frozenset[str]()
         self.completed = 0
 
     @property
@@ -628,7 +666,7 @@ class HandshakeClient:
         return self._dials.opened
 
     def answering(self) -> set[str]:
-        """The addresses at which somebody answers who was not introduced yet. Safe on any thread."""
+        """Return the addresses at which a handshake is in progress and not overdue. This method is thread-safe."""
         return self._dials.answering(self._dialler.is_overdue)
 
     def is_answering(self, node_id: str) -> bool:
@@ -671,7 +709,7 @@ class HandshakeClient:
         self._do(self._dialler.dial_node(self._clock(), contact, addresses))
 
     def reset(self) -> None:
-        """Begin all dials again, because this node's network has changed."""
+        """Restart all dials, because this node's network has changed."""
         self._do(self._dialler.reset(self._clock()))
 
     def dial(self, host: str, port: int, *, persistent: bool) -> None:
@@ -771,7 +809,8 @@ class HandshakeClient:
             if len(self._to_ask_again) < MAX_ASKED_AGAIN:
                 self._to_ask_again[address] = None
             self._do(self._dialler.rejected(self._clock(), dial, "renumbered", answer.detail))
-        else:  # it may have ended just now
+        else:
+            # The other node may have ended just now, so the dialler treats this refusal as transient.
             self._refuse(dial, address, IncidentKind.REFUSED_BY_PEER, answer.detail, answer.code)
 
     def _on_welcome(self, dial: int, address: tuple[str, int], welcome: Welcome) -> None:
@@ -820,7 +859,8 @@ class HandshakeClient:
 
     def _on_failure(self, dial: int, address: tuple[str, int], failure: DialFailure) -> None:
         if self._relays.path_to(address[0]).relay:
-            return  # the relay has lost the node
+            # The relay has lost its connection to the node.
+            return
         if failure is DialFailure.HUNG_UP:
             self._hang_ups[dial] = self._hang_ups.get(dial, 0) + 1
             if self._hang_ups[dial] >= FAILURES_REPORTED:
@@ -850,7 +890,8 @@ class HandshakeClient:
                     self.stalled_seeds -= {where}
                     if reason == DialFailure.SILENT.value:
                         self.stalled_seeds |= {where}
-                    if where in self._foreign:  # just reported as another mesh
+                    if where in self._foreign:
+                        # Do not report the same address a second time.
                         del self._foreign[where]
                     else:
                         reason = f"{where}: {reason}; retrying"
@@ -869,12 +910,17 @@ class HandshakeClient:
 
 # -- enrolment: a new machine asks the creator of its invitation, before its node starts -------------------------------
 
-POLL_MS: Final = 50  # how soon a resolved address is used, and an abandoned attempt ends
-PROBE_TIMEOUT_S: Final = 1.0  # a refusal takes one round trip; a longer silence is probably caused by a firewall
-NO_RULINGS: Final = 1  # the digest of a machine without any rulings
-SPARE_AFTER_S: Final = 0.5  # before further addresses are asked: another holder of the authority reports a refusal
+# An attempt checks at this interval whether an address has been resolved, and whether it has been abandoned.
+POLL_MS: Final = 50
+# A refusal takes one round trip. A longer silence is probably caused by a firewall.
+PROBE_TIMEOUT_S: Final = 1.0
+# A machine that has no rulings sends this digest.
+NO_RULINGS: Final = 1
+# The spare addresses are asked only after this delay, because another CA would report the request as refused.
+SPARE_AFTER_S: Final = 0.5
 REFUSED: Final = "connection refused"
-TRY_ELSEWHERE: Final = ("no_authority",)  # after this answer, other addresses may still succeed
+# After a rejection with one of these codes, another address may still succeed.
+TRY_ELSEWHERE: Final = ("no_authority",)
 
 
 def enrol(
@@ -960,10 +1006,12 @@ class _EnrolmentAttempt:
         self._asked: list[str] = []
         self._frame = encode_handshake(question)
         self._poller = zmq.Poller()
-        self._dealers: dict[zmq.Socket[bytes], str] = {}  # the address of the invitation that each one connects to
+        # This maps each socket to the address that it dials, as given before name resolution.
+        self._dealers: dict[zmq.Socket[bytes], str] = {}
         self._found: queue.SimpleQueue[tuple[str, str, int]] = queue.SimpleQueue()
         self._resolver = Resolver()
-        self._why: dict[str, str] = {}  # the cause of the failure at each address, if known
+        # This maps each address to the cause of its failure, if that is known.
+        self._why: dict[str, str] = {}
 
     def run(self, timeout_s: float, is_abandoned: Callable[[], bool], spare: Sequence[str]) -> SealedEnrolment | None:
         """Return the sealed answer, or None if the attempt was abandoned. Raises ``InvitationError``."""
@@ -1055,7 +1103,8 @@ class _EnrolmentAttempt:
         }
         reasons = [self._why.get(address) or probes[address].result() for address in addresses]
         tried = "; ".join(f"{address}: {reason}" for address, reason in zip(addresses, reasons, strict=True))
-        if REFUSED in reasons:  # the machine was reached
+        if REFUSED in reasons:
+            # A refused connection shows that the machine itself is reachable.
             remedy = "start `zmesh-node` on the machine that created the join string, and check its firewalls"
         else:
             remedy = (
@@ -1079,7 +1128,8 @@ def _probe(address: str) -> str:
         return (error.strerror or str(error)).lower()
     with connection, contextlib.suppress(ConnectionError):
         try:
-            connection.recv(1)  # a node sends first
+            # A running node sends its greeting without waiting for the client.
+            connection.recv(1)
         except TimeoutError:
             return DialFailure.SILENT.value
     return "the process at that address is not a node of this mesh"

@@ -69,9 +69,12 @@ from zmesh.security.rulings_file import Rulings
 from zmesh.transport.interfaces import ControlAddress, NetworkPath
 from zmesh.transport.zeromq import has_input, read_turns
 
-DRAIN_S: Final = 0.5  # after a node is cut off: by then, all that it had sent has been read and dropped
-CONTACT_INTERVAL_S: Final = 10.0  # how often contact with other nodes is recorded
-LOST_AT_ONCE: Final = 8  # lost members that are dialled after a change of the network; one that answers is enough
+# When an expelled name is admitted again, its frames are dropped for this much longer, to drain its old connections.
+DRAIN_S: Final = 0.5
+# The node records at this interval that it is in contact with the mesh.
+CONTACT_INTERVAL_S: Final = 10.0
+# After a network change, the node dials up to this many lost members. One answer is enough.
+LOST_AT_ONCE: Final = 8
 
 
 class MembershipListener(Protocol):
@@ -84,7 +87,7 @@ class MembershipListener(Protocol):
         """Connect to a node at all its addresses."""
 
     def member_lost(self, node_id: str, *, has_ended: bool) -> None:
-        """Handle a member that has died or left. ``has_ended``: its process is known to have ended."""
+        """Handle a member that has died or left. ``has_ended`` is true if its process is known to have ended."""
 
     def suspect_path(self, node_id: str, symptom: Symptom) -> None:
         """Handle a sign that this node may have no path to a member."""
@@ -96,7 +99,7 @@ class MembershipListener(Protocol):
         """The number of open connections at the introduction port."""
 
     def why_not_dialled(self, contact: Contact) -> str:
-        """Cause and remedy, if it is known why the node cannot be dialled; else ""."""
+        """Explain why the node cannot be dialled, and how to fix that. Returns "" if the cause is unknown."""
 
 
 class MembershipDriver:
@@ -119,7 +122,7 @@ class MembershipDriver:
         rulings: Rulings,
         router: zmq.Socket[bytes],
     ) -> None:
-        """``router`` is the bound control socket, on which the other members' frames arrive."""
+        """Set up the protocol on ``router``, the bound control socket that receives the other members' frames."""
         settings = context.settings
         self._listener = listener
         self._router = router
@@ -132,17 +135,27 @@ class MembershipDriver:
         self.plane_state = context.plane_state
 
         self.record = record
-        self.heard_ms: dict[str, int] = {}  # time of the last frame, by the wall clock; read by other threads
-        self.received = 0  # frames
-        self.strangers: dict[str, float] = {}  # since when nodes have been admitted without being members
-        self.needs_reconcile = True  # whether ``reconcile`` is needed within a second
-        self._senders: dict[int, str] = {}  # the senders' names, by the file descriptors of their connections
+        # This holds the wall-clock time of each node's last frame. Other threads read it.
+        self.heard_ms: dict[str, int] = {}
+        # This counts the frames from admitted nodes.
+        self.received = 0
+        # A stranger is a node that is admitted, but is not a member. This holds the time at which each became one.
+        self.strangers: dict[str, float] = {}
+        # If this is set, ``reconcile`` must be called within a second.
+        self.needs_reconcile = True
+        # This maps the file descriptor of each incoming connection to its sender's name.
+        self._senders: dict[int, str] = {}
         self._forget_after_s = settings.forget_after_s
-        self._returning: dict[str, float] = {}  # when frames from expelled names are accepted again
-        self._confirmed_ms = 0  # when a neighbour last reported the same view as this node's
-        self._contact_at = self._clock()  # when ``_record_contact`` is due
-        self._was_small = True  # at any time since the last ``reconcile``: only then do notices wait for routes
-        self._recorded_view = 0  # the digest of the view whose members were recorded last
+        # This maps each readmitted name to the time from which its frames are accepted again.
+        self._returning: dict[str, float] = {}
+        # At this time, a neighbour last reported the same view as this node's.
+        self._confirmed_ms = 0
+        # The next call of ``_record_contact`` is due at this time.
+        self._contact_at = self._clock()
+        # Notices can be waiting for routes only if the mesh was small at some time since the last ``reconcile``.
+        self._was_small = True
+        # This holds the digest of the view whose members were recorded last.
+        self._recorded_view = 0
 
         own = Alive(contact_of(record), 0, record.version, b"", record.certificate)
         signer = StatementSigner(context.identity, context.verifier, now_ms)
@@ -196,7 +209,8 @@ class MembershipDriver:
         ours, which contains the member.
         """
         heard_ms = self.heard_ms.get(node_id)
-        if node_id not in self.machine.view.members:  # a view is replaced, never changed
+        # Any thread may read the view, because views are immutable.
+        if node_id not in self.machine.view.members:
             return heard_ms
         since = self.machine.silent_since(node_id)
         if since is None:
@@ -206,7 +220,7 @@ class MembershipDriver:
         return heard_ms and max(heard_ms, min(since_ms, self._confirmed_ms))
 
     def awaited(self) -> set[str]:
-        """See ``ControlPlaneApi.awaited``. Safe on any thread."""
+        """Return the nodes that are expected to appear in the registry soon. This method is thread-safe."""
         awaited = self._notices.awaited().union(self.machine.hosts())
         if len(self.view) == 1:
             awaited.update(self._join_batcher.held())
@@ -230,7 +244,10 @@ class MembershipDriver:
         return self._notices.record_of(node_id)
 
     def _is_excused(self, node_id: str) -> bool:
-        """An earlier version cannot call through a relay. Those that it can dial know whether it lives."""
+        """Whether a member must not be accused of silence, because it cannot dial this node.
+
+        An earlier version cannot connect through this node's relays. The nodes that it can dial monitor it instead.
+        """
         record = self._notices.record_of(node_id) if self.record.via else None
         return record is not None and record.relay_part == RelayPart.UNKNOWN
 
@@ -284,7 +301,8 @@ class MembershipDriver:
             self._do(effects)
 
     def _record_heartbeat(self, sender: str, heartbeat: Heartbeat) -> None:
-        if not heartbeat.wants_answer:  # a poll has no loads
+        # A heartbeat that asks for an answer carries no loads.
+        if not heartbeat.wants_answer:
             self.plane_state.loads[sender] = heartbeat.loads
         if heartbeat.digest == self.machine.view.digest:
             self._confirmed_ms = self.heard_ms[sender]
@@ -299,7 +317,8 @@ class MembershipDriver:
             if is_held:
                 self._do(self.machine.expect(self._clock(), alive))
             return is_held
-        if alive is not None or isinstance(message, Proposal):  # it has a view, or leaves
+        if alive is not None or isinstance(message, Proposal):
+            # The sender no longer waits to join: it already has a view, or it is leaving.
             self._join_batcher.forget(sender)
         return False
 
@@ -324,7 +343,7 @@ class MembershipDriver:
         return min(due, self.own_deadline())
 
     def own_deadline(self) -> float:
-        """The same without the protocol's deadline."""
+        """Return the next deadline of the driver's own timers, ignoring those of the protocol."""
         if self.machine.left:
             return inf
         return earliest(self._probes.next_deadline(), self._join_batcher.due, *self._returning.values())
@@ -344,7 +363,7 @@ class MembershipDriver:
             self._do(self.machine.handle_timeout(self._clock()))
 
     def set_slowdown(self, slowdown: float) -> None:
-        """See ``Membership.set_slowdown``."""
+        """Tell the protocol that one second of the driver's clock now lasts ``slowdown`` real seconds."""
         self._do(self.machine.set_slowdown(self._clock(), slowdown))
 
     def loads_appeared(self) -> None:
@@ -367,7 +386,8 @@ class MembershipDriver:
         self.needs_reconcile = False
         self.refresh_rulings()
         view = self.machine.view
-        is_new = view.is_small_mesh and view.digest != self._recorded_view  # in a wide mesh this would be every second
+        # Only a small mesh records each new view at once. A wide mesh may have a new view every second.
+        is_new = view.is_small_mesh and view.digest != self._recorded_view
         if self._contact_at <= now or is_new:
             self._record_contact(now)
         was_small = self._was_small
@@ -399,7 +419,7 @@ class MembershipDriver:
     # -- handshakes, and events of this node ---------------------------------------------------------------------------
 
     def expect_joins(self, node_ids: Sequence[str]) -> None:
-        """See ``ControlPlaneApi.expect_joins``."""
+        """Record that these nodes are about to join, so that one view can admit them all."""
         for node_id in node_ids:
             self._join_batcher.introduced(self._clock(), node_id)
 
@@ -450,7 +470,8 @@ class MembershipDriver:
         is_current = member.contact == tried if member else self._links.connected_route(node_id) is None
         if tried is None or not is_current or reason not in (NO_ANSWER, OWN_ADDRESS):
             return
-        if reason == OWN_ADDRESS or relays_of(tried):  # it has had no time to find a relay, or to return to its own
+        if reason == OWN_ADDRESS or relays_of(tried):
+            # Allow a grace period, in which the node can find a relay or reconnect to the one that it has.
             self.suspect_unreachable(tried)
         else:
             self.cannot_dial(tried)
@@ -485,11 +506,13 @@ class MembershipDriver:
 
     def disconnected(self, node_id: str) -> None:
         """Handle a connection of either plane that broke or could not be established."""
-        is_slow = self._links.is_shaking_hands(node_id)  # a handshake would only add to its work
+        # If the peer is merely slow to complete the connection, another handshake would only add to its work.
+        is_slow = self._links.is_shaking_hands(node_id)
         if not is_slow:
             self._routes.connection_failed(node_id)
         member = self.machine.view.members.get(node_id)
-        is_small = self.machine.view.is_small_mesh  # in a wide mesh, all nodes would connect at once, mostly in vain
+        # In a wide mesh, all nodes would redial at once, and mostly in vain.
+        is_small = self.machine.view.is_small_mesh
         may_have_other_route = member is not None and len(member.contact.hosts) > 1 and not is_slow
         if member is not None and node_id != self.record.node_id and (is_small or may_have_other_route):
             self._routes.find_again(member.contact)
@@ -497,10 +520,10 @@ class MembershipDriver:
         self._do(self.machine.disconnected(self._clock(), node_id))
 
     def check(self, node_id: str, is_connected: bool) -> None:
-        """See ``ControlPlaneApi.check``.
+        """Check whether a member that acknowledges no messages is reachable.
 
-        TCP closes a direct connection whose path is broken. While it stands, the peer is only busy, and in a wide mesh
-        the tests of all who wait for that peer would keep it busy.
+        TCP closes a direct connection whose path is broken. So while the connection is up, the peer is only busy. A
+        wide mesh then skips the test of the path, because tests by all waiting nodes would keep the peer busy.
         """
         is_busy = is_connected and CAN_LIMIT_UNACKNOWLEDGED and node_id not in self._links.relayed
         if self.view.is_small_mesh or not is_busy:
@@ -522,7 +545,7 @@ class MembershipDriver:
             self.find(node_id)
 
     def propose_through(self, node_id: str) -> None:
-        """See ``Membership.propose_through``."""
+        """Ask a member to propose this node's latest statement, in case this node cannot reach the view leaders."""
         self._do(self.machine.propose_through(self._clock(), node_id))
 
     def update_record(self, record: NodeRecord) -> None:
@@ -552,7 +575,7 @@ class MembershipDriver:
             self._do(self.machine.ruled(self._clock(), new_rulings))
 
     def _admitted(self, node: AdmittedNode) -> None:
-        """Accept frames from a name again that was readmitted or now has other keys.
+        """Resume accepting frames from an expelled name that was readmitted or has new keys.
 
         Old connections are drained first.
         """
@@ -572,12 +595,14 @@ class MembershipDriver:
         self.heard_ms.pop(node_id, None)
         self.plane_state.loads.pop(node_id, None)
         self._listener.notify(ExpelledNotice(node_id, reason))
-        if not self.rulings.is_forgotten(node.certificate):  # which is routine, and no fault
+        # Forgetting a machine is routine, so it causes no incident.
+        if not self.rulings.is_forgotten(node.certificate):
             self._incidents.report(IncidentKind.REVOKED, source=node_id, reason=reason)
 
     def leave(self) -> None:
         """Announce that this node leaves."""
-        self._record_contact(self._clock())  # otherwise the next program would wait as if this machine had been offline
+        # Without this record, the next node to start here would wait as if the machine had been offline.
+        self._record_contact(self._clock())
         self._do(self.machine.leave(self._clock()))
 
     def close(self) -> None:
@@ -629,7 +654,7 @@ class MembershipDriver:
         self._recheck_relay(to.node_id)
 
     def _recheck_relay(self, node_id: str) -> None:
-        """One of two nodes does not hear the other. That may be the fault of a relay, so dial through all of them."""
+        """Redial a relayed member through all its relays, because the current relay may be losing its messages."""
         route = self._links.route_of(node_id)
         member = self.machine.view.members.get(node_id)
         if route is not None and route.path.relay and member is not None and len(relays_of(member.contact)) > 1:
@@ -674,7 +699,9 @@ class MembershipDriver:
                 self._listener.relayed_record_received(known)
 
 
-DISTINCT: Final = 64  # waiting frames of one kind for a connection; of the kinds below, only the newest waits
+# At most this many frames of one kind wait for a connection.
+DISTINCT: Final = 64
+# A message of one of these kinds replaces a waiting message of the same kind.
 REPLACEABLE: Final = (Heartbeat, Hello, ViewNotice, ViewRequest)
 
 
@@ -686,7 +713,8 @@ class Outgoing:
         self._routes = routes
         self._incidents = incidents
         self._clock = clock
-        self._newcomers: dict[str, float] = {}  # until when new members may not know us yet
+        # This maps each new member to the time until which it may not know this node.
+        self._newcomers: dict[str, float] = {}
         self._encoded: tuple[MembershipMessage | None, bytes] = (None, b"")
         self._encoded_update: tuple[MembershipMessage | None, bytes] = (None, b"")
         self._sent = 0
@@ -708,7 +736,7 @@ class Outgoing:
         self._routes.send(to, kind, self._encode(message), is_member=is_member)
 
     def joined(self, node_id: str, wait_s: float | None = None) -> None:
-        """Remember a new member that may not know us for so long, by default for ``NEWCOMER_S``."""
+        """Record that a new member may not know this node for ``wait_s``, which defaults to ``NEWCOMER_S``."""
         self._newcomers[node_id] = self._clock() + (NEWCOMER_S if wait_s is None else wait_s)
 
     def knows_us(self, node_id: str) -> None:

@@ -35,14 +35,22 @@ IPV4_WILDCARDS = frozenset({"0.0.0.0"})
 WILDCARDS = IPV4_WILDCARDS | {"*", "::", ""}
 ROUTABLE_IPV4, ROUTABLE_IPV6, SELF_ASSIGNED_IPV4, LINK_LOCAL_IPV6, LOOPBACK = range(5)
 
-_WATCH_INTERVAL_S = 1.0  # a laptop that has changed its network is away for so long; a reading takes about 0.2 ms
-_SETTLE_SHARE = 0.1  # of that interval: a link and its addresses change one after the other
-# between two readings without a notification: a sandbox may accept the subscription and never notify
+# The addresses are read at most once per interval. It is short, because a laptop that has changed its network is
+# unreachable until the next reading, and a reading takes only about 0.2 ms.
+_WATCH_INTERVAL_S = 1.0
+# A reading follows a notification after this fraction of the interval, because a link and its addresses change one
+# after the other.
+_SETTLE_SHARE = 0.1
+# After this many intervals without a notification, the addresses are read anyway. A sandbox may accept the
+# subscription, but never send a notification.
 _QUIET_INTERVALS = 120
-MAX_KNOWN = 1024  # announcements of one kind that are stored
-OF_CONTAINERS = ("docker", "br-", "veth", "virbr", "cni", "cali", "podman", "lxc", "kube-")  # names of interfaces
+# A tracker stores at most this many announcements of this mesh, and as many of other meshes.
+MAX_KNOWN = 1024
+# Interfaces whose names have these prefixes belong to containers or virtual machines.
+OF_CONTAINERS = ("docker", "br-", "veth", "virbr", "cni", "cali", "podman", "lxc", "kube-")
 MAX_HOST_LENGTH = 255
-_LABEL_BYTES = 63  # of one part of a DNS name
+# DNS limits each label of a name to this length.
+_LABEL_BYTES = 63
 _LIKE_AN_INTERFACE = re.compile(r"(eth|en|eno|ens|wlan|tun|utun|wg|tailscale)\d|(en|wl)p\d+s\d+")
 _NO_HOST = re.compile(r"auto|any|all|default|public|external|none|off|no|false|on|yes|true", re.IGNORECASE)
 _NOT_IN_LABEL = re.compile(r"[^A-Za-z0-9-]")
@@ -82,7 +90,10 @@ def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[s
 
 
 def why_unusable(listen_host: str, advertise: Sequence[tuple[str, int | None]]) -> str:
-    """Cause and remedy if ``advertise`` looks like a mistake, or "". It is no error: any name may be a host's."""
+    """Explain why ``advertise`` looks like a mistake, and how to fix it. Returns "" if it looks right.
+
+    This raises no error, because even an unlikely name may be that of a real host.
+    """
     interfaces = _interface_addresses() if any(not is_numeric(host) for host, _ in advertise) else {}
     leave_out = "or omit the setting to advertise this machine's own addresses"
     for host, _ in advertise:
@@ -167,7 +178,7 @@ class OwnAddresses(Struct, frozen=True):
 
 
 def most_useful(addresses: Sequence[str], interfaces: Mapping[str, str]) -> list[str]:
-    """``MAX_HOSTS`` of the addresses, in their order. ``interfaces`` has the interface of each.
+    """Choose up to ``MAX_HOSTS`` addresses, keeping their order. ``interfaces`` maps each to its interface.
 
     Networks of containers come last. Before an interface gets a second address of a kind, each gets its first.
     """
@@ -231,15 +242,16 @@ def is_loopback(host: str) -> bool:
 
 def best_first(addresses: Iterable[str]) -> list[str]:
     """Addresses in the order that the module's docstring describes, each once."""
-    ranked = sorted(dict.fromkeys(addresses), key=_rank)  # stable: within a rank, the order given
+    # The sort is stable, so addresses of the same rank keep their order.
+    ranked = sorted(dict.fromkeys(addresses), key=_rank)
     better_than_link_local = any(_rank(address) < LINK_LOCAL_IPV6 for address in ranked)
     return [address for address in ranked if _rank(address) != LINK_LOCAL_IPV6 or not better_than_link_local]
 
 
 def _interface_addresses(*, are_connected: bool = False) -> dict[str, str]:
-    """The name of each address's interface.
+    """Map each address of this machine to the name of its interface.
 
-    Those of interfaces that are not connected are announced too, since they are an alternative if another link fails.
+    By default this includes disconnected interfaces, because they are an alternative if another link fails.
     """
     addresses = {}
     for host, name in list_addresses(are_connected=are_connected):
@@ -294,21 +306,26 @@ class Announcement(Struct, frozen=True, kw_only=True):
     """The data that a node publishes about itself for discovery. It is not verified."""
 
     node_id: str
-    mesh: str = ""  # the mesh's name
+    # ``mesh`` is the name that users see, and ``mesh_id`` identifies the mesh.
+    mesh: str = ""
     mesh_id: str
-    hosts: Annotated[tuple[HostName, ...], Meta(max_length=MAX_HOSTS)]  # best first
-    port: Port  # the introduction port
+    # The node's introduction port is ``port`` on each of these hosts, which are listed best first.
+    hosts: Annotated[tuple[HostName, ...], Meta(max_length=MAX_HOSTS)]
+    port: Port
     incarnation: int = 0
-    machine: str = ""  # see ``machine_id``
-    is_alone: bool = False  # no other machine has joined its mesh
-    pairing_port: Port = field(default=0, name="door")  # the port for requests to join; 0 if it is closed
+    # This holds the node's ``machine_id``.
+    machine: str = ""
+    # A node is alone if no other machine has joined its mesh.
+    is_alone: bool = False
+    # The node accepts requests to join on this port. It is 0 while pairing is closed.
+    pairing_port: Port = field(default=0, name="door")
 
 
 class AnnouncementTracker:
-    """Reports each announced node once, and again when its announcement changes: those of this mesh to ``found``.
+    """Reports each announced node once, and again whenever its announcement changes.
 
-    ``nearby`` gets those of other meshes. The number of stored announcements is limited, since anyone can announce
-    nodes that do not exist.
+    Nodes of this mesh are passed to ``found``, and nodes of other meshes to ``nearby``. The number of stored
+    announcements is limited, because anyone can announce nodes that do not exist.
     """
 
     def __init__(
@@ -320,15 +337,19 @@ class AnnouncementTracker:
         nearby: Callable[[Announcement], None],
         gone: Callable[[DiscoveredNode], None] = lambda _: None,
     ) -> None:
-        """``method`` is for the log. ``gone`` gets a node that ``found`` got, when it is no longer announced."""
+        """Create a tracker for one discovery method, which the log calls ``method``.
+
+        A node that was passed to ``found`` is passed to ``gone`` when its announcement ends or changes.
+        """
         self._mesh_id = mesh_id
         self._node_id = node_id
         self._method = method
         self._found = found
         self._nearby = nearby
         self._gone = gone
-        self._known: dict[str, tuple[DiscoveredNode, int]] = {}  # by the name of the announcement
-        # the same for other meshes, stored separately so that they do not displace nodes of this mesh
+        # The nodes of this mesh are indexed by the name of their announcement.
+        self._known: dict[str, tuple[DiscoveredNode, int]] = {}
+        # Nodes of other meshes are stored separately, so that they cannot displace nodes of this mesh.
         self._strangers: dict[str, Announcement] = {}
 
     def __len__(self) -> int:
@@ -336,7 +357,7 @@ class AnnouncementTracker:
         return len(self._known)
 
     def consider(self, name: str, seen: Announcement, *, is_client: bool = False) -> None:
-        """Handle a current announcement. Only mDNS has those of clients."""
+        """Handle a current announcement. Only mDNS announces clients."""
         hosts = reachable_hosts(seen.hosts, seen.machine)
         if (seen.mesh_id, seen.node_id) == (self._mesh_id, self._node_id) or not hosts or not seen.port:
             return
@@ -382,8 +403,10 @@ def instance_label(mesh_id: str, node_id: str) -> str:
 # -- bootstrap addresses -----------------------------------------------------------------------------------------------
 
 RESOLVE_TIMEOUT_S = 10.0
-RETRY = Backoff(2.0, 30.0)  # after a failed lookup
-REFRESH_S = 60.0  # after a successful one, since names rarely change their addresses
+# A failed lookup is retried with this backoff.
+RETRY = Backoff(2.0, 30.0)
+# A successful lookup is repeated only after this time, because the addresses of a name rarely change.
+REFRESH_S = 60.0
 
 
 class BootstrapDiscovery:

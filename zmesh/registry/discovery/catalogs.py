@@ -38,19 +38,26 @@ from zmesh.registry.discovery.addresses import Announcement, AnnouncementTracker
 logger = logging.getLogger("zmesh.discovery")
 
 LEASE_S: Final = 15.0
-RENEW_S: Final = 5.0  # so that two renewals may fail
-ANSWER_S: Final = 5.0  # for each request to a server
-RETRY: Final = Backoff(1.0, 8.0)  # after a failure
-MAX_UNLISTED: Final = 3  # entries in a row that no listing has shown, before that is reported
-WITHDRAW_TIMEOUT_S: Final = 2.0  # to remove the entry when the node leaves
+# An entry is renewed three times per lease, so that a failed renewal can be retried in time.
+RENEW_S: Final = 5.0
+# Each request to the server has this timeout.
+ANSWER_S: Final = 5.0
+# A failed registration or listing is retried with this backoff.
+RETRY: Final = Backoff(1.0, 8.0)
+# A failure is reported after this many registrations in a row that no listing has shown.
+MAX_UNLISTED: Final = 3
+# A node that leaves waits at most this long for the removal of its entry.
+WITHDRAW_TIMEOUT_S: Final = 2.0
 
-Listing = Mapping[str, Announcement]  # by the name of the entry
+# A listing maps the name of each entry to its announcement.
+Listing = Mapping[str, Announcement]
 
 
 class ServiceCatalog(Protocol):
     """A server that lists nodes. Its methods raise ``NetworkError`` if the server does not carry out a request."""
 
-    advice_if_hidden: str  # what to do if the server accepts an entry, and does not list it
+    # This tells the user what to do if the server accepts an entry, but does not list it.
+    advice_if_hidden: str
 
     async def register(self, own: Announcement) -> None:
         """Write or replace this node's entry. It expires after ``LEASE_S`` without ``renew``."""
@@ -90,7 +97,7 @@ class CatalogDiscovery:
         failed: Callable[[str], None],
         least_wait_s: float = 0.0,
     ) -> None:
-        """``name`` is the catalog's address without secrets."""
+        """Prepare discovery through ``catalog``. Messages call it ``name``, which is its address without secrets."""
         self._name = name
         self._catalog = catalog
         self._describe = describe
@@ -99,15 +106,21 @@ class CatalogDiscovery:
         self._own = (own.mesh_id, own.node_id)
         self._least_wait_s = least_wait_s
         self._registered: Announcement | None = None
-        self._is_listed = False  # whether the last listing has this node
+        # This node counts as listed if the latest listing contains it.
+        self._is_listed = False
         self._writing = asyncio.Lock()
         self._listed: frozenset[str] = frozenset()
         self._has_answered = asyncio.Event()
-        self._is_stale = asyncio.Event()  # set when this node's announcement has changed
-        self._errors: dict[str, str] = {}  # by operation: why it fails
-        self._works: set[str] = set()  # the operations that succeeded last time
-        self._is_reported = False  # whether the failure was reported; reset when everything works again
-        self._unlisted = 0  # entries that were written since a listing has had this node
+        # The entry becomes stale when this node's announcement changes.
+        self._is_stale = asyncio.Event()
+        # This maps each failing operation ("entry" or "listing") to its latest error.
+        self._errors: dict[str, str] = {}
+        # The latest attempt at each of these operations succeeded.
+        self._works: set[str] = set()
+        # A failure is reported only once, until all operations work again.
+        self._is_reported = False
+        # This counts the registrations in a row that no listing has shown.
+        self._unlisted = 0
         self._tasks = tasks
         self._listings_task: asyncio.Task[None] | None = None
         self._entry_task: asyncio.Task[None] | None = None
@@ -126,7 +139,7 @@ class CatalogDiscovery:
         return f"registered, {others}" if self._registered is not None else others
 
     async def start(self) -> None:
-        """Start both tasks, without waiting."""
+        """Start watching the catalog and, if this node should be listed, registering it. This does not wait."""
         self._restart_listings()
         if self._describe is not None:
             self._entry_task = self._tasks.supervise(
@@ -180,10 +193,12 @@ class CatalogDiscovery:
 
     async def _renew(self, own: Announcement) -> None:
         async with self._writing:
-            if own == self._registered and self._is_listed:  # otherwise, the entry may have been deleted
+            # An entry that is not listed may have been deleted, so renewing it would not be enough.
+            if own == self._registered and self._is_listed:
                 if await self._catalog.renew():
                     return
-                self._restart_listings()  # the server has lost its data, and may not notify those who wait for changes
+                # The server has lost the entry, and may have lost this node's watch too.
+                self._restart_listings()
             await self._catalog.register(own)
             self._registered = own
             self._unlisted = 0 if self._is_listed or "listing" in self._errors else self._unlisted + 1
@@ -227,7 +242,8 @@ class CatalogDiscovery:
     def _record_success(self, what: str) -> None:
         self._errors.pop(what, None)
         self._works.add(what)
-        operations = 1 if self._describe is None else 2  # listings, and this node's entry if it has one
+        # Every node fetches listings. A node that should be listed also writes its entry.
+        operations = 1 if self._describe is None else 2
         if len(self._works) >= operations:
             self._is_reported = False
 
@@ -241,12 +257,13 @@ class CatalogDiscovery:
 
 # -- etcd --------------------------------------------------------------------------------------------------------------
 
-PREFIX: Final = b"zmesh/nodes/"  # followed by the mesh id and the node's name; all other keys begin with a mesh id
+# A node's key continues with its mesh id and its name. All other keys of zmesh begin with a mesh id.
+PREFIX: Final = b"zmesh/nodes/"
 WATCH_RETRY_S: Final = 0.2
 
 
 class EtcdCatalog:
-    """See ``ServiceCatalog``. Each node has a key with an ``Announcement`` in JSON, attached to a lease of its own."""
+    """A ``ServiceCatalog`` in etcd. Each node has one key with its ``Announcement`` in JSON, under its own lease."""
 
     advice_if_hidden = (
         "check that all its addresses belong to the same etcd cluster, and that nothing deletes keys under zmesh/"
@@ -272,7 +289,7 @@ class EtcdCatalog:
             await self._client.revoke_lease(self._lease, timeout_s)
 
     async def listings(self) -> AsyncGenerator[Listing, None]:
-        """See ``ServiceCatalog``.
+        """Yield all entries, at once and after each change.
 
         Reads everything again after a broken connection, since the server may have lost its data. Its revisions may
         then start again from 1.
@@ -293,7 +310,8 @@ class EtcdCatalog:
             except MemberUnavailable:
                 self._client.give_up(endpoint)
             except Refused:
-                self._client.forget_token()  # etcd gives the same answer here if the token has expired
+                # The token may have expired, which etcd reports here like any other refusal.
+                self._client.forget_token()
             except RevisionGone:
                 pass
             await asyncio.sleep(WATCH_RETRY_S)

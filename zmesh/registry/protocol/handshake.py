@@ -35,11 +35,12 @@ if TYPE_CHECKING:
 # -- messages, sent as MessagePack arrays of their tag and fields: docs/spec/02-control-plane.md, section 2 ------------
 
 
-# The rulings that the other side lacks, by the digest in its request. Earlier versions neither send nor receive any.
+# An answer carries rulings if the digest in the request differs. Earlier versions neither send nor receive any.
 RulingList = Annotated[tuple[RulingData, ...], Meta(max_length=MAX_RULINGS)]
 
 
-MAX_DETAIL: Final = 1024  # characters of an explanation for users
+# An explanation for users has at most this many characters.
+MAX_DETAIL: Final = 1024
 MAX_HINTS: Final = 4
 
 
@@ -47,19 +48,24 @@ class RelayQuestion(enum.IntEnum):
     """A question that comes with a handshake (docs/spec/16-relays.md)."""
 
     NOTHING = 0
-    DIAL_BACK = 1  # can you dial me?
-    RELAY = 2  # will you relay for me?
-    REPORT = 3  # the request has a ``PathReport``
+    # The dialler asks whether the other node can dial it.
+    DIAL_BACK = 1
+    # The dialler asks the other node to relay for it.
+    RELAY = 2
+    # The request carries a ``PathReport``.
+    REPORT = 3
 
 
 class DialBack(Struct, array_like=True, frozen=True):
-    """The answer to such a question."""
+    """The answer to a ``RelayQuestion``."""
 
-    # why the dialler cannot be dialled; "" if it can, and None if that was not tried
+    # This says why the dial-back failed. It is "" after a success, and None if no dial-back was tried.
     failure: Annotated[str, Meta(max_length=MAX_DETAIL)] | None = None
-    relays: Annotated[tuple[Contact, ...], Meta(max_length=MAX_HINTS)] = ()  # others that the answering node can dial
+    # The answering node can dial these other relays.
+    relays: Annotated[tuple[Contact, ...], Meta(max_length=MAX_HINTS)] = ()
     offers_relay: bool = False
-    offset: Annotated[int, Meta(ge=0, le=9)] = 0  # its open port for relaying, counted from its first one; 0 for none
+    # The answering node relays at this offset from its first port. It is 0 if no port is open for that.
+    offset: Annotated[int, Meta(ge=0, le=9)] = 0
 
 
 class PathReport(Struct, array_like=True, frozen=True):
@@ -67,32 +73,39 @@ class PathReport(Struct, array_like=True, frozen=True):
 
     caller: Contact
     target: Name
-    answer: DialBack  # what the caller would answer to a request for a dial-back
-    is_lasting: bool = False  # earlier reports have not helped
+    # The caller would give this answer if it were asked to dial back.
+    answer: DialBack
+    # A failure is lasting if earlier reports have not helped.
+    is_lasting: bool = False
 
 
 class HandshakeRequest(Struct, array_like=True, frozen=True, tag=16):
     """Identify this node, with proof, and ask to be accepted."""
 
-    # of the control protocol, those that the dialler speaks
+    # The dialler supports these versions of the control protocol.
     versions: Annotated[tuple[Count, ...], Meta(max_length=16)]
     mesh_id: MachineId
     certificate: CertificateChain
     contact: Contact
-    rulings: Unsigned = 0  # digest of the rulings that the dialler knows
-    question: Count = 0  # a ``RelayQuestion``
+    # This holds the digest of the rulings that the dialler knows.
+    rulings: Unsigned = 0
+    # The value is that of a ``RelayQuestion``.
+    question: Count = 0
     report: PathReport | None = None
 
 
 class Welcome(Struct, array_like=True, frozen=True, tag=17):
     """Accept the dialler, and identify the answering node."""
 
-    version: Count  # of the control protocol, chosen for this connection
+    # The connection uses this version of the control protocol.
+    version: Count
     certificate: CertificateChain
     contact: Contact
-    digest: Unsigned = 0  # of the rulings that the sender knows
+    # The digest covers all rulings that the answering node knows.
+    digest: Unsigned = 0
     rulings: RulingList = ()
-    seen_at: Label = ""  # the address from which the request came
+    # The request came from this address, as the answering node saw it.
+    seen_at: Label = ""
     dial_back: DialBack | None = None
 
 
@@ -101,7 +114,8 @@ class Rejection(Struct, array_like=True, frozen=True, tag=18):
 
     code: ReasonCode
     detail: Annotated[str, Meta(max_length=MAX_DETAIL)]
-    # for "superseded": the incarnation in which that node ended; 0 while a node of that name lives
+    # With the code "superseded", this gives the incarnation in which the name's last node ended. It is 0 while a node
+    # of that name is running.
     incarnation: Count = 0
     rulings: RulingList = ()
 
@@ -111,11 +125,14 @@ class Enrol(Struct, array_like=True, frozen=True, tag=19):
 
     invitation_id: Annotated[bytes, Meta(min_length=16, max_length=16)]
     name: Name
-    curve_public: Annotated[bytes, Meta(min_length=40, max_length=40)]  # Z85
+    # The CURVE key is encoded in Z85.
+    curve_public: Annotated[bytes, Meta(min_length=40, max_length=40)]
     signing_public: Annotated[bytes, Meta(min_length=32, max_length=32)]
     proof: Annotated[bytes, Meta(min_length=32, max_length=32)]
-    rulings: Unsigned = 0  # as in ``HandshakeRequest``
-    needs_name: bool = False  # if the name is taken, refuse instead of giving a numbered form of it
+    # This holds the digest of the rulings that the dialler knows.
+    rulings: Unsigned = 0
+    # If this is set and the name is taken, the CA refuses the request instead of adding a number to the name.
+    needs_name: bool = False
 
 
 class SealedEnrolment(Struct, array_like=True, frozen=True, tag=20):
@@ -178,7 +195,8 @@ class SeedUnanswered(Struct, frozen=True):
 DialEffect = OpenDial | CloseDial | DialSucceeded | DialFailed | SeedUnanswered
 
 
-ADMISSION_DELAY_S = 1.0  # how long a returning node waits for a second node's list of revoked nodes
+# A returning node waits at most this long for a second node's list of revocations.
+ADMISSION_DELAY_S = 1.0
 
 
 class AdmissionDelay:
@@ -189,33 +207,36 @@ class AdmissionDelay:
     """
 
     def __init__(self, now: float, *, is_informed: bool) -> None:
-        """``is_informed``: this node was not away."""
+        """Start the delay, unless ``is_informed`` says that this node has missed no revocations."""
         self.until = now if is_informed else now + ADMISSION_DELAY_S
         self._rulings_from: dict[str, None] = {}
 
     def must_wait(self, now: float, node_id: str) -> bool:
-        """Whether to wait before admitting this node, because it may have been revoked."""
+        """Whether to wait before admitting the given node, because it may have been revoked."""
         return now < self.until and not (self._rulings_from.keys() - {node_id})
 
     def add_rulings_from(self, now: float, node_id: str) -> bool:
-        """Record that this node's rulings are all known here. Returns whether waiting nodes may now be admitted."""
+        """Record that the given node's rulings are all known here. Returns whether to retry the waiting nodes."""
         is_new = now < self.until and node_id not in self._rulings_from
         if is_new:
             self._rulings_from[node_id] = None
         return is_new
 
 
-DIAL_TIMEOUT_S = 4.0  # connecting and the handshake may take 3 s each at worst; together they rarely take 10 ms
+# Connecting and the handshake may each take 3 s at worst, but together they normally take less than 10 ms.
+DIAL_TIMEOUT_S = 4.0
 # A dial that is connected stays open for this many timeouts: a new one would be last in a busy node's queue.
 SLOW_DIAL_TIMEOUTS = 5
-MAX_DIALS = 64  # open at once; others wait, so that a flood of addresses uses no more sockets
+# At most this many dials are open at once. The others wait, so that a flood of addresses cannot exhaust the sockets.
+MAX_DIALS = 64
 MAX_SEEDS = 256
 NO_ANSWER = "no answer"
 OWN_ADDRESS = "this node has the same address"
-# refusals that end without any action by this node
+# These refusals can end without any action by this node.
 TRANSIENT_REFUSALS = frozenset(("expired", "not_yet_valid", "duplicate_name", "superseded", "revoked"))
 
-_Key = str | tuple[str, int]  # a node's name, or a seed's address
+# A target is identified by a node's name, or by a seed's address.
+_Key = str | tuple[str, int]
 
 
 class _DialTarget(Struct):
@@ -224,16 +245,21 @@ class _DialTarget(Struct):
     key: _Key
     addresses: tuple[tuple[str, int], ...]
     is_persistent: bool = False
-    dials: list[int] = field(default_factory=list)  # open ones
-    is_waiting: bool = False  # until there are few enough open dials
+    # This lists the numbers of the open dials.
+    dials: list[int] = field(default_factory=list)
+    # A waiting target is dialled as soon as ``MAX_DIALS`` allows it.
+    is_waiting: bool = False
     deadline: float = 0.0
-    timeouts: int = 0  # of the open dials
+    # This counts how often the open dials have passed their deadline.
+    timeouts: int = 0
     retry_at: float | None = None
     failures: int = 0
     reason: str = NO_ANSWER
     answered_by: str = ""
-    has_answered: bool = False  # here, or at an alternative
-    alternatives: tuple[tuple[str, int], ...] = ()  # other seeds of the same name or announcement
+    # An answer at one of the ``alternatives`` counts too.
+    has_answered: bool = False
+    # These seeds come from the same host name or announcement.
+    alternatives: tuple[tuple[str, int], ...] = ()
 
 
 class Dialler:
@@ -252,7 +278,8 @@ class Dialler:
         self._random = random
         self._targets: dict[_Key, _DialTarget] = {}
         self._of_dial: dict[int, _DialTarget] = {}
-        self._ports: dict[int, int] = {}  # by open dial
+        # This maps each open dial to the port that it connects to.
+        self._ports: dict[int, int] = {}
         self._last_dial = 0
         self._now = float("-inf")
         self._effects: list[DialEffect] = []
@@ -267,12 +294,15 @@ class Dialler:
         return dial in self._of_dial
 
     def dials_to(self, node_id: str) -> list[int]:
-        """The open dials to this node."""
+        """Return the open dials to the given node."""
         target = self._targets.get(node_id)
         return [] if target is None else list(target.dials)
 
     def dial_node(self, now: float, contact: Contact, hosts: Sequence[str | tuple[str, int]]) -> list[DialEffect]:
-        """Dial the node at all these hosts, some with another port. This replaces a running dial at other ones."""
+        """Dial a node at all the given hosts, replacing any running dial to it at other addresses.
+
+        A host without a port is dialled at the contact's introduction port.
+        """
         self._begin(now)
         targets = ((host, contact.introduction_port) if isinstance(host, str) else host for host in hosts)
         addresses = tuple(dict.fromkeys(targets))[:MAX_DIALS]
@@ -382,7 +412,7 @@ class Dialler:
         return self._end()
 
     def reset(self, now: float) -> list[DialEffect]:
-        """Process a change of this node's network: begin all running and planned dials again, at once."""
+        """Process a change of this node's network by restarting all running and scheduled dials at once."""
         self._begin(now)
         for target in self._targets.values():
             if target.dials or target.retry_at is not None:

@@ -18,15 +18,22 @@ from zmesh.registry.protocol.messages import MembershipMessage
 from zmesh.registry.protocol.view import MAX_MEMBERS
 from zmesh.registry.protocol.view_change import BURST_SIZE
 
-CHECK_INTERVAL_S: Final = 0.1  # between two checks whether all have arrived
-QUIET_EACH_S: Final = 0.005  # for each request that waits: the larger the burst, the likelier is a straggler
+# A batch is released after a quiet period, in which no newcomer arrives. The batcher checks for that at this interval.
+CHECK_INTERVAL_S: Final = 0.1
+# Each waiting request adds this much to the quiet period, because a larger burst is more likely to have a straggler.
+QUIET_EACH_S: Final = 0.005
 MAX_QUIET_S: Final = 2.0
-FEW_MISSING_S: Final = 1.0  # without an arrival, while only a few are missing: they may never come
-MANY_MISSING_S: Final = 8.0  # the same while many are
-MAX_WAIT_S: Final = 30.0  # of one request's wait, however many keep coming
-STREAM_SIZE: Final = 8  # so many requests within the next time are a burst too, even if each was admitted at once
+# The quiet period is at least this long while a few nodes are missing. It is short, because they may never come.
+FEW_MISSING_S: Final = 1.0
+# The quiet period is this long while more than ``BURST_SIZE`` nodes are missing.
+MANY_MISSING_S: Final = 8.0
+# A batch is released after this time, even if newcomers keep arriving.
+MAX_WAIT_S: Final = 30.0
+# This many requests within ``STREAM_WINDOW_S`` also count as a burst, even if each was admitted at once.
+STREAM_SIZE: Final = 8
 STREAM_WINDOW_S: Final = 1.0
-STREAM_QUIET_S: Final = 0.25  # without an arrival, which ends such a burst
+# The quiet period is at least this long after such a stream of requests.
+STREAM_QUIET_S: Final = 0.25
 
 
 class JoinBatcher:
@@ -39,16 +46,20 @@ class JoinBatcher:
     """
 
     def __init__(self, in_progress: Callable[[], int], timeout_scale: float = 1.0) -> None:
-        """``in_progress`` counts the records that are being fetched, and the connections at the introduction port.
+        """Create an empty batcher.
 
-        Anybody can open the latter. So they prolong a wait, but only nodes with certificates begin one.
+        ``in_progress`` counts the records that are being fetched, and the connections at the introduction port. Anybody
+        can open such a connection, so this count can only prolong a wait. Only nodes with certificates can begin one.
         """
         self._in_progress = in_progress
         self._timeout_scale = timeout_scale
-        self._expected: dict[str, float] = {}  # nodes that were introduced and have not asked yet, the oldest first
-        self._waiting: dict[str, MembershipMessage] = {}  # the latest request of each
+        # This holds the time since which each node has been expected, the oldest first.
+        self._expected: dict[str, float] = {}
+        # Only the latest request of each node is kept.
+        self._waiting: dict[str, MembershipMessage] = {}
         self._first_at = self._last_at = -inf
-        self._passed_at = deque([-inf] * STREAM_SIZE, maxlen=STREAM_SIZE)  # of the last requests that were not held
+        # This holds the arrival times of the last requests that were not held.
+        self._passed_at = deque([-inf] * STREAM_SIZE, maxlen=STREAM_SIZE)
         self.due = inf
 
     @property
@@ -61,25 +72,26 @@ class JoinBatcher:
         return self.is_active and (node_id in self._expected or node_id in self._waiting)
 
     def held(self) -> list[str]:
-        """The nodes whose requests wait. Safe on any thread."""
+        """Return the nodes whose requests are held. This method is thread-safe."""
         return list(self._waiting)
 
     def introduced(self, now: float, node_id: str) -> None:
-        """Expect the request of a node that is no member."""
+        """Expect a request to join from a node that is not a member yet."""
         self._forget_late(now)
         if node_id not in self._waiting and len(self._expected) < MAX_MEMBERS:
             self._expected.setdefault(node_id, now)
             self._last_at = now
 
     def holds(self, now: float, node_id: str, request: MembershipMessage) -> bool:
-        """Whether this request to join must wait for ``release``."""
+        """Hold a request to join until ``release``, if it is part of a burst. Returns whether it is held."""
         self._forget_late(now)
         is_held = (self.is_active or self._is_stream(now)) and len(self._waiting) < MAX_MEMBERS
         is_new = self._expected.pop(node_id, None) is not None
         if is_new and not is_held:
             self._passed_at.append(now)
+        # A node that is neither expected nor waiting is asking again, and must not wait for a second batch.
         if not is_held or not (is_new or node_id in self._waiting):
-            return False  # one that asks again has waited for an earlier batch
+            return False
         if not self._waiting:
             self._first_at = now
             self.due = now + CHECK_INTERVAL_S
@@ -97,7 +109,7 @@ class JoinBatcher:
         self._waiting.pop(node_id, None)
 
     def release(self, now: float) -> dict[str, MembershipMessage]:
-        """The requests that wait, by their senders, if their wait is over. Call this at ``due``."""
+        """Remove and return the held requests by sender, if their wait is over. Call this at ``due``."""
         missing = len(self._expected) + self._in_progress()
         quiet_s = min(QUIET_EACH_S * len(self._waiting), MAX_QUIET_S)
         if self._is_stream(self._first_at):
@@ -122,32 +134,39 @@ class JoinBatcher:
             del self._expected[next(iter(self._expected))]
 
 
-NEWCOMER_S: Final = 10.0  # how long a new member may refuse our connections because it has no view yet
-TOGETHER_MS: Final = 60_000  # nodes that have started within this time may join in one view
-PER_FELLOW_S: Final = 0.02  # for each of them to get that view
+# A new member may refuse this node's connections for this long, because it has no view yet.
+NEWCOMER_S: Final = 10.0
+# Nodes that started within this time of each other may join in the same view.
+TOGETHER_MS: Final = 60_000
+# This much time is allowed for each of those nodes to receive the view.
+PER_FELLOW_S: Final = 0.02
 
 
 class DialOrder:
-    """Decides how long this node waits for a new member to connect first: the member may have no view yet.
+    """Decides how long this node waits for a new member to connect first, since the member may have no view yet.
 
-    The node that has just joined begins. Each of two may take the other for that one, if their views grew in steps.
-    So the one that started later begins in any case.
+    The node that has just joined connects first. If their views grew in steps, each of two nodes may regard the other
+    as the newcomer. So the node that started later never waits for the other to connect.
     """
 
     def __init__(self) -> None:
         self._members: Mapping[str, Alive] = {}
         self._has_joined = False
-        self._started_together: int | None = None  # counted when needed
+        # This caches the number of other members that started within ``TOGETHER_MS`` of this node.
+        self._started_together: int | None = None
 
     def follow(self, members: Mapping[str, Alive]) -> None:
-        """Process the present view. A node that comes from one of at most half its size has just joined."""
+        """Process the current view. If the view has at least doubled in size, this node counts as newly joined."""
         if members is not self._members:
             self._has_joined = len(members) >= 2 * len(self._members)
             self._members = members
             self._started_together = None
 
     def wait_s(self, own: Alive, new: Alive) -> float:
-        """Even the one that begins waits: those that have started with it need time to get the view."""
+        """Return how long to wait before connecting to a new member.
+
+        Even the node that connects first waits, because the nodes that started with it need time to receive the view.
+        """
         if not self._has_joined and (own.incarnation, own.node_id) < (new.incarnation, new.node_id):
             return NEWCOMER_S
         if self._started_together is None:

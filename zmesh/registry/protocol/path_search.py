@@ -16,26 +16,39 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.records import Contact, relays_of
 
 MAX_SEARCHES: Final = 256
-MAX_CHECKING: Final = 4  # at the same time, so that the loss of many members causes no burst of handshakes
-REDIAL_S: Final = 1.5  # for a member to answer through the relays that it has, before it is asked for another
-# A handshake that is running postpones the next step in steps of POLL_S: more of them would overload a busy relay.
+# At most this many checks run at once, so that the loss of many members causes no burst of handshakes.
+MAX_CHECKING: Final = 4
+# A member has this long to answer through its current relays, before it is asked to find another.
+REDIAL_S: Final = 1.5
+# While a handshake is running, the next step is postponed by ``POLL_S``, up to ``MAX_POSTPONED`` times per search. More
+# handshakes would overload a busy relay.
 POLL_S: Final = 0.5
 MAX_POSTPONED: Final = 30
-RETRY: Final = Backoff(1.0, 8.0)  # between two rounds of a search
-REPORT_AFTER_S: Final = 5.0  # from the first failed check: by then a dead member is removed, and a live one has a relay
-REST_S: Final = 5.0  # after a check has found no fault: a member may be silent for other reasons
-UNUSED_S: Final = 60.0  # without a new symptom, after which nobody needs the path any more
-# The same for a removed member. If most nodes cannot dial it, they remove it again and again until it has a relay.
+# This backoff separates the rounds of a search.
+RETRY: Final = Backoff(1.0, 8.0)
+# A failure counts as lasting this long after the first failed check. By then, a dead member should have been removed,
+# and a live one should have a relay.
+REPORT_AFTER_S: Final = 5.0
+# Once a path is known to work, symptoms are ignored for this long. A member may be silent for other reasons.
+REST_S: Final = 5.0
+# A search ends after this time without a new symptom, because nobody seems to need the path.
+UNUSED_S: Final = 60.0
+# This replaces ``UNUSED_S`` for a removed member. Its search must continue for a while: if most nodes cannot dial the
+# member, they remove it repeatedly until it has a relay.
 REMOVED_S: Final = 10.0
 
 
 class Symptom(enum.Enum):
-    """A sign that the path to a member is broken. Its value: the wait before a check, and the check's timeout."""
+    """A sign that the path to a member is broken. Each value gives the delay and the timeout of the check."""
 
-    NO_ROUTE = 0.5, 1.2  # it has not answered a handshake; the timeout allows for one lost packet
-    SILENT = 1.0, 2.5  # a connection is down, or heartbeats are missing; the link may only be congested
-    STALLED = 0.0, 2.5  # it has acknowledged no message for a while
-    REPORTED = 0.0, 1.2  # it cannot dial this node, and most faults affect both directions
+    # The member has not answered a handshake. The timeout allows for one lost packet.
+    NO_ROUTE = 0.5, 1.2
+    # A connection is down, or heartbeats are missing. The link may only be congested.
+    SILENT = 1.0, 2.5
+    # The member has acknowledged no message for a while.
+    STALLED = 0.0, 2.5
+    # The member cannot dial this node, and most faults affect both directions.
+    REPORTED = 0.0, 1.2
 
     def __init__(self, wait_s: float, timeout_s: float) -> None:
         self.wait_s = wait_s
@@ -43,7 +56,7 @@ class Symptom(enum.Enum):
 
 
 class CheckPath(Struct, frozen=True):
-    """Dial the member at its direct addresses. ``checked`` must follow."""
+    """Dial the member at its direct addresses. The driver must pass the result to ``PathSearch.checked``."""
 
     contact: Contact
     timeout_s: float
@@ -80,34 +93,42 @@ class Connectivity(Protocol):
         """The present contact of a member; None if it is not in the view."""
 
     def is_responding(self, node_id: str, since: float) -> bool:
-        """Whether this node is connected to it, and has heard it since that time."""
+        """Whether this node is connected to the member, and has heard from it since the given time."""
 
     def is_connecting(self, node_id: str) -> bool:
-        """Whether it or its relay has accepted a connection, and the handshake is still running."""
+        """Whether the member or its relay has accepted a connection, and the handshake is still running."""
 
     def intermediaries(self, node_id: str) -> Sequence[Contact]:
-        """The members that could forward a report to it, best first."""
+        """Return the members that could forward a report to the given member, best first."""
 
 
 class _Step(enum.Enum):
-    WAITING = enum.auto()  # for the next check
+    # The search waits for its next check.
+    WAITING = enum.auto()
     CHECKING = enum.auto()
-    REDIALLING = enum.auto()  # the check has failed, and a report is next
-    RESTING = enum.auto()  # there is a path, and symptoms are ignored
+    # The check has failed. A report follows unless the member answers through a relay.
+    REDIALLING = enum.auto()
+    # A path works, so symptoms are ignored.
+    RESTING = enum.auto()
 
 
 class _MemberSearch(Struct):
     contact: Contact
     symptom: Symptom
     began_at: float
-    wanted_at: float  # of the latest symptom
+    # The latest symptom occurred at this time.
+    wanted_at: float
     due: float
     step: _Step = _Step.WAITING
-    failure: str = ""  # of the latest check
-    failed_at: float = 0.0  # of the first check
-    is_lasting: bool = False  # it stays so if the member is removed, because the member will return
+    # This says why the latest check failed. It is empty if no check has failed, or a path has been found since.
+    failure: str = ""
+    # The first failed check ended at this time.
+    failed_at: float = 0.0
+    # This stays set if the member is removed, because the member is expected to return.
+    is_lasting: bool = False
     rounds: int = 0
-    postponed: int = 0  # times, in the whole search
+    # This counts how often a running handshake has postponed a step, over all rounds.
+    postponed: int = 0
 
 
 class PathSearch:
@@ -170,7 +191,7 @@ class PathSearch:
         self._searches.pop(node_id, None)
 
     def checked(self, now: float, node_id: str, failure: str) -> list[PathEffect]:
-        """Process the result of a ``CheckPath``. ``failure`` is "" unless the check has proved that there is one."""
+        """Process the result of a ``CheckPath``. ``failure`` is empty unless the check has proved the path broken."""
         search = self._searches.get(node_id)
         if search is None or search.step is not _Step.CHECKING:
             return []
@@ -211,7 +232,8 @@ class PathSearch:
         unused_s = UNUSED_S if is_member else REMOVED_S
         if search.step is _Step.RESTING or now - search.wanted_at > unused_s * self._scale:
             return True
-        if search.failure or search.symptom in (Symptom.STALLED, Symptom.REPORTED):  # its frames prove nothing
+        if search.failure or search.symptom in (Symptom.STALLED, Symptom.REPORTED):
+            # In these cases, frames from the member do not prove that this node can reach it.
             return False
         return self._peers.is_responding(search.contact.node_id, search.began_at)
 
@@ -225,7 +247,11 @@ class PathSearch:
         search.due = now + REST_S * self._scale
 
     def _report(self, now: float, search: _MemberSearch) -> list[PathEffect]:
-        """Use the best intermediary, and in each round another one too: not all of them reach the member."""
+        """End a round by reporting the failure to the member, and schedule the next round.
+
+        Not every intermediary reaches the member. So the report goes through the best one, and through a second one
+        that rotates with each round.
+        """
         node_id = search.contact.node_id
         candidates = [each for each in self._peers.intermediaries(node_id) if not self.is_failing(each.node_id)]
         chosen = list(candidates[:1])

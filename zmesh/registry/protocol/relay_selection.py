@@ -17,30 +17,40 @@ from zmesh.base.backoff import Backoff
 from zmesh.base.records import MAX_RELAYS, Contact, RelayAddress
 from zmesh.registry.protocol.handshake import DialBack, RelayQuestion
 
-TARGET_TUNNELS: Final = 2  # one in use, and one for the moment at which that relay's machine fails
-MAX_QUESTIONS: Final = 4  # of each kind at the same time
-MAX_REMEMBERED: Final = 256  # peers that were asked, and failed dial-backs
-MAX_DIALLING: Final = 32  # members that can dial this node, after which the search for a reserve relay ends
-ASK_AGAIN: Final = Backoff(1.0, 30.0)  # a peer that is still silent
-# a peer whose dial-back has failed, while this node has no tunnel: it may know a relay by now
+# One tunnel is in use, and the other is a reserve in case the first relay's machine fails.
+TARGET_TUNNELS: Final = 2
+# At most this many questions of each kind are open at once.
+MAX_QUESTIONS: Final = 4
+# This limits both the remembered questions and the remembered failures of dial-backs.
+MAX_REMEMBERED: Final = 256
+# The search for a reserve relay ends once this many members have dialled back successfully.
+MAX_DIALLING: Final = 32
+# This backoff applies before a peer is asked the same question again.
+ASK_AGAIN: Final = Backoff(1.0, 30.0)
+# This shorter backoff applies to a peer whose dial-back has failed, while this node has no tunnel. The peer may have
+# learned of a relay in the meantime.
 ASK_UNSERVED: Final = Backoff(1.0, 2.0)
-DOWN_S: Final = 1.0  # between two requests to a relay whose tunnel is down: it may have restarted
-FAILED_S: Final = 3.0  # after so long without a tunnel, a relay that answers otherwise is of no use
-RENEWED_S: Final = 9.0  # within which a failed dial-back is renewed, if it still matters
-# without calls, after which the peers that could not dial back are asked whether they still need a relay
+# While a tunnel is down, its relay is asked again at this interval, because it may have restarted.
+DOWN_S: Final = 1.0
+# If a relay's tunnel is not up after this time, the node tries other relays or reports the failure.
+FAILED_S: Final = 3.0
+# The node seeks a relay for this long after a failed dial-back. A failure that still matters recurs within that time.
+RENEWED_S: Final = 9.0
+# When all tunnels have been idle for this long, the peers that could not dial back are asked to try again.
 IDLE_S: Final = 5.0
-STALE_S: Final = 60.0  # without any tunnel, after which a node that is not alone withdraws its relays
+# This replaces ``IDLE_S`` while no tunnel is up. It also limits how long a peer's offer to relay counts as recent.
+STALE_S: Final = 60.0
 
 
 class AskDialBack(Struct, frozen=True):
-    """Introduce this node with a question. ``answered`` or ``unanswered`` must follow."""
+    """Send a handshake with a question. The driver must then call ``answered`` or ``unanswered``."""
 
     contact: Contact
     question: RelayQuestion
 
 
 class OpenTunnel(Struct, frozen=True):
-    """Open a tunnel to this relay, in place of any other to it."""
+    """Open a tunnel to this relay, replacing any existing tunnel to it."""
 
     relay: str
     offset: int
@@ -69,8 +79,10 @@ class PeerCannotDial(Struct, frozen=True):
 
     node_id: str
     answer: DialBack | None
-    failure: str = ""  # why there is no tunnel to a relay that it can reach
-    relay: RelayAddress | None = None  # that relay
+    # If this node has tried a relay that the peer can reach, ``relay`` names it, and ``failure`` says why it has no
+    # tunnel.
+    failure: str = ""
+    relay: RelayAddress | None = None
 
 
 RelayEffect = AskDialBack | OpenTunnel | CloseTunnel | Reconnect | AnnounceRelays | PeerCannotDial
@@ -79,8 +91,10 @@ RelayEffect = AskDialBack | OpenTunnel | CloseTunnel | Reconnect | AnnounceRelay
 class _Relay(Struct):
     contact: Contact
     offset: int
-    since: float  # of ``is_up`` and ``is_busy`` as they are
-    serial: int = 0  # 0: it has had no tunnel yet
+    # ``is_up`` and ``is_busy`` have been unchanged since this time.
+    since: float
+    # Each tunnel that comes up gets a new serial number. It is 0 until the relay's first tunnel is up.
+    serial: int = 0
     is_up: bool = False
     is_busy: bool = False
     failure: str = ""
@@ -93,11 +107,12 @@ class _FailedDialBack(Struct, frozen=True):
     contact: Contact
     answer: DialBack
     at: float
-    is_forwarded: bool = False  # it did not come from the peer itself, which this node may be unable to dial
+    # A forwarded answer came through a third member, so this node may be unable to dial the peer.
+    is_forwarded: bool = False
 
     @property
     def relays(self) -> tuple[Contact, ...]:
-        """Those that it can reach, in the order in which to try them."""
+        """The relays that the peer can reach, in the order in which to try them."""
         if not self.answer.offers_relay:
             return self.answer.relays
         return (*self.answer.relays, self.contact) if self.is_forwarded else (self.contact, *self.answer.relays)
@@ -113,14 +128,18 @@ class RelaySelector:
     def __init__(self, node_id: str, timeout_scale: float = 1.0) -> None:
         self._node_id = node_id
         self._timeout_scale = timeout_scale
-        self.via: tuple[RelayAddress, ...] = ()  # as announced
+        # These relays are announced in the node's record.
+        self.via: tuple[RelayAddress, ...] = ()
         self._relays: dict[str, _Relay] = {}
         self._failures: dict[str, _FailedDialBack] = {}
         self._open: dict[str, AskDialBack] = {}
-        self._asked: dict[str, tuple[float, int]] = {}  # when a peer may be asked again, and how often it was
-        self._dialling: set[str] = set()  # peers whose dial-back has succeeded: they are no candidates for a reserve
+        # For each question and peer, this holds when it may be asked again, and how often it has been asked.
+        self._asked: dict[str, tuple[float, int]] = {}
+        # These peers have dialled back successfully, so they are not candidates for a reserve relay.
+        self._dialling: set[str] = set()
         self._serial = 0
-        self._has_reconnected = False  # ``share`` has already replaced the connections for the first tunnel.
+        # ``share`` sets this, so that the connections are not replaced again when the first tunnel comes up.
+        self._has_reconnected = False
         self._effects: list[RelayEffect] = []
 
     @property
@@ -164,7 +183,7 @@ class RelaySelector:
         return self._take()
 
     def answered(self, now: float, contact: Contact, answer: DialBack | None, *, is_direct: bool) -> list[RelayEffect]:
-        """Process the answer to an ``AskDialBack``. ``is_direct``: it did not come through a relay."""
+        """Process the answer to an ``AskDialBack``. ``is_direct`` is false if it came through a relay."""
         node_id = contact.node_id
         asked = self._open.pop(contact.node_id, None)
         if asked is None:
@@ -218,7 +237,8 @@ class RelaySelector:
             relay.since = now
         if is_up and not relay.is_up:
             self._serial += 1
-            relay.serial = self._serial  # a new contact makes all peers find a new route at once
+            # The new serial changes this node's contact, which makes all peers look for a new route at once.
+            relay.serial = self._serial
             if not had_tunnel and not self._has_reconnected:
                 self._effects.append(Reconnect())
             self._has_reconnected = False
@@ -226,7 +246,8 @@ class RelaySelector:
         relay.is_busy = is_busy
         relay.failure = failure
         if had_tunnel and not self._up():
-            self._asked.clear()  # any of them may know another relay
+            # The last tunnel is gone. Reset all backoffs, because any peer may know another relay.
+            self._asked.clear()
             self._dialling.clear()
         self._announce()
         self._serve(now)
@@ -252,7 +273,10 @@ class RelaySelector:
         return self._take()
 
     def reconcile(self, now: float, members: Collection[str], candidates: Iterable[Contact]) -> list[RelayEffect]:
-        """Call this once per second. ``members`` is empty if this node is alone; ``candidates`` offer to relay."""
+        """Retry broken tunnels, look for a reserve relay, and drop unused relays. Call this once per second.
+
+        ``members`` is empty if this node is alone. ``candidates`` are the members that offer to relay.
+        """
         up = self._up()
         for node_id, relay in list(self._relays.items()):
             if not relay.is_up and not self._is_useful_reserve(relay.contact) and not self._is_needed(node_id):
@@ -291,7 +315,10 @@ class RelaySelector:
         return {relay.contact.machine or node_id for node_id, relay in self._relays.items() if relay.is_up}
 
     def _is_useful_reserve(self, contact: Contact) -> bool:
-        """A second relay on the same machine protects only against a crash, so the search continues after it."""
+        """Whether this node needs a reserve relay, and the given member would help as one.
+
+        A second relay on the same machine protects only against a crash, so the search continues after it.
+        """
         is_elsewhere = contact.machine not in self._machines_up()
         return self.wants_reserve and (is_elsewhere or len(self._up()) < TARGET_TUNNELS)
 
@@ -341,7 +368,10 @@ class RelaySelector:
             self._announce()
 
     def _announce(self) -> None:
-        """Without any tunnel, the last relays stay listed: they are the most likely path once the network is back."""
+        """Announce the relays whose tunnels are up, if they have changed.
+
+        Without any tunnel, the last relays stay listed: they are the most likely path once the network is back.
+        """
         tunnels = [
             RelayAddress(name, relay.offset, relay.serial) for name, relay in self._relays.items() if relay.is_up
         ]
@@ -375,7 +405,8 @@ class RelaySelector:
                 continue
             if any(self._ask_to_relay(now, contact) for contact in failed.relays) and now - failed.at < wait_s:
                 continue
-            if failed.is_forwarded:  # the peer says when its failure lasts
+            if failed.is_forwarded:
+                # The peer that sent the report decides when its failure counts as lasting.
                 continue
             if tried:
                 relay = RelayAddress(tried[0].contact.node_id, tried[0].offset, 0)
@@ -384,7 +415,10 @@ class RelaySelector:
                 self._effects.append(PeerCannotDial(node_id, failed.answer))
 
     def _drop_unused(self, now: float, members: Collection[str]) -> None:
-        """Callers leave a relay by themselves when they find a direct path. Then only failed dial-backs keep it."""
+        """Drop the relays once all are idle, and no peer still fails to dial back.
+
+        Callers stop using a relay by themselves when they find a direct path.
+        """
         relays: Sequence[_Relay] = list(self._relays.values())
         wait_s = (IDLE_S if self._up() else STALE_S) * self._timeout_scale
         if any(relay.is_busy or now - relay.since < wait_s for relay in relays):

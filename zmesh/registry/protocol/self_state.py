@@ -30,8 +30,10 @@ from zmesh.registry.protocol.view_change import Proposals
 
 FOREVER: Final = float("inf")
 
-MAX_INCARNATION: Final = 10**15  # ms since the epoch: the year 33,658; so a liar cannot use up all numbers
-MAX_UNPROVED: Final = 4  # unproved departures that this node believes: each costs it its sessions
+# This limit keeps a malicious peer from exhausting the incarnations. As ms since the epoch, it is in the year 33,658.
+MAX_INCARNATION: Final = 10**15
+# A node believes at most this many unproved reports of its own departure, because each one ends its sessions.
+MAX_UNPROVED: Final = 4
 
 
 class IncarnationBumper:
@@ -44,11 +46,12 @@ class IncarnationBumper:
 
     def __init__(self, state: MembershipState) -> None:
         self.state = state
-        self._asked = 0  # the highest incarnation above which one was requested
+        # This node has already requested an incarnation above this number.
+        self._asked = 0
         self._unproved = 0
 
     def process_departure(self, gone: Departure) -> bool:
-        """Process a departure of this node's name. Returns whether it concerns more than a life of this incarnation."""
+        """Process a departure of this node's name. Returns whether only a higher incarnation could overcome it."""
         state = self.state
         lowest = state.own.incarnation if isinstance(gone, Left) else state.own.incarnation + 1
         if gone.incarnation < lowest:
@@ -69,7 +72,7 @@ class IncarnationBumper:
             self._unproved += 1
 
     def has_asked_above(self, incarnation: int) -> bool:
-        """Whether this node has requested an incarnation above this one."""
+        """Whether this node has requested an incarnation above the given one."""
         return incarnation <= self._asked
 
     def request_incarnation(self, above: int) -> bool:
@@ -81,15 +84,22 @@ class IncarnationBumper:
         return is_new
 
 
-MAX_SEEDS: Final = 16  # nodes that are asked for admission
-# of the members: if so many are removed, the network was partitioned, and others may have removed this node
+# A node asks at most this many others for admission.
+MAX_SEEDS: Final = 16
+# If this fraction of the members is removed, the network was probably partitioned, and the other side may have removed
+# this node.
 CUT_SHARE: Final = 0.2
-MIN_STEADY_S: Final = 5.0  # of contact with most neighbours: then this node's own network did not cause the removal
-CONTACT_GAP_S: Final = 3.0  # without a message from the others: contact was lost
-# of contact, before a node that was cut off returns: its network may fail again at once
+# If this node has been in contact with most neighbours for this long, its own network did not cause its removal.
+MIN_STEADY_S: Final = 5.0
+# A removed node has lost contact if nobody has repeated the report of its removal for this long.
+CONTACT_GAP_S: Final = 3.0
+# A node that was cut off must be in contact for this long before its first and its second return, because its network
+# may fail again at once.
 FIRST_WAITS_S: Final = (3.0, 5.0)
-CUT_S: Final = 60.0  # after which a partition is over, or no longer new
-MAX_WAIT_FACTOR: Final = 4  # times ``steady_s``, for a node that is removed repeatedly
+# A removal counts as evidence of a partition for this long.
+CUT_S: Final = 60.0
+# A node that is removed repeatedly waits at most this multiple of ``steady_s`` before it returns.
+MAX_WAIT_FACTOR: Final = 4
 
 
 class SelfState:
@@ -107,9 +117,11 @@ class SelfState:
         self.state = state
         self._proposals = proposals
         self._detector = detector
-        self.seeds: dict[str, Contact] = {}  # nodes that are asked for admission
-        self._informer: str = ""  # the node that reported this node's removal
-        self._returns = 0  # recent ones
+        self.seeds: dict[str, Contact] = {}
+        # This names the node that reported this node's removal.
+        self._informer: str = ""
+        # This counts the recent returns after a removal.
+        self._returns = 0
         self._returned_at = -FOREVER
         self._wait_s = 0.0
         self._contact_at = -FOREVER
@@ -134,7 +146,8 @@ class SelfState:
         state = self.state
         is_stranger = contact.node_id not in state.view.members
         if is_stranger:
-            state.meet(contact)  # so that it can be answered before it is a member here
+            # Store the contact, so that the node can be answered before it is a member.
+            state.meet(contact)
         if len(state.view) > 1:
             if is_stranger:
                 state.send_to(contact, Hello(state.own, state.view.digest, len(state.view)))
@@ -197,7 +210,8 @@ class SelfState:
         if len(state.view) > 1 and not self.is_out:
             self._proposals.put(state.own)
         elif len(state.view) == 1 and self._hello_at < FOREVER:
-            self._hello_at = state.now  # a join that still waits for others then needs no second view for this change
+            # Send the hello now. If the join is still waiting in a batch, this change then needs no second view.
+            self._hello_at = state.now
             self._update_due()
 
     def _reset(self) -> None:
@@ -236,7 +250,8 @@ class SelfState:
     def _record_contact(self) -> None:
         now = self.state.now
         if now - self._contact_at > CONTACT_GAP_S and self._end is not None and self._return_at < FOREVER:
-            self._return_at = now + self._wait_s  # contact must last for the whole wait
+            # Restart the wait, because contact must last for all of it.
+            self._return_at = now + self._wait_s
         self._contact_at = now
 
     # -- time ----------------------------------------------------------------------------------------------------------
@@ -259,7 +274,7 @@ class SelfState:
             should_repeat = self._request_admission()
             self._hello_at = now + settings.hello_interval_s if should_repeat else FOREVER
         if self._reunion_at <= now:
-            # More often in a wide mesh, where the merged view needs time to spread as well.
+            # Probe more often in a wide mesh, where the merged view also needs time to spread.
             pause = 1.0 if self.state.view.is_small_mesh else 0.5
             self._reunion_at = now + settings.reunion_interval_s * pause * self.state.random.uniform(0.75, 1.25)
             self._probe_lost_member()
@@ -310,9 +325,11 @@ class SelfState:
         self.due = min(self._return_at, self._hello_at, self._reunion_at, self._restate_at)
 
 
-ACCUSED_S: Final = 2.0  # how long an accused node sends heartbeats more often
+# For ``ACCUSED_S`` after an accusation, a node sends heartbeats at ``ACCUSED_RATE`` times the normal rate.
+ACCUSED_S: Final = 2.0
 ACCUSED_RATE: Final = 4.0
-JITTER: Final = 0.1  # of the interval
+# Each heartbeat interval is shortened at random by up to this fraction.
+JITTER: Final = 0.1
 
 
 class HeartbeatSender:
@@ -332,7 +349,7 @@ class HeartbeatSender:
         self_state: SelfState,
         rulings: Callable[[], int],
     ) -> None:
-        """``rulings`` returns the digest of the rulings known to this node."""
+        """Create an idle sender. ``rulings`` returns the digest of the rulings that this node knows."""
         self.state = state
         self._detector = detector
         self._self_state = self_state
@@ -341,9 +358,12 @@ class HeartbeatSender:
         self._slow_beats = 0
         self._slowdown = 1.0
         self._accused_until = -FOREVER
-        self._refutations: dict[str, Refutation] = {}  # by leader, while this node is accused
-        self._slow_due = -FOREVER  # of the next heartbeat for the neighbours on this machine
-        self._load_readers: dict[str, None] = {}  # neighbours whose last heartbeat from here had loads
+        # While this node is accused, each of these leaders gets its refutation again with every heartbeat.
+        self._refutations: dict[str, Refutation] = {}
+        # The next heartbeat for the neighbours on this machine is due at this time.
+        self._slow_due = -FOREVER
+        # The last heartbeat that these neighbours got from this node contained loads.
+        self._load_readers: dict[str, None] = {}
         self.loads: tuple[tuple[int, int], ...] = ()
         self.due = FOREVER
 
@@ -361,7 +381,7 @@ class HeartbeatSender:
             neighbour.unpaused_beats = MIN_WINDOW
 
     def set_slowdown(self, slowdown: float) -> None:
-        """See ``Membership.set_slowdown``. The planned heartbeats keep their real times."""
+        """Adapt to a clock whose seconds last ``slowdown`` real seconds. Heartbeats keep their real times."""
         now = self.state.now
         ratio = self._slowdown / slowdown
         self._slowdown = slowdown
@@ -373,8 +393,9 @@ class HeartbeatSender:
         return self._detector.timings.interval_s / self._slowdown
 
     def hurry(self) -> None:
-        """Beat within the short interval, because there may be new neighbours or loads."""
-        if self.due < FOREVER:  # else the protocol has not started
+        """Schedule a heartbeat within the short interval, because there may be new neighbours or loads."""
+        # No heartbeat is scheduled until the protocol has started.
+        if self.due < FOREVER:
             self.due = min(self.due, self.state.now + self._interval_s)
 
     def beat(self) -> None:
@@ -401,10 +422,10 @@ class HeartbeatSender:
             self.due = self._slow_due
 
     def _audience(self, *, is_accused: bool) -> dict[int, tuple[Contact, ...]]:
-        """The receivers of this heartbeat, by the pause that follows for them."""
+        """Choose the receivers of this heartbeat, grouped by the number of heartbeats that they will then skip."""
         detector = self._detector
         now = self.state.now
-        # A beat that comes before the slow one is due takes it along, unless another one will be in time too.
+        # Send the slow heartbeat early, together with this one, if the next one would be too late for it.
         is_slow_due = now + self._interval_s > self._slow_due
         if is_slow_due:
             self._slow_due = now + detector.local_timings.interval_s / self._slowdown

@@ -57,10 +57,12 @@ if TYPE_CHECKING:
 
 
 RINGS = 4
-LEADERS = 3  # asked at the same time
+# A proposal goes to this many leaders at once.
+LEADERS = 3
 DIGEST_MASK = (1 << 64) - 1
 
-_Ring = list[tuple[int, str]]  # (position, name), sorted
+# A ring is a sorted list of (position, name) pairs.
+_Ring = list[tuple[int, str]]
 
 
 @lru_cache(maxsize=65536)
@@ -75,11 +77,12 @@ class NodeKind(enum.Enum):
 
     SERVER = enum.auto()
     CLIENT = enum.auto()
-    EARLIER = enum.auto()  # an earlier version: it exchanges heartbeats with all its neighbours
+    # A node of an earlier version exchanges heartbeats with all its neighbours.
+    EARLIER = enum.auto()
 
 
 def kind_in(record: bytes) -> NodeKind:
-    """The kind of the node with this encoded record. One that cannot be read gets all heartbeats."""
+    """Return a node's kind from its encoded record. An unreadable record counts as ``EARLIER``."""
     try:
         decoded = known_record(record)
     except ProtocolViolation:
@@ -112,7 +115,7 @@ class View:
         return len(self.members) <= self.near_size
 
     def neighbours(self, node_id: str) -> tuple[str, ...]:
-        """The nodes that watch this one and that it watches, in an order that depends only on the view."""
+        """Return the nodes that watch the given node and that it watches. Their order depends only on the view."""
         found = self._neighbours.get(node_id)
         if found is None:
             found = self._everyone_but(node_id) if self.is_small_mesh else self.ring_neighbours(node_id)
@@ -120,14 +123,17 @@ class View:
         return found
 
     def ring_neighbours(self, node_id: str) -> tuple[str, ...]:
-        """The nodes next to it on the rings, to which it forwards changes. In a wide view these are its neighbours."""
+        """Return the nodes beside the given node on the rings, to which it forwards changes.
+
+        In a wide view, these are all its neighbours.
+        """
         found = self._ring_neighbours.get(node_id)
         if found is None:
             found = self._ring_neighbours[node_id] = self._find_ring_neighbours(node_id)
         return found
 
     def leaders(self, attempt: int = 0) -> tuple[str, ...]:
-        """The view leaders, which create the next view. Each attempt has others, and so has each view."""
+        """Return the view leaders, which create the next view. They vary with the attempt and with the view."""
         return self._pick_leaders(self.digest, attempt)
 
     def registrars(self) -> tuple[str, ...]:
@@ -221,13 +227,20 @@ def _changed_ring(ring: _Ring, number: int, fresh: list[str], drop: list[str]) -
 
 # -- the shared state --------------------------------------------------------------------------------------------------
 
-MAX_MEMBERS = 16_384  # limits what malicious members can make this node store
-MAX_STRANGERS = 1024  # as ``MAX_EXPECTED``
-HISTORY = 8  # views; a node that missed more of them gets all members
-BATCH_MEMBERS: Final = 1000  # from this view size on, changes wait for up to ``batch_max_s``
-BATCH_MIN_SHARE: Final = 0.1  # smaller views wait for a proportional share of that, but at least this one
-BATCH_MEMBERS_OF_MANY: Final = 200  # replaces ``BATCH_MEMBERS`` while many changes wait in a wide view
-RECENT_S: Final = 10.0  # each view within this time makes changes wait longer
+# This limits how much malicious members can make this node store.
+MAX_MEMBERS = 16_384
+# This node remembers the contacts of this many non-members. The limit matches ``MAX_EXPECTED``.
+MAX_STRANGERS = 1024
+# This many past views are kept. A node that has missed more gets the full list of members.
+HISTORY = 8
+# In a view with at least this many members, changes wait for up to ``batch_max_s``.
+BATCH_MEMBERS: Final = 1000
+# In a smaller view that limit shrinks in proportion, but not below this fraction.
+BATCH_MIN_SHARE: Final = 0.1
+# This replaces ``BATCH_MEMBERS`` while many changes wait in a wide view.
+BATCH_MEMBERS_OF_MANY: Final = 200
+# Each view that was installed within this time makes further changes wait longer.
+RECENT_S: Final = 10.0
 
 
 class MembershipState:
@@ -246,7 +259,10 @@ class MembershipState:
         random: random.Random,
         revocation_of: Callable[[bytes], str] = lambda certificate: "",
     ) -> None:
-        """``revocation_of`` returns why a certificate's node was revoked, or "" if it was not."""
+        """Start with a view that contains only this node.
+
+        ``revocation_of`` returns why a certificate's node was revoked, or "" if it was not.
+        """
         self.own = own
         self.settings = settings
         self.signer = signer
@@ -254,27 +270,38 @@ class MembershipState:
         self.view = store.changed(None, [own], [])
         self.gone: dict[str, Departure] = {}
         self.gone_at: dict[str, float] = {}
-        self.unverified: dict[str, None] = {}  # departures that were not checked while this node joined: not forwarded
-        self.lost: dict[str, Alive] = {}  # removed members, which may come back
-        self.strangers: dict[str, Contact] = {}  # introduced nodes that are not members
-        self.excluded: dict[str, bytes] = {}  # certificates of revoked nodes: nothing is sent to these nodes
+        # The departures of these nodes are unverified, so they are not forwarded to newcomers.
+        self.unverified: dict[str, None] = {}
+        # These members were removed, and may come back.
+        self.lost: dict[str, Alive] = {}
+        # These nodes were not members when they were introduced.
+        self.strangers: dict[str, Contact] = {}
+        # This maps revoked nodes to their certificates. Nothing is sent to these nodes.
+        self.excluded: dict[str, bytes] = {}
         self.installed_at: deque[float] = deque(maxlen=HISTORY)
-        self.views = 0  # installed since the start
+        # This counts the views installed since the start.
+        self.views = 0
         self.now = float("-inf")
         self.effects: list[MembershipEffect] = []
         self.revocation_of = revocation_of
-        self.is_excused: Callable[[str], bool] = lambda node_id: False  # it cannot dial this node, so it is silent
+        # An excused member is not accused of silence, because it cannot dial this node.
+        self.is_excused: Callable[[str], bool] = lambda node_id: False
         self.own_kind = NodeKind.EARLIER
-        self.kind_of: Callable[[Alive], NodeKind | None] = lambda alive: NodeKind.EARLIER  # None without its record
+        # A member's kind is None until its record has arrived.
+        self.kind_of: Callable[[Alive], NodeKind | None] = lambda alive: NodeKind.EARLIER
         self.accepts_pauses: Callable[[str], bool] = lambda node_id: False
         self.busy_limit_of: Callable[[str], float] = lambda node_id: 0.0
-        # ``FailureDetector`` maintains these three sets of neighbours. The last two are empty in a wide view.
-        self.beside: tuple[str, ...] = ()  # those on this node's rings of heartbeats
-        self.unconnected: frozenset[str] = frozenset()  # those that get no news from this node
-        self.clients: frozenset[str] = frozenset()  # those that are or may be clients: they are not asked to decide
+        # ``FailureDetector`` maintains the next three sets of neighbours. The last two are empty in a wide view.
+        # These neighbours are on this node's rings of heartbeats.
+        self.beside: tuple[str, ...] = ()
+        # This node announces no views to these neighbours.
+        self.unconnected: frozenset[str] = frozenset()
+        # These neighbours are or may be clients, so they are not asked to take part in decisions.
+        self.clients: frozenset[str] = frozenset()
         self._store = store
         self._history: dict[int, View] = {}
-        self._left_at: dict[int, float] = {}  # when each view in ``_history`` was replaced
+        # This holds the time at which each view in ``_history`` was replaced.
+        self._left_at: dict[int, float] = {}
         self._bodies: dict[int, ViewUpdate] = {}
 
     # -- queries -------------------------------------------------------------------------------------------------------
@@ -283,7 +310,7 @@ class MembershipState:
         return self.view.members.get(node_id)
 
     def knows(self, digest: int) -> bool:
-        """Whether that is the present view or one of the last ones."""
+        """Whether the digest belongs to the current view, or to a remembered earlier one."""
         return digest == self.view.digest or digest in self._history
 
     def age_of(self, digest: int) -> float:
@@ -313,7 +340,7 @@ class MembershipState:
         return accuser in self.view.neighbours(node_id)
 
     def leaders(self, attempt: int = 0) -> tuple[str, ...]:
-        """The view's leaders, passing over clients: all who propose or need a change would have to connect to those."""
+        """Return the view's leaders, avoiding clients, to which every node with a proposal would have to connect."""
         view = self.view
         if not self.clients:
             return view.leaders(attempt)
@@ -330,7 +357,7 @@ class MembershipState:
         return any(node_id in v.members and accuser in v.neighbours(node_id) for v in self._history.values())
 
     def refuses(self, contact: Contact) -> str:
-        """See ``Membership.refuses``."""
+        """Return why a contact is refused: "self", "duplicate_name" or "superseded". Returns "" if it is accepted."""
         node_id = contact.node_id
         incarnation = contact.incarnation
         if node_id == self.own.node_id:
@@ -342,7 +369,7 @@ class MembershipState:
         return "superseded" if is_over or is_older else ""
 
     def ended_in(self, contact: Contact) -> int:
-        """See ``Membership.ended_in``.
+        """Return the incarnation in which the contact's name left or was removed, or 0 for a member or unknown name.
 
         A later start than the ended one may be admitted; a second node beside a running one may not.
         """
@@ -392,7 +419,7 @@ class MembershipState:
     # -- the difference between views ----------------------------------------------------------------------------------
 
     def body_from(self, digest: int) -> ViewUpdate:
-        """The update for a node with that view."""
+        """Return the update that leads from the view with this digest to the current view."""
         body = self._bodies.get(digest)
         if body is None:
             body = self._bodies[digest] = self._difference(digest)
@@ -498,7 +525,10 @@ class MembershipState:
     # -- effects -------------------------------------------------------------------------------------------------------
 
     def contact_of(self, node_id: str) -> Contact | None:
-        """A lost member that was met again may have other addresses now."""
+        """Return a node's contact, if it is known.
+
+        If a lost member was met again, its newer contact is used, because its addresses may have changed.
+        """
         alive = self.view.members.get(node_id) or (None if node_id in self.strangers else self.lost.get(node_id))
         return alive.contact if alive is not None else self.strangers.get(node_id)
 
@@ -527,17 +557,22 @@ class MembershipState:
 
 FOREVER: Final = float("inf")
 HASH_BYTES: Final = 16
-MAX_ASKED: Final = 64  # records requested at once, which limits the memory that they need
-# members that wait here for a record that is being fetched; others get the answer that it is missing
+# At most this many records are requested at once, which limits the memory that they need.
+MAX_ASKED: Final = 64
+# At most this many members wait here for a record that is being fetched. Others are told that it is missing.
 MAX_WAITING: Final = 16
-ANSWER_BYTES: Final = 1024 * 1024  # an answer is sent when it reaches this size; a single record may be larger
-REQUEST_TIMEOUT: Final = Backoff(2.0, 32.0)  # for an answer
-# In a wide view, between two batches of forwarded records while more are expected. A leader gets each changed record
-# from its own node, and each would otherwise reach every member in a message of its own.
+# An answer is sent as soon as it reaches this size. A single record may be larger.
+ANSWER_BYTES: Final = 1024 * 1024
+# The timeout of a request for a record grows with each attempt.
+REQUEST_TIMEOUT: Final = Backoff(2.0, 32.0)
+# In a wide view, records are forwarded in batches at this interval while more are expected. A leader gets each changed
+# record separately, and each would otherwise reach every member in a message of its own.
 FORWARD_INTERVAL_S: Final = 0.2
 PRUNE_SLACK: Final = 64
-MAX_EXPECTED: Final = 1024  # joining nodes whose records are fetched before they are members
-EXPECTED_ATTEMPTS: Final = 2  # to get the record of such a node
+# The records of at most this many joining nodes are fetched before those nodes are members.
+MAX_EXPECTED: Final = 1024
+# Such an early fetch is abandoned after this many attempts.
+EXPECTED_ATTEMPTS: Final = 2
 
 
 def record_hash_of(record: bytes) -> bytes:
@@ -549,11 +584,14 @@ class MissingRecord(Struct):
     """A record that this node lacks and needs."""
 
     record_hash: bytes
-    source: str  # the node that reported its hash
+    # This names the node that reported the record's hash.
+    source: str
     attempt: int = 0
-    asked: str = ""  # the node that was asked last
+    # This names the node that was last asked for the record.
+    asked: str = ""
     deadline: float = FOREVER
-    waiting: dict[str, None] = field(default_factory=dict)  # members that have requested it from this node
+    # These members have requested the record from this node.
+    waiting: dict[str, None] = field(default_factory=dict)
 
 
 class RecordStore:
@@ -566,12 +604,16 @@ class RecordStore:
 
     def __init__(self, state: MembershipState, record: bytes) -> None:
         self.state = state
-        self.records: dict[str, tuple[bytes, bytes]] = {}  # hash and record, by node
+        # This maps each node's name to a (hash, record) pair.
+        self.records: dict[str, tuple[bytes, bytes]] = {}
         self.wants: dict[str, MissingRecord] = {}
-        self._queue: dict[str, None] = {}  # wanted records that have not been requested yet
+        # The records of these nodes are missing, and wait to be requested.
+        self._queue: dict[str, None] = {}
         self._asked: dict[str, None] = {}
-        self.expected: dict[str, None] = {}  # nodes that are joining
-        self._to_forward: dict[str, list[tuple[str, bytes]]] = {}  # by the member that waits for them
+        # These nodes are joining, so their records are fetched in advance.
+        self.expected: dict[str, None] = {}
+        # This maps each waiting member to the (name, record) pairs that have arrived for it.
+        self._to_forward: dict[str, list[tuple[str, bytes]]] = {}
         self._forward_at = -FOREVER
         self.due = FOREVER
         self.put_own(record)
@@ -673,7 +715,8 @@ class RecordStore:
             node_id = next(iter(self._queue))
             del self._queue[node_id]
             want = self.wants.get(node_id)
-            if want is None or node_id in self._asked:  # the node has gone, or another hash was requested
+            if want is None or node_id in self._asked:
+                # The record is no longer needed, or a request for it is already open.
                 continue
             self._asked[node_id] = None
             want.deadline = (
@@ -759,7 +802,8 @@ class RecordStore:
                 for waiting in want.waiting:
                     self._to_forward.setdefault(waiting, []).append((node_id, record))
             elif node_id in self._asked and want.attempt < 2:
-                self._ask_another(node_id)  # after further denials only the deadline counts, which grows
+                # Only the first two failures are retried at once. Later attempts wait for the growing timeout.
+                self._ask_another(node_id)
         self._forward()
         self._update_due()
 
@@ -785,16 +829,20 @@ class RecordStore:
         self._asked.pop(node_id, None)
         self.records[node_id] = (want.record_hash, record)
         member = self.state.member(node_id)
-        if member is not None and node_id not in self.expected:  # otherwise it is reported when the node is a member
+        # The record of a joining node is reported later, when that node becomes a member.
+        if member is not None and node_id not in self.expected:
             self.state.effects.append(NotifyRecord(member, record))
 
 
 # -- spreading views ---------------------------------------------------------------------------------------------------
 
-MAX_PUSHED: Final = 4  # statements sent without a request; larger changes are announced, and sent once on request
+# A change of up to this many statements is pushed. A larger one is only announced, and sent on request.
+MAX_PUSHED: Final = 4
 PULL_RETRY_S: Final = 1.0
-LAG_S: Final = 2.0  # a node with an earlier view after this time has missed a change, or returned to that view
-MAX_CATCH_UP: Final = 64  # statements sent to such a node; larger changes are announced
+# A node that still has a view this long after its replacement has missed a change, or has returned to that view.
+LAG_S: Final = 2.0
+# Such a node is sent up to this many statements. A larger difference is only announced.
+MAX_CATCH_UP: Final = 64
 
 
 class ViewExchange:
@@ -803,7 +851,8 @@ class ViewExchange:
     def __init__(self, state: MembershipState) -> None:
         self.state = state
         self._pulled_at = -FOREVER
-        self._pulled: int | None = None  # the digest of the view that was requested
+        # This holds the digest of the view that was requested last.
+        self._pulled: int | None = None
 
     def announce(self, body: ViewUpdate, before: View, source: str) -> None:
         """Send the view just installed to the neighbours, including those of the last view.
@@ -840,9 +889,10 @@ class ViewExchange:
             self._pull(sender, digest)
 
     def handle_stale_view(self, sender: str, digest: int) -> None:
-        """A requested view has nothing new, so its node lags in a view that this one never had. Announce ours.
+        """Announce this node's view to a member whose requested view contained nothing new.
 
-        In a wide view its own neighbours may be unable to: it admits no connection from members that it does not know.
+        That member lags in a view that this node never had. In a wide view, its own neighbours may be unable to tell
+        it, because it accepts no connections from members that it does not know.
         """
         state = self.state
         if digest == self._pulled and sender in state.view.members:
@@ -860,8 +910,10 @@ class ViewExchange:
     def _pull(self, sender: str, digest: int) -> None:
         state = self.state
         if state.contact_of(sender) is None:
-            return  # it cannot be asked, so there is no answer to wait for
-        is_alone = len(state.view) == 1  # its request to join gets no other answer than this one
+            # The sender cannot be asked, so do not wait for its answer.
+            return
+        # A node that is alone requests each new view at once, because its request to join gets no other answer.
+        is_alone = len(state.view) == 1
         if self._pulled == digest:
             retry_s = PULL_RETRY_S
         elif is_alone:

@@ -35,7 +35,8 @@ class Suspect(Struct):
 
     alive: Alive
     opened_at: float
-    accusations: dict[str, Accusation] = field(default_factory=dict)  # by accuser, who counts once
+    # The accusations are indexed by accuser, so that each accuser counts once.
+    accusations: dict[str, Accusation] = field(default_factory=dict)
     heard_by: dict[str, None] = field(default_factory=dict)
     is_refuted: bool = False
 
@@ -45,7 +46,7 @@ class Suspect(Struct):
 
     @property
     def is_lossy(self) -> bool:
-        """Whether at least half of the accusers call it lossy."""
+        """Whether at least half of the accusers say that the member loses messages."""
         return 2 * self.count(AccusationReason.LOSSY) >= len(self.accusations)
 
 
@@ -57,14 +58,20 @@ class NameConflict(Struct):
 
 
 FOREVER: Final = float("inf")
-LAST_RANK: Final = 4  # of nodes that are informed as a precaution: they act if no leader does
-# of ``ask_wait_s``: how long to wait after all observers have answered that the node has ended
+# Nodes that are informed only as a precaution have this rank. They act if no leader does.
+LAST_RANK: Final = 4
+# If all observers have answered, and a quorum says that the node has ended, the leader waits only for this fraction of
+# ``ask_wait_s``.
 ENDED_SHARE: Final = 0.15
-SILENT_SHARE: Final = 0.6  # the same after they have answered that it is silent: the accused may still answer
-BURST_SIZE: Final = 4  # joins; a larger number waits until no further one arrives, and goes into one view
-NEWCOMER_WAIT_S: Final = 0.01  # to collect joins and leaves in a small view; short, as a short program waits for it
+# If all have answered without such a quorum, the leader waits for this fraction, because the accused may still answer.
+SILENT_SHARE: Final = 0.6
+# More joins than this are a burst. They wait until no further join arrives, and then go into one view.
+BURST_SIZE: Final = 4
+# A small view collects joins and leaves only briefly, because a short-lived program has to wait for them.
+NEWCOMER_WAIT_S: Final = 0.01
 MAX_LIST: Final = 16_384
-COOLING: Final = Backoff(5.0, 80.0)  # how long a refuted accuser is ignored about that node
+# After a refuted accusation, the accuser's further accusations of the same node are ignored with this backoff.
+COOLING: Final = Backoff(5.0, 80.0)
 MAX_COOLING: Final = 4096
 
 
@@ -77,7 +84,10 @@ class ViewLeader:
     """
 
     def __init__(self, state: MembershipState, can_refute: Callable[[str, AccusationReason, str], bool]) -> None:
-        """``can_refute(node, reason, leader)`` returns whether this node's own observation refutes an accusation."""
+        """Create a leader with no pending changes.
+
+        ``can_refute(node, reason, leader)`` returns whether this node's own observation refutes an accusation.
+        """
         self.state = state
         self._can_refute = can_refute
         self.alive: dict[str, Alive] = {}
@@ -104,7 +114,7 @@ class ViewLeader:
                 self._take_accusation(statement)
         self._asked_rank = rank if was_empty else min(rank, self._asked_rank)
         is_member = sender in self.state.view.members
-        # the sender has another view, and a view of ours would diverge from it
+        # A sender that is not a member has another view. Act last, because a view made here would diverge from it.
         rank = rank if is_member else max(rank, LAST_RANK)
         self._rank = rank if was_empty else min(rank, self._rank)
         self._plan()
@@ -154,7 +164,8 @@ class ViewLeader:
         """
         self.suspects.clear()
         for node_id in self.conflicts:
-            self.alive.pop(node_id, None)  # the member may have answered meanwhile; it will be asked again
+            # The member may have answered in the meantime. It is asked again when the claim is repeated.
+            self.alive.pop(node_id, None)
         self.conflicts.clear()
         if not self.alive and not self.left:
             self._first_at = FOREVER
@@ -170,14 +181,16 @@ class ViewLeader:
         end = state.gone.get(alive.node_id)
         if end is not None and not outlives(alive, end):
             if sender != state.own.node_id:
-                state.send(sender, ViewUpdate(0, 0, (), (end,)))  # the sender does not remember that this node has gone
+                # The sender does not know that the proposed node has gone, so send it the departure.
+                state.send(sender, ViewUpdate(0, 0, (), (end,)))
             return
         if not state.is_new(alive) or (known is not None and alive.order <= known.order):
             return
         if len(self.alive) >= MAX_LIST or not state.verifies(alive):
             return
         if alive.node_id == state.own.node_id and alive.incarnation != state.own.incarnation:
-            self._refuse(alive, state.own.incarnation)  # this node obviously lives
+            # The statement claims this node's own name, which is evidently in use.
+            self._refuse(alive, state.own.incarnation)
             return
         member = state.member(alive.node_id)
         is_conflict = member is not None and member.incarnation != alive.incarnation and alive.node_id not in self.left
@@ -211,7 +224,8 @@ class ViewLeader:
         if newcomer is not None and newcomer.incarnation == left.incarnation and self.state.verifies(left, newcomer):
             del self.alive[left.node_id]
             self.conflicts.pop(left.node_id, None)
-            self.state.record_unverified(left)  # another leader may have admitted it already, or be about to
+            # Remember the departure, because another leader may have admitted the newcomer, or be about to.
+            self.state.record_unverified(left)
         is_new = member is not None and member.incarnation == left.incarnation and left.node_id not in self.left
         if is_new and self.state.verifies(left):
             self.left[left.node_id] = left
@@ -281,7 +295,8 @@ class ViewLeader:
             return FOREVER
         settings = self.state.settings
         due = max(self._settled_at(suspect) for suspect in suspects)
-        if len(suspects) > 1:  # if two fall silent there may be more, which should go into the same view
+        if len(suspects) > 1:
+            # If two members fall silent, more may follow, and one view should remove them all.
             due = max(due, suspects[-1].opened_at + settings.ask_wait_s)
         return min(due, suspects[0].opened_at + settings.hold_s)
 
@@ -325,7 +340,8 @@ class ViewLeader:
             a for a in self.alive.values() if state.is_new(a) and a.node_id not in dropped and a.node_id not in waiting
         ]
         if put and self._has_changed_alone():
-            put.append(state.own)  # the record of its earlier statement is gone, and a newcomer would wait for it
+            # The record of this node's earlier statement is gone, and a newcomer would wait for it in vain.
+            put.append(state.own)
         self._cool_down(decided, dropped)
         self.alive = {node_id: a for node_id, a in self.alive.items() if node_id in waiting}
         self.conflicts = {node_id: each for node_id, each in self.conflicts.items() if node_id in waiting}
@@ -353,7 +369,8 @@ class ViewLeader:
             lossy = suspect.count(AccusationReason.LOSSY)
             # In a small view, such accusations are left from a wide one, and a single accuser would be enough.
             return not self.state.view.is_small_mesh and lossy >= self.needed(suspect, lossy)
-        accusers = len(suspect.accusations)  # an observer that finds it lossy does not hear it either
+        # Accusations of message loss count too, because those observers do not hear the member either.
+        accusers = len(suspect.accusations)
         return not suspect.is_refuted and accusers >= self.needed(suspect, accusers)
 
     def _removal(self, suspect: Suspect) -> Removal:
@@ -365,7 +382,7 @@ class ViewLeader:
         return member is not None and member.incarnation == left.incarnation
 
     def _cool_down(self, decided: dict[str, Suspect], dropped: dict[str, Departure]) -> None:
-        """Ignore lone accusers of nodes that others hear for a while, so that liars cannot keep leaders busy."""
+        """Ignore refuted accusers that had no quorum for a while, so that false accusations cannot overload leaders."""
         now = self.state.now
         for node_id, suspect in decided.items():
             quorum = self.state.quorum(node_id)
@@ -390,7 +407,8 @@ class _OpenProposal(Struct):
     statement: Statement
     attempt: int
     retry_at: float
-    asked: tuple[str, ...] = ()  # the leaders that got it last
+    # The statement was last sent to these leaders.
+    asked: tuple[str, ...] = ()
 
 
 class Proposals:
@@ -400,7 +418,8 @@ class Proposals:
         self.state = state
         self._leader = leader
         self._open: dict[_Key, _OpenProposal] = {}
-        self._outgoing: dict[tuple[str, int], list[Statement]] = {}  # by leader and rank; sent by ``flush``
+        # The statements are collected by leader and rank until ``flush`` sends them.
+        self._outgoing: dict[tuple[str, int], list[Statement]] = {}
         self.due = FOREVER
 
     def accuse(self, alive: Alive, reason: AccusationReason) -> None:
@@ -420,7 +439,7 @@ class Proposals:
             self._outgoing.setdefault((leader, rank), []).append(left)
 
     def withdraw(self, node_id: str) -> None:
-        """Notify the leaders to which a neighbour was accused that it was heard."""
+        """Withdraw the accusation of a neighbour that was heard again, and notify the leaders."""
         entry = self._open.pop(("accusation", node_id), None)
         if entry is None or not isinstance(entry.statement, Accusation):
             return
@@ -429,7 +448,7 @@ class Proposals:
         self.refute(self._leaders(entry), refutation)
 
     def refute(self, leaders: Iterable[str], refutation: Refutation) -> None:
-        """Tell these leaders, of which this node may be one, that it hears the accused."""
+        """Tell these leaders that this node hears the accused. This node may itself be one of the leaders."""
         state = self.state
         for leader in leaders:
             if leader == state.own.node_id:
@@ -461,7 +480,7 @@ class Proposals:
         return isinstance(entry.statement, Alive) and not view.is_small_mesh and entry.asked == view.registrars()
 
     def welcome(self, node_id: str) -> None:
-        """Tell a new member that it is one. Before that, it accepts no connections from the other members."""
+        """Tell a new member that it has been admitted. Until then, it accepts no connections from other members."""
         state = self.state
         if node_id != state.own.node_id:
             state.send(node_id, Hello(state.own, state.view.digest, len(state.view)))
@@ -529,7 +548,8 @@ class Proposals:
             member = state.member(statement.node_id)
             return member is None or member.incarnation != statement.incarnation
         if not state.is_observer(statement.accuser, statement.node_id):
-            return True  # in this view, other nodes observe it
+            # The accusation is void, because the accuser does not observe that node in the current view.
+            return True
         return not state.is_in_force(statement.node_id, statement.incarnation, statement.life)
 
     def _update_due(self) -> None:

@@ -58,7 +58,8 @@ from zmesh.security.protocol.rulings import (
 )
 from zmesh.security.rulings_file import Rulings, encode_ruling, signed_part, signer_of
 
-MAX_NAMED: Final = 10  # in one error's text
+# An error message lists at most this many names.
+MAX_NAMED: Final = 10
 ROOT_CA_ONLY: Final = (
     "this needs the root CA key: run the command on the machine that created the mesh, or on one where the key was "
     "restored with `zmesh authority restore`"
@@ -95,7 +96,8 @@ class Outcome(Struct, frozen=True):
         amendment = amendment_in(self.rulings[0])
         if amendment is not None:
             return amendment.kind is AmendmentKind.ROLES or machine == self.withdrawn[0].by
-        return first.standing is not Standing.MEMBER or machine != first.name  # it may not even be notified
+        # Do not wait for a machine that the ruling makes a plain member, because it may never be notified.
+        return first.standing is not Standing.MEMBER or machine != first.name
 
     def ignored(self) -> str:
         """What nodes of earlier versions do in place of following the decision; "" if they follow it."""
@@ -165,7 +167,8 @@ class Administration:
             )
         known = self._rulings.ruling_on(_key_names(keys))
         if known is not None and known.standing is Standing.REVOKED:
-            reinstated = self._reinstated(name)  # another machine of this name
+            # The name may also belong to another machine, which was reinstated. If so, revoke that one.
+            reinstated = self._reinstated(name)
             if reinstated is not None:
                 keys = reinstated.subject
                 known = reinstated
@@ -191,7 +194,8 @@ class Administration:
         if not found:
             present = ", ".join(each.name or key_label(each) for each in self.revoked()[:MAX_NAMED]) or "nobody"
             raise UsageError(f"{who!r} is not revoked (revoked: {present})")
-        if len(found) > 1:  # a stolen machine, for example, and the one that got its name
+        if len(found) > 1:
+            # Names can be reused, for example by the replacement of a stolen machine.
             each_one = ", ".join(f"`zmesh reinstate {key_label(each)}` ({show_time(each.at_ms)})" for each in found)
             raise UsageError(f"{len(found)} revoked machines are named {who}: choose which to reinstate: {each_one}")
         return Outcome((self._rule(found[0].subject, Standing.MEMBER, found[0].name, now_ms),))
@@ -229,10 +233,12 @@ class Administration:
                 f"{name} is revoked, and stays on the revocation list: to reuse its name, run `zmesh invite --name "
                 f"{name}`"
             )
-        latest_ms = max((each.issued_ms for each in entries), default=0)  # by another clock, which may be ahead
+        # The release must be later than all certificates, even those from a CA whose clock is ahead.
+        latest_ms = max((each.issued_ms for each in entries), default=0)
         ruling = self.release_name(name, b"", max(now_ms, latest_ms + 1))
         if self._inventory is not None:
-            with suppress(KeystoreError):  # the ruling decides, and a running node tries again
+            # The ruling takes effect even if pruning fails, and a running node prunes again later.
+            with suppress(KeystoreError):
                 self._inventory.prune((), 0, now_ms)
         return Outcome((ruling,), warnings=(*self._warnings_about_name(name), *self._warnings_about_vote(name)))
 
@@ -266,7 +272,8 @@ class Administration:
         return self._sign(ruling)
 
     def _warnings_about_vote(self, name: str) -> tuple[str, ...]:
-        with suppress(KeystoreError):  # the decision is made already
+        # The ruling is already stored, so a failure to read the voters must not fail the command.
+        with suppress(KeystoreError):
             if any(voter.partition("/")[0] == name for voter in self._voters()):
                 warning = (
                     f"{name} is a voter of the Raft store. It is replaced automatically if a majority of the voters is "
@@ -289,7 +296,8 @@ class Administration:
         found = next((each for each in listed if each.id == label), None)
         if found is None:
             present = ", ".join([each.id for each in listed if each.is_open][-MAX_NAMED:]) or "none"
-            shown = label[: 2 * LABEL_DIGITS]  # it may be a part of a secret
+            # Truncate the input, because it may contain part of a secret.
+            shown = label[: 2 * LABEL_DIGITS]
             raise UnknownNode(f"unknown invitation {shown!r} (open invitations: {present})")
         return self._withdraw([found], Outcome(()), now_ms)
 
@@ -358,7 +366,10 @@ class Administration:
         return Outcome((ruling,), warnings=(*role_warnings(roles, named_roles(self._rulings)), *warnings))
 
     def _amend(self, amendment: Amendment, name: str, now_ms: int) -> Ruling:
-        """Its number is a time, so that of two holders that were apart, the one that has decided later prevails."""
+        """Sign an amendment, and store it as a ruling.
+
+        Its number is a timestamp, so that the later decision wins if two CAs decide during a partition.
+        """
         content = msgspec.msgpack.encode(amendment)
         number = max(now_ms, self._rulings.next_number(amendment.subject))
         return self._rule(amendment.subject, Standing.MEMBER, name, now_ms, content, number)
@@ -387,7 +398,8 @@ class Administration:
             name, verified.curve_public, verified.signing_public, now_ms, verified.roles if roles is None else roles
         )
         protected = self._protect_own(members, now_ms)
-        if roles is not None:  # from now on, only the root CA key's word on them counts
+        if roles is not None:
+            # Sign the roles again, because only the root CA may set the roles of a CA machine.
             protected.append(
                 self._amend(Amendment(AmendmentKind.ROLES, member.machine.holder, roles), f"{name}/roles", now_ms)
             )
@@ -465,7 +477,7 @@ class Administration:
         self._rule(amendment.subject, Standing.MEMBER, "policy/term", now_ms, content, number=start)
 
     def _counts(self, ruling: Ruling) -> bool:
-        """False for roles that a delegated CA has given to a holder of the authority, and for its terms."""
+        """Whether a delegated CA may make this ruling. It may neither begin a term, nor set the roles of a CA."""
         amendment = amendment_in(ruling)
         if amendment is not None and amendment.kind is AmendmentKind.TERM:
             return False
@@ -498,10 +510,12 @@ class Administration:
         number. Observing adds only 1, so that it never brings back a policy that another machine has replaced.
         """
         if isinstance(text, str):
-            text = text.encode(errors="surrogatepass")  # the parser reports what is not UTF-8
+            # Keep invalid characters, so that the parser reports them.
+            text = text.encode(errors="surrogatepass")
         if not isinstance(text, bytes | bytearray):
             raise UsageError(f"a policy must be the content of its file, as bytes or str, not {type(text).__name__}")
-        text = split_text(text)[0]  # earlier versions show the observed policy as a part of the file
+        # Drop an embedded dry run, because earlier versions show the observed policy as part of the file.
+        text = split_text(text)[0]
         if text:
             self._check_nodes(read_policy(text), present, now_ms)
             text = comment_out_new_rules(text)
@@ -509,11 +523,13 @@ class Administration:
         book = self._rulings.book()
         number = known.order.number + 1 if known is not None else 1
         if not is_observed:
-            number %= MAX_NUMBER + 1  # after the highest number, see ``terms.outranks``
+            # The numbers wrap around. ``terms.outranks`` says when a lower number can replace a higher one.
+            number %= MAX_NUMBER + 1
             term = max(current_term(book), term_of(number))
             number = term * TERM_SIZE + max(now_ms, position_of(number))
             if term > current_term(book) and self._authority.share is None:
-                self._begin_term(number, b"", now_ms)  # or else no delegate could sign the next policy
+                # Without a ruling that begins this term, no delegate could sign the next policy.
+                self._begin_term(number, b"", now_ms)
         elif known is not None:
             in_force = comment_out_new_rules(texts_of(known.order)[0])
             if in_force and known.signer is not None and not is_valid(known, book):
@@ -554,7 +570,8 @@ class Administration:
         """
         self._check_no_ephemeral(policy, now_ms)
         if self._authority.share is not None:
-            return  # it does not know all machines that other holders have admitted
+            # A delegated CA cannot check this, because it does not know all machines that other CAs have admitted.
+            return
         known = self._authority.names() | self._read({}).keys() | set(present)
         unknown = [(party, node) for party in policy.parties.values() for node in party.nodes if node not in known]
         problems = [
@@ -654,7 +671,8 @@ class Administration:
             return who, present.machine.holder
         if issued is not None:
             return who, issued.holder
-        listed = self._records(now_ms).machines  # another holder may have admitted it
+        # Another CA may have admitted the machine, so search the inventory too.
+        listed = self._records(now_ms).machines
         if named := [each for each in listed if each.name == who]:
             return who, max(named, key=lambda each: each.issued_ms).holder
         names = {*certified, *members, *(each.name for each in listed)}
@@ -665,13 +683,16 @@ class Administration:
             if digest in [keys.fingerprint for keys in member.chain.public_keys[: 2 if "/" in name else 1]]:
                 return name.partition("/")[0], member.machine.holder
         for ruling in self._rulings.in_force():
-            if key_label(ruling) == show_fingerprint(digest):  # as ``reinstate`` names it
+            # Also accept the label by which ``reinstate`` lists a machine.
+            if key_label(ruling) == show_fingerprint(digest):
                 return ruling.name, ruling.subject
-        with suppress(KeystoreError):  # a damaged inventory must not prevent a revocation
+        # A damaged inventory must not prevent a revocation.
+        with suppress(KeystoreError):
             for entry in self._records(now_ms).machines:
                 if names_of(entry, self._rulings).fingerprint == digest:
                     return entry.name, entry.holder
-        return "", digest  # an unknown key
+        # An unknown key has no name, but can still be revoked.
+        return "", digest
 
 
 @exported_from("zmesh.security")

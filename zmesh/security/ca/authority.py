@@ -96,11 +96,13 @@ logger = logging.getLogger("zmesh")
 # joiner's CURVE key, and only accepted if it has a certificate of the authority that the join string names.
 
 PREFIX = "zmesh1."
-MAX_JOIN_STRING = 4096  # characters: sixteen long addresses fit
+# This many characters are enough for sixteen long addresses.
+MAX_JOIN_STRING = 4096
 MAX_ADDRESSES = 16
 INVITATION_ID_BYTES = 16
 SECRET_BYTES = 32
-CHECKSUM_BYTES = 4  # finds strings that were mistyped or cut; it does not protect against attackers
+# The checksum detects mistyped or truncated join strings. It does not protect against attackers.
+CHECKSUM_BYTES = 4
 MAX_ANSWER_BYTES = 8192
 _PROOF_CONTEXT = "zmesh enrol 1"
 _ANOTHER = "get a new one with `zmesh invite` on the machine that created the mesh"
@@ -183,7 +185,8 @@ class Enrolment(HoldsSecrets, Struct, frozen=True, kw_only=True):
 
 class _JoinBody(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     addresses: tuple[str, ...]
-    gate_public: bytes  # raw
+    # The key is in raw bytes, not in Z85.
+    gate_public: bytes
     authority_public: bytes
     mesh: str
     invitation_id: bytes
@@ -193,7 +196,8 @@ class _JoinBody(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fi
 
 class _AnswerBody(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     certificate: bytes
-    gate_secret: bytes  # raw
+    # The key is in raw bytes, not in Z85.
+    gate_secret: bytes
 
 
 def make_join_string(invitation: Invitation) -> str:
@@ -222,14 +226,15 @@ def parse_join_string(text: str) -> Invitation:
     _, prefix, rest = text.partition(PREFIX)
     if not prefix:
         raise InvitationError(f"invalid join string: it must start with {PREFIX!r}. Copy the whole line again")
-    text = prefix + re.sub("[^A-Za-z0-9_-]", "", re.sub("[\u2013\u2014]", "--", rest))  # word processors join hyphens
+    # Word processors turn two hyphens into a dash, so undo that first.
+    text = prefix + re.sub("[^A-Za-z0-9_-]", "", re.sub("[\u2013\u2014]", "--", rest))
     if len(text) > MAX_JOIN_STRING:
         raise InvitationError(f"the join string is longer than {MAX_JOIN_STRING} characters: copy only that one line")
     try:
         body = _decode_join_body(text.removeprefix(PREFIX))
         return _invitation(body)
     except (ValueError, msgspec.DecodeError):
-        # ``from None``: the cause's text or locals could quote the secret.
+        # Hide the cause, because its message or local variables could reveal the secret.
         raise InvitationError("the join string is corrupt or incomplete: copy the whole line again") from None
 
 
@@ -316,8 +321,9 @@ def _decode_join_body(encoded: str) -> _JoinBody:
 def _invitation(body: _JoinBody) -> Invitation:
     if len(body.addresses) > MAX_ADDRESSES or len(body.authority_public) != 32 or len(body.gate_public) != 32:
         raise ValueError("sizes")
+    # The mesh's name may become the name of a directory.
     if not NAME_PATTERN.fullmatch(body.mesh) or "/" in body.mesh:
-        raise ValueError("mesh name")  # it may become the name of a directory
+        raise ValueError("mesh name")
     if len(body.invitation_id) != INVITATION_ID_BYTES or len(body.secret) != SECRET_BYTES:
         raise ValueError("sizes")
     return Invitation(
@@ -353,7 +359,8 @@ class IssuedCertificate(msgspec.Struct, array_like=True, forbid_unknown_fields=T
     """When the certificate expires, in milliseconds since the epoch."""
 
 
-FREED: Final = IssuedCertificate(0, b"", 0)  # marks a name that the next machine that asks for it may have
+# This entry marks a freed name, which goes to the next machine that asks for it.
+FREED: Final = IssuedCertificate(0, b"", 0)
 
 
 class IssuedInvitation(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -361,10 +368,10 @@ class IssuedInvitation(HoldsSecrets, msgspec.Struct, array_like=True, forbid_unk
 
     secret: bytes
     expires_ms: int
-    used_by: bytes = b""  # the holder that redeemed it last
-    roles: tuple[
-        str, ...
-    ] = ()  # for that holder's certificate, with ``EPHEMERAL_MARK`` if it admits ephemeral machines
+    # This holds the key hash of the machine that redeemed the invitation last.
+    used_by: bytes = b""
+    # Each admitted machine gets these roles. They include ``EPHEMERAL_MARK`` if the machines are ephemeral.
+    roles: tuple[str, ...] = ()
     further: int = 0
 
     def entry(self, invitation_id: bytes) -> InvitationEntry:
@@ -379,9 +386,11 @@ class AuthorityRecords(StoredRecord, dict=True):
     file_kind = "ledger"
 
     next_serial: int = 1
-    certificates: dict[str, IssuedCertificate] = msgspec.field(default_factory=dict)  # by name
-    invitations: dict[bytes, IssuedInvitation] = msgspec.field(default_factory=dict)  # by invitation id
-    strong_group: bytes = b""  # the id of the Raft store's group, once its founder is chosen
+    # Certificates are indexed by the machine's name, and invitations by their id.
+    certificates: dict[str, IssuedCertificate] = msgspec.field(default_factory=dict)
+    invitations: dict[bytes, IssuedInvitation] = msgspec.field(default_factory=dict)
+    # The id of the Raft store's group is empty until its founder is chosen.
+    strong_group: bytes = b""
     strong_founder: str = ""
 
     @cached_property
@@ -391,7 +400,7 @@ class AuthorityRecords(StoredRecord, dict=True):
 
     @cached_property
     def changes(self) -> list[InventoryRecords]:
-        """What has happened since the file was read, for the inventory. Earlier versions refuse a ledger with more."""
+        """The changes since the file was read. They go to the inventory, as earlier versions refuse new fields here."""
         return []
 
     def entries(self) -> InventoryRecords:
@@ -459,7 +468,8 @@ class AuthorityStore:
             content = self.read()
             content.forget_invitations(now_ms)
             before = _Issued.of(content)
-            entries = content.entries()  # the ledger is about to forget a freed name, or an invitation's last user
+            # Take the entries now, because the transaction may overwrite a freed name or an invitation's last user.
+            entries = content.entries()
             yield content
             save(self._path, content)
             if content.changes:
@@ -471,7 +481,8 @@ class AuthorityStore:
     def _add_to_inventory(self, changes: InventoryRecords, now_ms: int) -> None:
         try:
             self.inventory.add(changes, now_ms)
-        except KeystoreError as error:  # ``revoke`` then withdraws every invitation with unknown users
+        except KeystoreError as error:
+            # It is safe to continue, because ``revoke`` withdraws every invitation whose users are unknown.
             logger.error("could not record a certificate or an invitation in the machine inventory: %s", error)
 
     def forget(self, machines: Collection[MachineEntry], now_ms: int) -> None:
@@ -492,10 +503,11 @@ class AuthorityStore:
 
 
 class _Issued(Struct, frozen=True):
-    """The state of the authority's records before a transaction, by which its changes are found for the audit log."""
+    """A snapshot of the authority's records before a transaction, used to find its changes for the audit log."""
 
-    names: frozenset[str]  # certified names
-    used_by: dict[bytes, bytes]  # by invitation: the holder that used it last
+    names: frozenset[str]
+    # This maps each invitation's id to the key hash of its last user.
+    used_by: dict[bytes, bytes]
 
     @classmethod
     def of(cls, records: AuthorityRecords) -> _Issued:
@@ -503,8 +515,9 @@ class _Issued(Struct, frozen=True):
         return cls(frozenset(records.certified()), used_by)
 
     def changes(self, records: AuthorityRecords, now_ms: int) -> Iterator[AuditEntry]:
-        """The audit entries for all changes since then."""
-        admitted_by = {}  # by holder: the invitation that it has used
+        """Yield the audit entries for all changes since this snapshot."""
+        # This maps the key hash of each newly admitted machine to the invitation that it used.
+        admitted_by = {}
         for invitation_id, invitation in records.invitations.items():
             label = f"invitation {label_of(invitation_id)}"
             if invitation_id not in self.used_by:
@@ -537,11 +550,15 @@ def _act(
 
 
 NODE_LIFE_MS = 365 * DAY_MS
-DELEGATION_LIFE_MS = 5 * NODE_LIFE_MS  # how long the mesh works without the root CA key
-MAX_INVITATIONS = 1000  # stored at a time
-MAX_VALID_MS = 30 * DAY_MS  # of an invitation, since anyone who finds it can join
-MAX_MACHINES = 1000  # for one invitation
-# An autoscaler needs one join string for every machine that it ever starts.
+# A delegation's lifetime determines how long the mesh works without the root CA key.
+DELEGATION_LIFE_MS = 5 * NODE_LIFE_MS
+# The ledger holds at most this many invitations at once.
+MAX_INVITATIONS = 1000
+# An invitation's lifetime is limited, because anyone who finds it can join.
+MAX_VALID_MS = 30 * DAY_MS
+# One invitation admits at most this many machines.
+MAX_MACHINES = 1000
+# Ephemeral machines have higher limits, because an autoscaler uses the same join string for all that it ever starts.
 MAX_EPHEMERAL_VALID_MS = 365 * DAY_MS
 MAX_EPHEMERAL_MACHINES = 1_000_000
 MAX_NAMES_TRIED = 1000
@@ -566,7 +583,7 @@ class NameRules:
         return frozenset()
 
     def assign(self, name: str, holder: bytes, now_ms: int) -> None:
-        """Called before the name is certified for these keys. Raises ``KeystoreError`` to prevent that."""
+        """Prepare to certify the name for these keys. An override may raise ``KeystoreError`` to prevent that."""
 
 
 class Delegation(HoldsSecrets, Struct, frozen=True):
@@ -879,7 +896,7 @@ class Authority(HoldsSecrets):
 
 
 def numbered(name: str, first: int = 2) -> Iterator[str]:
-    """``name``, ``name-2``, ``name-3`` and so on up to ``MAX_NAMES_TRIED`` names, cut so that each is legal."""
+    """Yield ``name``, ``name-2``, ``name-3`` and so on, up to ``MAX_NAMES_TRIED`` names of legal length."""
     others = (f"-{number}" for number in count(first))
     for suffix, _ in zip(chain([""], others), range(MAX_NAMES_TRIED), strict=False):
         yield name[: MAX_NAME_LENGTH - len(suffix)] + suffix
