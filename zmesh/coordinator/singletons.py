@@ -520,11 +520,9 @@ def _failure_of(work: asyncio.Task[None]) -> BaseException | None:
 
     A cancellation counts as an error. During the term it can only come from within, such as from an awaited task.
     """
-    return (
-        asyncio.CancelledError("a task or future that the singleton awaited was cancelled")
-        if work.cancelled()
-        else work.exception()
-    )
+    if work.cancelled():
+        return asyncio.CancelledError("a task or future that the singleton awaited was cancelled")
+    return work.exception()
 
 
 def node_of(entry: KeyValue) -> str:

@@ -59,7 +59,7 @@ class AllowList:
     def __init__(self) -> None:
         self._by_key: dict[bytes, AdmittedNode] = {}
         self._by_name: dict[str, AdmittedNode] = {}
-        self._callbacks: list[Callable[[AdmittedNode], None]] = []
+        self._on_admitted: list[Callable[[AdmittedNode], None]] = []
         self._on_expelled: list[Callable[[AdmittedNode, str], None]] = []
 
     def count(self) -> int:
@@ -68,7 +68,7 @@ class AllowList:
 
     def when_admitted(self, callback: Callable[[AdmittedNode], None]) -> None:
         """Add a callback for each node that is admitted from now on."""
-        self._callbacks.append(callback)
+        self._on_admitted.append(callback)
 
     def when_expelled(self, callback: Callable[[AdmittedNode, str], None]) -> None:
         """Add a callback for each expelled node, with the reason. It must end the node's existing connections.
@@ -98,7 +98,7 @@ class AllowList:
         if previous is not None and previous.curve_public != admitted.curve_public:
             self.forget(verified.name)
         self._by_key[admitted.curve_public] = self._by_name[admitted.node_id] = admitted
-        for callback in self._callbacks:
+        for callback in self._on_admitted:
             callback(admitted)
 
     def admit_by_statement(self, alive: Alive, verifier: Verifier, now_ms: int) -> None:
@@ -289,7 +289,8 @@ class ZapHandler:
                 self._incidents.report(IncidentKind.REFUSED_KEY, source=stranger.address, reason=reason)
 
     def _answer(self, request: tuple[bytes, bytes], status: bytes, user_id: bytes) -> None:
-        for part in (request[0], b"", ZAP_VERSION, request[1], status, b"", user_id):
+        routing_id, request_id = request
+        for part in (routing_id, b"", ZAP_VERSION, request_id, status, b"", user_id):
             # Sending on a ROUTER never blocks.
             self.socket.send(part, SNDMORE_NOBLOCK)
         self.socket.send(b"")

@@ -85,7 +85,7 @@ class DilatedClock:
         real_at, own_at, slowdown = self._anchor
         return real_at + (at - own_at) * slowdown
 
-    def adjust(self, take_delay_s: Callable[[], float] = float) -> bool:
+    def adjust(self, take_delay_s: Callable[[], float] = lambda: 0.0) -> bool:
         """Sample the latency if that is due, and adapt the speed. Returns whether ``slowdown`` has changed.
 
         Always call this on the same thread, because the system counts the waits per thread.

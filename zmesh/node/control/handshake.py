@@ -128,6 +128,13 @@ class _WaitingRequest(Struct, frozen=True):
     source: str
 
 
+class _CachedEnrolment(Struct, frozen=True):
+    """The answer to an enrolment request, kept in case the request is repeated."""
+
+    answered_at: float
+    answer: EnrolAnswer
+
+
 class HandshakeServer:
     """Answers requests on the introduction port: handshakes, enrolments and renewals of certificates.
 
@@ -165,7 +172,7 @@ class HandshakeServer:
         self._waiting: list[_WaitingRequest] = []
         self._renewed_at: dict[str, float] = {}
         # The recent answers are cached with their times, the oldest first.
-        self._enrolled: dict[Enrol, tuple[float, EnrolAnswer]] = {}
+        self._enrolled: dict[Enrol, _CachedEnrolment] = {}
         self._retry_at = 0.0
         self._router = router
         self._identity = identity
@@ -251,10 +258,8 @@ class HandshakeServer:
         except CertificateRefused as refusal:
             rejection = self._reject(str(refusal.reason_code), str(refusal), source)
             # Earlier versions send no digest, and cannot read rulings.
-            reads_rulings = bool(request.rulings)
-            return replace(
-                rejection, rulings=self._rulings.evidence_against(request.certificate) if reads_rulings else ()
-            )
+            evidence = self._rulings.evidence_against(request.certificate) if request.rulings else ()
+            return replace(rejection, rulings=evidence)
         if request.contact.node_id != verified.name:
             return self._reject("wrong_name", f"the certificate is for {verified.name}", source)
         answer = self._accept(verified, request)
@@ -265,7 +270,7 @@ class HandshakeServer:
                 self._note_ephemeral(request)
             welcome = replace(answer, seen_at=source)
             if request.rulings:
-                welcome = replace(welcome, digest=self._rulings.digest, rulings=self._lacking(request.rulings))
+                welcome = replace(welcome, digest=self._rulings.digest, rulings=self._missing_rulings(request.rulings))
             if not request.question or self._answer_question is None:
                 return welcome
             self._answer_question(request, partial(self._send_late, routing_id, welcome))
@@ -275,7 +280,7 @@ class HandshakeServer:
     def _send_late(self, routing_id: bytes, welcome: Welcome, dial_back: DialBack) -> None:
         self._send(routing_id, encode_answer(replace(welcome, dial_back=dial_back)))
 
-    def _lacking(self, digest: int) -> tuple[bytes, ...]:
+    def _missing_rulings(self, digest: int) -> tuple[bytes, ...]:
         """The rulings that a node with this digest lacks. Earlier versions send 0, and could not read rulings."""
         return self._rulings.data() if digest and digest != self._rulings.digest else ()
 
@@ -303,7 +308,7 @@ class HandshakeServer:
         except ValueError:
             return self._reject("invitation", "the join request has no valid CURVE key", source)
         self.enrolments += 1
-        return SealedEnrolment(answer.sealed, self._lacking(enrol.rulings))
+        return SealedEnrolment(answer.sealed, self._missing_rulings(enrol.rulings))
 
     def _enrol_once(self, enrol: Enrol, request: EnrolRequest, authority: Authority) -> EnrolAnswer:
         """Redeem an invitation, or return the cached answer if the request is a repetition.
@@ -311,7 +316,7 @@ class HandshakeServer:
         A machine asks at all of this node's addresses at once, which must count as one use of its invitation.
         """
         now = time.monotonic()
-        while self._enrolled and next(iter(self._enrolled.values()))[0] < now - SAME_ENROLMENT_S:
+        while self._enrolled and next(iter(self._enrolled.values())).answered_at < now - SAME_ENROLMENT_S:
             del self._enrolled[next(iter(self._enrolled))]
         if enrol not in self._enrolled:
             answer = authority.enrol(
@@ -322,12 +327,12 @@ class HandshakeServer:
                 needs_name=enrol.needs_name,
                 names=NameReuse(authority, self._rulings, self._identity.node_id, self._has_departed),
             )
-            self._enrolled[enrol] = now, answer
-        return self._enrolled[enrol][1]
+            self._enrolled[enrol] = _CachedEnrolment(now, answer)
+        return self._enrolled[enrol].answer
 
     def _note_ephemeral(self, request: HandshakeRequest) -> None:
         machine, certificate = machine_certificate((request.contact.node_id, request.certificate))
-        keys = prove(certificate, self._identity.mesh_id, self._identity.authority_public)[2]
+        _, _, keys = prove(certificate, self._identity.mesh_id, self._identity.authority_public)
         self._ephemeral.pop(machine, None)
         self._ephemeral[machine] = keys.public_keys[0].holder, request.contact
         if len(self._ephemeral) > MAX_EPHEMERAL:
@@ -335,8 +340,8 @@ class HandshakeServer:
 
     def _has_departed(self, name: str, holder: bytes) -> bool:
         """Whether an ephemeral machine has run, and is gone. One that is still starting keeps its name."""
-        met, contact = self._ephemeral.get(name, (b"", None))
-        return contact is not None and met == holder and self._ended_in(contact) >= contact.incarnation
+        known_holder, contact = self._ephemeral.get(name, (b"", None))
+        return contact is not None and known_holder == holder and self._ended_in(contact) >= contact.incarnation
 
     def _is_revoked(self, keys: KeyNames) -> bool:
         ruling = self._rulings.ruling_on(keys)
@@ -356,7 +361,7 @@ class HandshakeServer:
                 certificate = self._rulings.members().get(name, b"")
             else:
                 _, certificate = machine_certificate((member.node_id, member.certificate))
-            keys = prove(certificate, self._identity.mesh_id, self._identity.authority_public)[2]
+            _, _, keys = prove(certificate, self._identity.mesh_id, self._identity.authority_public)
         except CertificateRefused:
             return False
         return self._rulings.objection(keys) is None and keys.public_keys[0].holder != holder
@@ -392,7 +397,7 @@ class HandshakeServer:
         self._renewed_at[verified.name] = time.monotonic()
         # The machine is starting again, so it must not count as departed.
         self._ephemeral.pop(verified.name, None)
-        return SealedEnrolment(sealed, self._lacking(renew.rulings))
+        return SealedEnrolment(sealed, self._missing_rulings(renew.rulings))
 
     def _reject(self, code: str, detail: str, source: str) -> Rejection:
         reason = f"refused a handshake from {source}: {detail}"
@@ -593,7 +598,7 @@ LOOPBACK = "127.0.0.1"
 # After this many hang-ups in one dial, the address is reported as belonging to another mesh. Fewer hang-ups may come
 # from a node that has just stopped.
 FAILURES_REPORTED = 3
-_WHY = {
+_REFUSAL_REASONS = {
     "duplicate_name": "a running node of the mesh already has this name: choose another",
     "superseded": (
         "a more recently started node with this name is in the mesh. If it is still running, rename one of the two. "
@@ -705,7 +710,8 @@ class HandshakeClient:
         elif relays:
             addresses = [relayed_address(contact, via) for via in relays]
             self._find_direct_path(contact)
-            self._membership.try_relays(contact, [(*each, self._relays.path_to(each[0])) for each in addresses])
+            paths = [(host, port, self._relays.path_to(host)) for host, port in addresses]
+            self._membership.try_relays(contact, paths)
         self._do(self._dialler.dial_node(self._clock(), contact, addresses))
 
     def reset(self) -> None:
@@ -754,7 +760,7 @@ class HandshakeClient:
 
     def _reject(self, contact: Contact, refusal: str) -> Rejection:
         ended_in = self._membership.machine.ended_in(contact) if refusal == "superseded" else 0
-        why = HAS_ENDED if ended_in else _WHY[refusal]
+        why = HAS_ENDED if ended_in else _REFUSAL_REASONS[refusal]
         who = f"node {contact.node_id}" if ended_in else f"a second node named {contact.node_id}"
         self._incidents.report(IncidentKind(refusal), source=contact.node_id, reason=f"{who} was refused: {why}")
         return Rejection(refusal, why, ended_in)
@@ -832,7 +838,9 @@ class HandshakeClient:
         elif refused == "superseded" and self._has_exited(contact):
             self._do(self._dialler.rejected(self._clock(), dial, "", f"{contact.node_id} has left the mesh"))
         elif refused:
-            self._refuse(dial, address, IncidentKind(refused), f"{contact.node_id}: {_WHY[refused]}", refused)
+            self._refuse(
+                dial, address, IncidentKind(refused), f"{contact.node_id}: {_REFUSAL_REASONS[refused]}", refused
+            )
         elif self._admission_delay.must_wait(self._clock(), contact.node_id):
             self._held.append((dial, address, welcome))
         else:
@@ -1011,7 +1019,7 @@ class _EnrolmentAttempt:
         self._found: queue.SimpleQueue[tuple[str, str, int]] = queue.SimpleQueue()
         self._resolver = Resolver()
         # This maps each address to the cause of its failure, if that is known.
-        self._why: dict[str, str] = {}
+        self._failure_reasons: dict[str, str] = {}
 
     def run(self, timeout_s: float, is_abandoned: Callable[[], bool], spare: Sequence[str]) -> SealedEnrolment | None:
         """Return the sealed answer, or None if the attempt was abandoned. Raises ``InvitationError``."""
@@ -1054,7 +1062,7 @@ class _EnrolmentAttempt:
 
     def _looked_up(self, address: str, found: tuple[str, ...], error: str, port: int) -> None:
         if error:
-            self._why[address] = error
+            self._failure_reasons[address] = error
         for host in found:
             self._found.put((address, host, port))
 
@@ -1071,9 +1079,9 @@ class _EnrolmentAttempt:
         try:
             dealer.send(self._frame, zmq.NOBLOCK)
             self._poller.register(dealer, zmq.POLLIN)
-            self._why[self._dealers[dealer]] = "it did not reply to the join request"
+            self._failure_reasons[self._dealers[dealer]] = "it did not reply to the join request"
         except zmq.Again:
-            self._why[self._dealers[dealer]] = "the connection was lost"
+            self._failure_reasons[self._dealers[dealer]] = "the connection was lost"
         return None
 
     def _receive(self, dealer: zmq.Socket[bytes]) -> SealedEnrolment | None:
@@ -1081,7 +1089,7 @@ class _EnrolmentAttempt:
         try:
             answer = decode_answer(dealer.recv_multipart()[0])
         except ProtocolViolation as violation:
-            self._why[address] = f"its reply could not be read: {violation}"
+            self._failure_reasons[address] = f"its reply could not be read: {violation}"
             return None
         if isinstance(answer, SealedEnrolment):
             return answer
@@ -1092,16 +1100,18 @@ class _EnrolmentAttempt:
         if isinstance(answer, Rejection) and answer.code not in TRY_ELSEWHERE and address in self._invitation.addresses:
             raise InvitationError(answer.detail)
         if isinstance(answer, Rejection):
-            self._why[address] = answer.detail
+            self._failure_reasons[address] = answer.detail
         return None
 
     def _failure(self, timeout_s: float) -> str:
         """Describe the failure at each address, and what to do."""
         addresses = self._asked
         probes = {
-            address: start_thread(partial(_probe, address)) for address in addresses if not self._why.get(address)
+            address: start_thread(partial(_probe, address))
+            for address in addresses
+            if not self._failure_reasons.get(address)
         }
-        reasons = [self._why.get(address) or probes[address].result() for address in addresses]
+        reasons = [self._failure_reasons.get(address) or probes[address].result() for address in addresses]
         tried = "; ".join(f"{address}: {reason}" for address, reason in zip(addresses, reasons, strict=True))
         if REFUSED in reasons:
             # A refused connection shows that the machine itself is reachable.

@@ -219,10 +219,11 @@ async def watch_addresses(interval_s: float = _WATCH_INTERVAL_S) -> AsyncGenerat
             await asyncio.sleep(interval_s * (1 - _SETTLE_SHARE))
             await changes.wait(interval_s * _QUIET_INTERVALS)
             await asyncio.sleep(interval_s * _SETTLE_SHARE)
-            current = (usable_addresses(), connected_addresses())
+            usable = usable_addresses()
+            current = (usable, connected_addresses())
             if current != known:
                 known = current
-                yield tuple(current[0])
+                yield tuple(usable)
 
 
 @lru_cache(maxsize=4096)
@@ -321,6 +322,13 @@ class Announcement(Struct, frozen=True, kw_only=True):
     pairing_port: Port = field(default=0, name="door")
 
 
+class _AnnouncedNode(Struct, frozen=True):
+    """A reported node. The incarnation distinguishes a restart at the same addresses."""
+
+    node: DiscoveredNode
+    incarnation: int
+
+
 class AnnouncementTracker:
     """Reports each announced node once, and again whenever its announcement changes.
 
@@ -348,7 +356,7 @@ class AnnouncementTracker:
         self._nearby = nearby
         self._gone = gone
         # The nodes of this mesh are indexed by the name of their announcement.
-        self._known: dict[str, tuple[DiscoveredNode, int]] = {}
+        self._known: dict[str, _AnnouncedNode] = {}
         # Nodes of other meshes are stored separately, so that they cannot displace nodes of this mesh.
         self._strangers: dict[str, Announcement] = {}
 
@@ -369,9 +377,9 @@ class AnnouncementTracker:
             return
         node = DiscoveredNode(hosts, seen.port, f"{self._method}: {seen.node_id}", is_client)
         before = self._known.get(name)
-        if _store_if_new(self._known, name, (node, seen.incarnation)):
+        if _store_if_new(self._known, name, _AnnouncedNode(node, seen.incarnation)):
             if before is not None:
-                self._gone(before[0])
+                self._gone(before.node)
             self._found(node)
 
     def forget(self, name: str) -> None:
@@ -379,7 +387,7 @@ class AnnouncementTracker:
         self._strangers.pop(name, None)
         known = self._known.pop(name, None)
         if known is not None:
-            self._gone(known[0])
+            self._gone(known.node)
 
     def clear(self) -> None:
         """Forget all announcements, so that they are reported again."""

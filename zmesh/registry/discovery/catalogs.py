@@ -116,7 +116,7 @@ class CatalogDiscovery:
         # This maps each failing operation ("entry" or "listing") to its latest error.
         self._errors: dict[str, str] = {}
         # The latest attempt at each of these operations succeeded.
-        self._works: set[str] = set()
+        self._working_operations: set[str] = set()
         # A failure is reported only once, until all operations work again.
         self._is_reported = False
         # This counts the registrations in a row that no listing has shown.
@@ -223,7 +223,7 @@ class CatalogDiscovery:
                     async for listing in listings:
                         failures = 0
                         self._record_success("listing")
-                        self._compare(listing)
+                        self._apply_listing(listing)
                         self._has_answered.set()
             except NetworkError as error:
                 self._record_failure("listing", error)
@@ -231,7 +231,7 @@ class CatalogDiscovery:
             failures += 1
             await asyncio.sleep(RETRY.pause_s(failures))
 
-    def _compare(self, listing: Listing) -> None:
+    def _apply_listing(self, listing: Listing) -> None:
         for name in self._listed - listing.keys():
             self._announcements.forget(name)
         self._listed = frozenset(listing)
@@ -241,15 +241,15 @@ class CatalogDiscovery:
 
     def _record_success(self, what: str) -> None:
         self._errors.pop(what, None)
-        self._works.add(what)
+        self._working_operations.add(what)
         # Every node fetches listings. A node that should be listed also writes its entry.
         operations = 1 if self._describe is None else 2
-        if len(self._works) >= operations:
+        if len(self._working_operations) >= operations:
             self._is_reported = False
 
     def _record_failure(self, what: str, error: NetworkError) -> None:
         self._errors[what] = str(error)
-        self._works.discard(what)
+        self._working_operations.discard(what)
         if not self._is_reported:
             self._is_reported = True
             self._failed(f"cannot fetch the list of nodes from {self._name}, retrying: {error}")

@@ -277,7 +277,7 @@ class Dialler:
         self._redial = Backoff(redial_interval_s, redial_interval_max_s)
         self._random = random
         self._targets: dict[_Key, _DialTarget] = {}
-        self._of_dial: dict[int, _DialTarget] = {}
+        self._target_by_dial: dict[int, _DialTarget] = {}
         # This maps each open dial to the port that it connects to.
         self._ports: dict[int, int] = {}
         self._last_dial = 0
@@ -291,7 +291,7 @@ class Dialler:
 
     def is_open(self, dial: int) -> bool:
         """Whether an answer to this dial still matters."""
-        return dial in self._of_dial
+        return dial in self._target_by_dial
 
     def dials_to(self, node_id: str) -> list[int]:
         """Return the open dials to the given node."""
@@ -365,7 +365,7 @@ class Dialler:
     def answered(self, now: float, dial: int, contact: Contact, host: str) -> list[DialEffect]:
         """Process a welcome from this node, whose certificate was verified."""
         self._begin(now)
-        target = self._of_dial.get(dial)
+        target = self._target_by_dial.get(dial)
         if target is not None and target.key in (contact.node_id, *target.addresses):
             port = self._ports[dial]
             self._finish(target, contact.node_id)
@@ -384,7 +384,7 @@ class Dialler:
         is dialled until it accepts, without backoff.
         """
         self._begin(now)
-        target = self._of_dial.get(dial)
+        target = self._target_by_dial.get(dial)
         if target is not None and code == "self" and isinstance(target.key, tuple):
             target.is_persistent = False
             self._finish(target, "")
@@ -397,7 +397,7 @@ class Dialler:
 
     def explain(self, dial: int, reason: str) -> None:
         """Set the reason to report if this dial fails."""
-        target = self._of_dial.get(dial)
+        target = self._target_by_dial.get(dial)
         if target is not None:
             target.reason = reason
 
@@ -424,7 +424,7 @@ class Dialler:
 
     def is_overdue(self, dial: int) -> bool:
         """Whether this dial was reported as failed, and stays open for a late answer."""
-        target = self._of_dial.get(dial)
+        target = self._target_by_dial.get(dial)
         return target is not None and target.timeouts > 0
 
     def handle_timeout(self, now: float, connected: Container[int] = ()) -> list[DialEffect]:
@@ -447,7 +447,7 @@ class Dialler:
 
     def _end(self) -> list[DialEffect]:
         for target in self._targets.values():
-            if target.is_waiting and len(self._of_dial) + len(target.addresses) <= MAX_DIALS:
+            if target.is_waiting and len(self._target_by_dial) + len(target.addresses) <= MAX_DIALS:
                 self._open(target)
         return self._effects
 
@@ -463,13 +463,13 @@ class Dialler:
         for host, port in target.addresses:
             self._last_dial += 1
             target.dials.append(self._last_dial)
-            self._of_dial[self._last_dial] = target
+            self._target_by_dial[self._last_dial] = target
             self._ports[self._last_dial] = port
             self._effects.append(OpenDial(self._last_dial, host, port))
 
     def _close(self, target: _DialTarget) -> None:
         for dial in target.dials:
-            del self._of_dial[dial], self._ports[dial]
+            del self._target_by_dial[dial], self._ports[dial]
             self._effects.append(CloseDial(dial))
         target.dials.clear()
         target.is_waiting = False
@@ -485,7 +485,7 @@ class Dialler:
     def _fail_dial(self, target: _DialTarget, dial: int, reason: str) -> None:
         target.reason = reason
         target.dials.remove(dial)
-        del self._of_dial[dial], self._ports[dial]
+        del self._target_by_dial[dial], self._ports[dial]
         self._effects.append(CloseDial(dial))
         if not target.dials:
             self._fail(target)

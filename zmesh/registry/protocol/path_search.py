@@ -116,14 +116,12 @@ class _MemberSearch(Struct):
     contact: Contact
     symptom: Symptom
     began_at: float
-    # The latest symptom occurred at this time.
-    wanted_at: float
+    last_symptom_at: float
     due: float
     step: _Step = _Step.WAITING
     # This says why the latest check failed. It is empty if no check has failed, or a path has been found since.
     failure: str = ""
-    # The first failed check ended at this time.
-    failed_at: float = 0.0
+    first_failed_at: float = 0.0
     # This stays set if the member is removed, because the member is expected to return.
     is_lasting: bool = False
     rounds: int = 0
@@ -164,7 +162,7 @@ class PathSearch:
         """Process a sign that this node may have no path to a member."""
         search = self._searches.get(contact.node_id)
         if search is not None and search.contact.incarnation >= contact.incarnation:
-            search.wanted_at = now
+            search.last_symptom_at = now
         elif search is not None or len(self._searches) < MAX_SEARCHES:
             due = now + symptom.wait_s * self._scale
             self._searches[contact.node_id] = _MemberSearch(contact, symptom, now, now, due)
@@ -200,7 +198,7 @@ class PathSearch:
             self._rest(now, search)
             return [Redial(search.contact)] if had_failed else []
         if not search.failure:
-            search.failed_at = now
+            search.first_failed_at = now
         search.failure = failure
         search.step = _Step.REDIALLING
         search.due = now
@@ -230,7 +228,7 @@ class PathSearch:
 
     def _is_over(self, now: float, search: _MemberSearch, *, is_member: bool) -> bool:
         unused_s = UNUSED_S if is_member else REMOVED_S
-        if search.step is _Step.RESTING or now - search.wanted_at > unused_s * self._scale:
+        if search.step is _Step.RESTING or now - search.last_symptom_at > unused_s * self._scale:
             return True
         if search.failure or search.symptom in (Symptom.STALLED, Symptom.REPORTED):
             # In these cases, frames from the member do not prove that this node can reach it.
@@ -257,7 +255,7 @@ class PathSearch:
         chosen = list(candidates[:1])
         if len(candidates) > 1:
             chosen.append(candidates[1 + search.rounds % (len(candidates) - 1)])
-        if search.rounds and now - search.failed_at >= REPORT_AFTER_S * self._scale:
+        if search.rounds and now - search.first_failed_at >= REPORT_AFTER_S * self._scale:
             search.is_lasting |= self._peers.member(node_id) is not None
         is_lasting = search.is_lasting
         effects: list[PathEffect] = [SendReport(each, node_id, search.failure, is_lasting) for each in chosen]

@@ -136,7 +136,7 @@ class RelaySelector:
         # For each question and peer, this holds when it may be asked again, and how often it has been asked.
         self._asked: dict[str, tuple[float, int]] = {}
         # These peers have dialled back successfully, so they are not candidates for a reserve relay.
-        self._dialling: set[str] = set()
+        self._dialled_back: set[str] = set()
         self._serial = 0
         # ``share`` sets this, so that the connections are not replaced again when the first tunnel comes up.
         self._has_reconnected = False
@@ -162,13 +162,13 @@ class RelaySelector:
         has_reported = failed is not None and failed.is_forwarded and now - failed.at < RENEWED_S * self._timeout_scale
         if contact.node_id not in self._up() and not (failed and has_reported and self._is_served(failed)):
             self._ask(now, contact, RelayQuestion.DIAL_BACK)
-        return self._take()
+        return self._take_effects()
 
     def follow(self, now: float, relay: Contact) -> list[RelayEffect]:
         """Use this relay without waiting for a dial-back, which is sure to fail."""
         if not self._relays:
             self._ask(now, relay, RelayQuestion.RELAY)
-        return self._take()
+        return self._take_effects()
 
     def share(self, now: float, relay: Contact, offset: int) -> list[RelayEffect]:
         """Open a new node's first tunnel at once, to a relay and port that another node of its machine uses.
@@ -180,7 +180,7 @@ class RelaySelector:
             if not self._has_reconnected:
                 self._has_reconnected = True
                 self._effects.append(Reconnect(restarts_handshakes=False))
-        return self._take()
+        return self._take_effects()
 
     def answered(self, now: float, contact: Contact, answer: DialBack | None, *, is_direct: bool) -> list[RelayEffect]:
         """Process the answer to an ``AskDialBack``. ``is_direct`` is false if it came through a relay."""
@@ -201,10 +201,10 @@ class RelaySelector:
                 self._ask_to_relay(now, contact)
         elif answer.failure is not None:
             self._failures.pop(node_id, None)
-            if self._relays and len(self._dialling) < MAX_DIALLING:
-                self._dialling.add(node_id)
+            if self._relays and len(self._dialled_back) < MAX_DIALLING:
+                self._dialled_back.add(node_id)
         self._serve(now)
-        return self._take()
+        return self._take_effects()
 
     def reported(self, now: float, contact: Contact, answer: DialBack) -> list[RelayEffect]:
         """Process a peer's ``PathReport``, which counts as a failed dial-back."""
@@ -215,7 +215,7 @@ class RelaySelector:
         if known is not None or len(self._failures) < MAX_REMEMBERED:
             self._failures[node_id] = _FailedDialBack(contact, answer, now, is_forwarded=True)
         self._serve(now)
-        return self._take()
+        return self._take_effects()
 
     def presume(self, now: float, contact: Contact, relays: tuple[Contact, ...]) -> list[RelayEffect]:
         """Take one of these relays for a peer that has said nothing, and probably cannot dial this node."""
@@ -248,29 +248,29 @@ class RelaySelector:
         if had_tunnel and not self._up():
             # The last tunnel is gone. Reset all backoffs, because any peer may know another relay.
             self._asked.clear()
-            self._dialling.clear()
+            self._dialled_back.clear()
         self._announce()
         self._serve(now)
-        return self._take()
+        return self._take_effects()
 
     def revoked(self, node_id: str) -> list[RelayEffect]:
         self._failures.pop(node_id, None)
         if node_id in self._relays:
             self._asked.clear()
         self._drop(node_id)
-        return self._take()
+        return self._take_effects()
 
     def reset(self, now: float) -> list[RelayEffect]:
         """Process a change of this node's network or incarnation: its tunnels and all earlier answers are void."""
         self._asked.clear()
-        self._dialling.clear()
+        self._dialled_back.clear()
         self._open.clear()
         for node_id, relay in self._relays.items():
             relay.is_up = False
             relay.is_busy = False
             relay.since = now
             self._effects.append(OpenTunnel(node_id, relay.offset))
-        return self._take()
+        return self._take_effects()
 
     def reconcile(self, now: float, members: Collection[str], candidates: Iterable[Contact]) -> list[RelayEffect]:
         """Retry broken tunnels, look for a reserve relay, and drop unused relays. Call this once per second.
@@ -291,19 +291,19 @@ class RelaySelector:
             lately = [each for each in self._failures.values() if now - each.at < STALE_S * self._timeout_scale]
             offered = [each.contact for each in lately if each.answer.offers_relay and not up]
             untried = (
-                each for each in candidates if each.node_id not in self._dialling and self._is_useful_reserve(each)
+                each for each in candidates if each.node_id not in self._dialled_back and self._is_useful_reserve(each)
             )
-            for contact in itertools.chain(untried if len(self._dialling) < MAX_DIALLING else (), offered):
+            for contact in itertools.chain(untried if len(self._dialled_back) < MAX_DIALLING else (), offered):
                 if contact.node_id not in self._relays and self._ask(now, contact, RelayQuestion.DIAL_BACK):
                     break
         if members:
             self._drop_unused(now, members)
         self._serve(now)
-        return self._take()
+        return self._take_effects()
 
     # -- steps ---------------------------------------------------------------------------------------------------------
 
-    def _take(self) -> list[RelayEffect]:
+    def _take_effects(self) -> list[RelayEffect]:
         effects = self._effects
         self._effects = []
         return effects
@@ -363,7 +363,7 @@ class RelaySelector:
 
     def _drop(self, node_id: str) -> None:
         if self._relays.pop(node_id, None) is not None:
-            self._dialling.clear()
+            self._dialled_back.clear()
             self._effects.append(CloseTunnel(node_id))
             self._announce()
 

@@ -47,7 +47,7 @@ class IncarnationBumper:
     def __init__(self, state: MembershipState) -> None:
         self.state = state
         # This node has already requested an incarnation above this number.
-        self._asked = 0
+        self._requested_above = 0
         self._unproved = 0
 
     def process_departure(self, gone: Departure) -> bool:
@@ -73,13 +73,13 @@ class IncarnationBumper:
 
     def has_asked_above(self, incarnation: int) -> bool:
         """Whether this node has requested an incarnation above the given one."""
-        return incarnation <= self._asked
+        return incarnation <= self._requested_above
 
     def request_incarnation(self, above: int) -> bool:
         """Request an incarnation once, since the driver may need a moment. Returns whether it was requested now."""
-        is_new = max(self._asked + 1, self.state.own.incarnation) <= above <= MAX_INCARNATION
+        is_new = max(self._requested_above + 1, self.state.own.incarnation) <= above <= MAX_INCARNATION
         if is_new:
-            self._asked = above
+            self._requested_above = above
             self.state.effects.append(BumpIncarnation(above))
         return is_new
 
@@ -125,7 +125,7 @@ class SelfState:
         self._returned_at = -FOREVER
         self._wait_s = 0.0
         self._contact_at = -FOREVER
-        self._end: Removal | None = None
+        self._removal: Removal | None = None
         self.bumper = self.bumper_type(state)
         self._return_at = FOREVER
         self._hello_at = FOREVER
@@ -136,7 +136,7 @@ class SelfState:
     @property
     def is_out(self) -> bool:
         """Whether this node knows that the others have removed it."""
-        return self._end is not None
+        return self._removal is not None
 
     def meet(self, contact: Contact, *, is_in_burst: bool = False) -> None:
         """Ask an introduced node for admission or, if this node has a view already, to merge the two views.
@@ -171,8 +171,8 @@ class SelfState:
         if gone.life < own.life:
             state.send(informer, Hello(own, state.view.digest, 0))
             return
-        if self._end is None or gone.life > self._end.life:
-            self._end = gone
+        if self._removal is None or gone.life > self._removal.life:
+            self._removal = gone
             self._wait_s = self.return_delay_s(gone)
             self._return_at = state.now + self._wait_s
         self._informer = informer
@@ -187,8 +187,8 @@ class SelfState:
         state = self.state
         if alive.order < state.own.order and len(state.view) > 1 and not self.is_out:
             self._proposals.put(state.own)
-        if alive.order >= self.state.own.order and outlives(alive, self._end):
-            self._end = None
+        if alive.order >= self.state.own.order and outlives(alive, self._removal):
+            self._removal = None
             self._return_at = FOREVER
             self._update_due()
 
@@ -216,7 +216,7 @@ class SelfState:
 
     def _reset(self) -> None:
         """Reset the state after a new incarnation: events of the last one are void."""
-        self._end = None
+        self._removal = None
         self._return_at = FOREVER
         self._hello_at = self.state.now
         self._update_due()
@@ -235,7 +235,9 @@ class SelfState:
         is_lossy = any(accusation.reason is AccusationReason.LOSSY for accusation in gone.accusations)
         was_steady = state.now - self._detector.steady_since >= MIN_STEADY_S
         if not is_lossy and (was_steady or self._returns < len(FIRST_WAITS_S) or self.has_seen_partition):
-            return 0.0 if was_steady and not self._returns else FIRST_WAITS_S[min(self._returns, 1)]
+            if was_steady and not self._returns:
+                return 0.0
+            return FIRST_WAITS_S[min(self._returns, 1)]
         steady_s = state.settings.steady_s
         return Backoff(steady_s, MAX_WAIT_FACTOR * steady_s).pause_s(self._returns - len(FIRST_WAITS_S) + 1)
 
@@ -249,7 +251,7 @@ class SelfState:
 
     def _record_contact(self) -> None:
         now = self.state.now
-        if now - self._contact_at > CONTACT_GAP_S and self._end is not None and self._return_at < FOREVER:
+        if now - self._contact_at > CONTACT_GAP_S and self._removal is not None and self._return_at < FOREVER:
             # Restart the wait, because contact must last for all of it.
             self._return_at = now + self._wait_s
         self._contact_at = now
@@ -281,15 +283,15 @@ class SelfState:
         self._update_due()
 
     def _return(self) -> None:
-        end = self._end
+        removal = self._removal
         self._return_at = FOREVER
         if self.state.now - self._contact_at > CONTACT_GAP_S:
             self._return_at = self.state.now + self._wait_s
-        elif end is not None:
+        elif removal is not None:
             self._returns += 1
             self._returned_at = self.state.now
             state = self.state
-            state.own = signed(replace(state.own, life=max(end.life, state.own.life) + 1), state.signer)
+            state.own = signed(replace(state.own, life=max(removal.life, state.own.life) + 1), state.signer)
             self._hello_at = state.now
 
     def _request_admission(self) -> bool:
@@ -297,7 +299,7 @@ class SelfState:
         state = self.state
         hello = Hello(state.own, state.view.digest, 0)
         is_alone = len(state.view) == 1
-        if self._end is not None:
+        if self._removal is not None:
             state.send(self._informer, hello)
             others = [name for name in (*state.view.members, *state.lost) if name != state.own.node_id]
             state.send(state.random.choice(others or [""]), hello)
@@ -306,7 +308,7 @@ class SelfState:
             self.seeds = {name: contact for name, contact in self.seeds.items() if not state.refuses(contact)}
             for contact in self.seeds.values():
                 state.send_to(contact, hello)
-        return self._end is not None or (is_alone and bool(self.seeds))
+        return self._removal is not None or (is_alone and bool(self.seeds))
 
     def _probe_lost_member(self) -> None:
         """Occasionally try one of the removed members. Each node does so rarely, all together often enough."""
@@ -320,7 +322,7 @@ class SelfState:
                 state.send(lost.node_id, Hello(state.own, state.view.digest, len(state.view)))
 
     def _update_due(self) -> None:
-        if self._end is not None:
+        if self._removal is not None:
             self._hello_at = min(self._hello_at, self.state.now + self.state.settings.hello_interval_s)
         self.due = min(self._return_at, self._hello_at, self._reunion_at, self._restate_at)
 

@@ -301,7 +301,7 @@ class MembershipState:
         self._store = store
         self._history: dict[int, View] = {}
         # This holds the time at which each view in ``_history`` was replaced.
-        self._left_at: dict[int, float] = {}
+        self._replaced_at: dict[int, float] = {}
         self._bodies: dict[int, ViewUpdate] = {}
 
     # -- queries -------------------------------------------------------------------------------------------------------
@@ -315,7 +315,7 @@ class MembershipState:
 
     def age_of(self, digest: int) -> float:
         """How long ago that view was replaced; 0 if it is not remembered."""
-        return self.now - self._left_at.get(digest, self.now)
+        return self.now - self._replaced_at.get(digest, self.now)
 
     def recent_growth(self) -> int:
         """How many more members there are than in the smallest view of the last ``RECENT_S``."""
@@ -444,7 +444,7 @@ class MembershipState:
         self._notify_changes(old, put, drop)
         self._remember(old)
         self._history.pop(new.digest, None)
-        self._left_at.pop(new.digest, None)
+        self._replaced_at.pop(new.digest, None)
         self.view = new
         self.views += 1
         self.installed_at.append(self.now)
@@ -455,10 +455,10 @@ class MembershipState:
 
     def _remember(self, old: View) -> None:
         self._history[old.digest] = old
-        self._left_at[old.digest] = self.now
+        self._replaced_at[old.digest] = self.now
         if len(self._history) > HISTORY:
             oldest = next(iter(self._history))
-            del self._history[oldest], self._left_at[oldest]
+            del self._history[oldest], self._replaced_at[oldest]
 
     def record_departures(self, ended: Iterable[Departure]) -> None:
         """Remember these departures, so that an old statement does not bring a node back."""
@@ -509,11 +509,11 @@ class MembershipState:
             self.effects.append(NotifyMember(MemberEventKind.DIED, before, reason, has_ended=has_ended))
         for alive in put:
             self.lost.pop(alive.node_id, None)
-            kind_of_put = self._kind_of(old.members.get(alive.node_id), alive)
-            if kind_of_put is not None and alive.node_id != self.own.node_id:
-                self.effects.append(NotifyMember(kind_of_put, alive))
+            event_kind = self._event_kind(old.members.get(alive.node_id), alive)
+            if event_kind is not None and alive.node_id != self.own.node_id:
+                self.effects.append(NotifyMember(event_kind, alive))
 
-    def _kind_of(self, before: Alive | None, after: Alive) -> MemberEventKind | None:
+    def _event_kind(self, before: Alive | None, after: Alive) -> MemberEventKind | None:
         if before is None:
             gone = self.gone.get(after.node_id)
             is_same = gone is not None and gone.incarnation == after.incarnation
@@ -862,16 +862,17 @@ class ViewExchange:
         """
         state = self.state
         own_id = self.state.own.node_id
-        audience = [
-            view.ring_neighbours(own_id) if source else view.neighbours(own_id) for view in (state.view, before)
-        ]
+        if source:
+            audience = state.view.ring_neighbours(own_id) + before.ring_neighbours(own_id)
+        else:
+            audience = state.view.neighbours(own_id) + before.neighbours(own_id)
         is_small = len(body.alive) + len(body.gone) <= MAX_PUSHED
         digest = state.view.digest
         size = len(state.view)
         known: ViewUpdate | ViewNotice = body if is_small else ViewNotice(digest, size)
         unknown = Hello(state.own, digest, size)
         self._pulled = None
-        for node_id in dict.fromkeys((*audience[0], *audience[1], *state.beside)):
+        for node_id in dict.fromkeys((*audience, *state.beside)):
             if node_id != source and node_id in state.view.members and node_id not in state.unconnected:
                 state.send(node_id, known if node_id in before.members else unknown)
 

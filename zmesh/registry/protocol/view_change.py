@@ -212,9 +212,9 @@ class ViewLeader:
             self.alive.pop(node_id, None)
             self._refuse(conflict.alive, incarnation)
 
-    def _refuse(self, conflict: Alive, incarnation: int) -> None:
-        self.state.send_to(conflict.contact, JoinRefusal("duplicate_name", incarnation))
-        name = conflict.node_id
+    def _refuse(self, claimant: Alive, incarnation: int) -> None:
+        self.state.send_to(claimant.contact, JoinRefusal("duplicate_name", incarnation))
+        name = claimant.node_id
         reason = f"a second node named {name} was refused: choose another name, or stop the first one"
         self.state.report(IncidentKind.DUPLICATE_NAME, source=name, reason=reason)
 

@@ -158,7 +158,7 @@ class Administration:
         ``certificates`` are those of the present members, by name. The invitations that the machine knows are
         withdrawn, because whoever has it could join with them again under new keys.
         """
-        members = self._read(certificates)
+        members = self._verified_members(certificates)
         name, keys = self._find(who, members, now_ms)
         if name.partition("/")[0] in [own.partition("/")[0] for own in self._own]:
             raise UsageError(
@@ -246,7 +246,7 @@ class Administration:
         known = {*self._authority.names(), *(each.name for each in self._records(now_ms).machines)}
         if who in known or (NAME_PATTERN.fullmatch(who) and self._authority.was_ephemeral(who)):
             return who
-        name, _ = self._find(who, self._read(certificates), now_ms)
+        name, _ = self._find(who, self._verified_members(certificates), now_ms)
         if not name:
             raise UnknownNode(f"no known machine has the key {who}: see 'zmesh machines'")
         return name
@@ -343,7 +343,7 @@ class Administration:
     def set_roles(self, who: str, roles: Sequence[str], certificates: Mapping[str, bytes], now_ms: int) -> Outcome:
         """Replace the roles of a machine, by its name or fingerprint, whatever certificate it shows from now on."""
         check_roles(roles)
-        name, keys = self._find(who, self._read(certificates), now_ms)
+        name, keys = self._find(who, self._verified_members(certificates), now_ms)
         if not name or len(keys) == FINGERPRINT_BYTES:
             raise UnknownNode(f"no known machine has the key {who}: see 'zmesh machines'")
         known = self._rulings.ruling_on(_key_names(keys))
@@ -380,7 +380,7 @@ class Administration:
         """Make a member a delegated CA, so that it can certify, invite and revoke others too."""
         if self._authority.share is not None:
             raise UsageError(ROOT_CA_ONLY)
-        members = self._read(certificates)
+        members = self._verified_members(certificates)
         member = members.get(name)
         if member is None:
             raise UnknownNode(f"there is no node named {name!r} ({_list_names(members)})")
@@ -428,7 +428,7 @@ class Administration:
         if found is None:
             present = ", ".join(each.name for each in holders(self._rulings)) or "only this machine"
             raise UsageError(f"{name!r} is not a delegated CA (delegated CAs: {present})")
-        members = self._read(certificates)
+        members = self._verified_members(certificates)
         names = _key_names(found.subject)
         policy = self._void_policies(names, now_ms)
         confirmed = self._confirm(names)
@@ -441,7 +441,11 @@ class Administration:
             return []
         theirs = [each for each in self._rulings.signed() if each.signer is not None and _is_same(each.signer, signer)]
         in_force = self._rulings.in_force()
-        return [self._sign(each.ruling) for each in theirs if each.ruling in in_force and self._counts(each.ruling)]
+        return [
+            self._sign(each.ruling)
+            for each in theirs
+            if each.ruling in in_force and self._is_allowed_for_delegate(each.ruling)
+        ]
 
     def _may_have_signed(self, keys: KeyNames) -> bool:
         """Whether this is the root CA, and these keys may have signed a policy that no term has voided."""
@@ -476,7 +480,7 @@ class Administration:
         content = msgspec.msgpack.encode(amendment)
         self._rule(amendment.subject, Standing.MEMBER, "policy/term", now_ms, content, number=start)
 
-    def _counts(self, ruling: Ruling) -> bool:
+    def _is_allowed_for_delegate(self, ruling: Ruling) -> bool:
         """Whether a delegated CA may make this ruling. It may neither begin a term, nor set the roles of a CA."""
         amendment = amendment_in(ruling)
         if amendment is not None and amendment.kind is AmendmentKind.TERM:
@@ -515,7 +519,7 @@ class Administration:
         if not isinstance(text, bytes | bytearray):
             raise UsageError(f"a policy must be the content of its file, as bytes or str, not {type(text).__name__}")
         # Drop an embedded dry run, because earlier versions show the observed policy as part of the file.
-        text = split_text(text)[0]
+        text, _ = split_text(text)
         if text:
             self._check_nodes(read_policy(text), present, now_ms)
             text = comment_out_new_rules(text)
@@ -531,7 +535,8 @@ class Administration:
                 # Without a ruling that begins this term, no delegate could sign the next policy.
                 self._begin_term(number, b"", now_ms)
         elif known is not None:
-            in_force = comment_out_new_rules(texts_of(known.order)[0])
+            enforced, _ = texts_of(known.order)
+            in_force = comment_out_new_rules(enforced)
             if in_force and known.signer is not None and not is_valid(known, book):
                 raise UsageError(
                     f"the policy on this machine was signed by {self._rulings.name_of(known.signer)}, whose delegation "
@@ -572,7 +577,7 @@ class Administration:
         if self._authority.share is not None:
             # A delegated CA cannot check this, because it does not know all machines that other CAs have admitted.
             return
-        known = self._authority.names() | self._read({}).keys() | set(present)
+        known = self._authority.names() | self._verified_members({}).keys() | set(present)
         unknown = [(party, node) for party in policy.parties.values() for node in party.nodes if node not in known]
         problems = [
             PolicyProblem(
@@ -637,7 +642,7 @@ class Administration:
 
     # -- finding a machine ---------------------------------------------------------------------------------------------
 
-    def _read(self, certificates: Mapping[str, bytes]) -> dict[str, _Member]:
+    def _verified_members(self, certificates: Mapping[str, bytes]) -> dict[str, _Member]:
         found = {}
         for name, data in {**self._rulings.members(), **certificates}.items():
             try:

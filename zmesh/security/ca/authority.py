@@ -467,7 +467,7 @@ class AuthorityStore:
         try:
             content = self.read()
             content.forget_invitations(now_ms)
-            before = _Issued.of(content)
+            before = _LedgerSnapshot.of(content)
             # Take the entries now, because the transaction may overwrite a freed name or an invitation's last user.
             entries = content.entries()
             yield content
@@ -502,7 +502,7 @@ class AuthorityStore:
         return 0, 0
 
 
-class _Issued(Struct, frozen=True):
+class _LedgerSnapshot(Struct, frozen=True):
     """A snapshot of the authority's records before a transaction, used to find its changes for the audit log."""
 
     names: frozenset[str]
@@ -510,7 +510,7 @@ class _Issued(Struct, frozen=True):
     used_by: dict[bytes, bytes]
 
     @classmethod
-    def of(cls, records: AuthorityRecords) -> _Issued:
+    def of(cls, records: AuthorityRecords) -> _LedgerSnapshot:
         used_by = {name: invitation.used_by for name, invitation in records.invitations.items()}
         return cls(frozenset(records.certified()), used_by)
 
@@ -529,19 +529,19 @@ class _Issued(Struct, frozen=True):
                 detail = f"for {machines}{roles}{ephemeral}, until {until}"
                 freed = ", ".join(sorted(self.names - records.certified().keys()))
                 detail += f"; a new machine may take the name {freed}" if freed else ""
-                yield _act(AuditEvent.INVITATION_MADE, now_ms, acting_user(), label, detail=detail)
+                yield _audit_entry(AuditEvent.INVITATION_MADE, now_ms, acting_user(), label, detail=detail)
             elif invitation.used_by != self.used_by[invitation_id]:
                 admitted_by[invitation.used_by] = label
         for name, fingerprint in records.new_fingerprints.items():
             issued = records.certificates[name]
             key = show_fingerprint(fingerprint)
             if label := admitted_by.get(issued.holder, ""):
-                yield _act(AuditEvent.INVITATION_USED, now_ms, name, label, key=key, rule=label)
+                yield _audit_entry(AuditEvent.INVITATION_USED, now_ms, name, label, key=key, rule=label)
             detail = f"serial {issued.serial}"
-            yield _act(AuditEvent.CERTIFICATE_ISSUED, now_ms, name, "", key=key, rule=label, detail=detail)
+            yield _audit_entry(AuditEvent.CERTIFICATE_ISSUED, now_ms, name, "", key=key, rule=label, detail=detail)
 
 
-def _act(
+def _audit_entry(
     event: AuditEvent, now_ms: int, who: str, target: str, *, key: str = "", rule: str = "", detail: str = ""
 ) -> AuditEntry:
     return AuditEntry(
@@ -810,7 +810,7 @@ class Authority(HoldsSecrets):
                 invitation.used_by = holder
             check_unexpired(invitation, now_ms)
             reserved = names.named_by_policy() if EPHEMERAL_MARK in invitation.roles else frozenset()
-            name = _free_name(records, request.name, holder, is_taken, names, reserved)
+            name = _find_free_name(records, request.name, holder, is_taken, names, reserved)
             if name != request.name and needs_name and EPHEMERAL_MARK not in invitation.roles:
                 raise NameTaken(
                     f"another machine in the mesh is named {request.name!r}: choose another name with --name, or omit "
@@ -968,7 +968,7 @@ def check_unexpired(invitation: IssuedInvitation, now_ms: int) -> None:
         raise InvitationError(f"the invitation expired {show_span(now_ms - invitation.expires_ms)} ago: {_AGAIN}")
 
 
-def _free_name(
+def _find_free_name(
     records: AuthorityRecords,
     wanted: str,
     holder: bytes,
