@@ -392,6 +392,42 @@ async def test_sealed_message_that_a_deploy_loses_is_reported(tmp_path: Path, ca
         assert "cannot decrypt a sealed message" in str(await new.why(sealed.message_id))
 
 
+@in_loop
+async def test_script_that_misses_a_deploy_under_the_same_name_sends_only_the_rest(tmp_path: Path) -> None:
+    got = []
+    has_exited = asyncio.Event()
+    is_stuck = asyncio.Event()
+
+    async def handle(message: zmesh.AgentMessage) -> None:
+        await has_exited.wait()
+        if got:
+            is_stuck.set()
+            await asyncio.Event().wait()
+        got.append(message.payload)
+
+    async def run_script(invitation: str, *payloads: bytes) -> None:
+        script = await site.start("script", "script", invitation)
+        sender = await script.register_agent()
+        for payload in payloads:
+            await (await sender.send(7, payload, durable=True)).delivered(PATIENCE_S)
+        await script.leave_network()
+
+    async with site_in(tmp_path) as (site, server):
+        for_script = server.invite()
+        old = await site.start("old", "web", server.invite(ephemeral=True))
+        await old.register_agent(7, handler=handle)
+        await run_script(for_script, b"1", b"2")
+        has_exited.set()
+        await until(is_stuck.is_set, "the first message is handled")
+        await old.leave_network()
+        await until(lambda: not server.registry.is_alive("web"), "the old container has left")
+        new = await site.start("new", "web", server.invite(ephemeral=True))
+        await new.register_agent(7, handler=lambda message: got.append(message.payload))
+        await run_script(for_script, b"3")
+        await until(lambda: b"3" in got, "the last message is handled")
+        assert got == [b"1", b"2", b"3"]
+
+
 async def leave_event_on(server: zmesh.AgentNetwork, site: Site, policy: bytes) -> zmesh.AgentNetwork:
     """Let the machine "web" publish an event and leave. Returns the node whose queue group the event waits for."""
     if policy:

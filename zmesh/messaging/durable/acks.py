@@ -21,6 +21,7 @@ from zmesh.messaging.protocol.durable import AckStored, DurableReceiver, Gap, Re
 from zmesh.messaging.protocol.frames import (
     MAX_DURABLE_BATCH,
     MAX_ERROR_CHARS,
+    CheckpointMessage,
     DurableBatchAck,
     DurableOutcome,
     Kind,
@@ -186,12 +187,10 @@ class DurableBatchAcks:
         for at in range(0, len(reports), LETTERS_PER_ACK):
             self._transmit(route, encode_durable(LetterAck(journal_id, letters=reports[at : at + LETTERS_PER_ACK])))
 
-    def send_hand_over(self, node_id: str, journal_id: bytes, positions: list[SequencePosition]) -> None:
-        """Send a request to delete kept messages, or its answer, to another node now."""
+    def send_checkpoints(self, node_id: str, journal_id: bytes, message: CheckpointMessage) -> None:
+        """Send a request about checkpoints, or its answer, to another node now."""
         route = Route(self._link_to(node_id), Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
-        for at in range(0, len(positions), MAX_DURABLE_BATCH):
-            ack = LetterAck(journal_id, handed_over=positions[at : at + MAX_DURABLE_BATCH])
-            self._transmit(route, encode_durable(ack))
+        self._transmit(route, encode_durable(LetterAck(journal_id, checkpoints=message)))
 
     def _transmit(self, route: Route, payload: bytes) -> None:
         if len(payload) > INLINE_BYTES:

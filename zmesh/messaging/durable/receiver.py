@@ -43,7 +43,7 @@ from zmesh.messaging.protocol.durable import (
     SequenceKey,
     parts_by_attempts,
 )
-from zmesh.messaging.protocol.frames import SEALED, DurableBatch, DurableBatchAck, SequencePosition
+from zmesh.messaging.protocol.frames import SEALED, Checkpoint, DurableBatch, DurableBatchAck
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.security.crypto.sealing import purpose_of_message
@@ -198,7 +198,6 @@ class DurableInbox:
         # A message has ended on its last attempt, and its deletion may not have been submitted yet.
         self._has_ended_at_last_attempt = False
         self._refused_on_arrival: dict[int, None] = {}  # the rows of refused spans, which end within the same tick
-        self._handed_over: dict[SequenceKey, int] = {}  # The senders have deleted their copies up to these numbers.
         self._is_leaving = False
         self._forget_at = 0.0
         self._restored = self.table.load_now()
@@ -334,24 +333,20 @@ class DurableInbox:
         for position in ack.reclaimed:
             self.work.answer_reclaim(now, ack.journal_id, position)
 
-    def accept_hand_over(self, node_id: str, journal_id: bytes, positions: list[SequencePosition]) -> None:
-        """Let a sender that leaves delete its kept messages, unless this node leaves too, or does not have them."""
-        if self._acks.senders.get(journal_id, node_id) != node_id:
-            return
-        answers = []
-        for position in positions:
-            sequence = SequenceKey(journal_id, position.to_agent, position.priority)
-            last = 0 if self._is_leaving else min(position.last, self.machine.last(sequence))
-            if last:
-                self._handed_over[sequence] = last
-            answers.append(SequencePosition(position.to_agent, position.priority, last))
-        self._acks.send_hand_over(node_id, journal_id, answers)
+    def checkpoints(self) -> Iterator[Checkpoint]:
+        """Yield a checkpoint for each sequence whose sender may have kept messages."""
+        for sequence in list(map(SequenceKey._make, self.table.last_numbers)):
+            sender = self._acks.senders.get(sequence.journal_id, "")
+            if not self._locator.is_known(sender) or self._locator.keeps_copies(sender, self._runtime.node_id):
+                yield self.checkpoint_of(sequence)
 
-    def may_be_handed_over(self, stored: StoredSpan) -> bool:
-        """Whether this process has let the sender delete its copy of a span, or an earlier process could have."""
-        sequence = SequenceKey(stored.journal_id, stored.to_agent, stored.priority)
-        last = max(self._handed_over.get(sequence, 0), self.table.last_at_start(sequence))
-        return not stored.origin and stored.last <= last
+    def checkpoint_of(self, sequence: SequenceKey) -> Checkpoint:
+        """A replayed dead letter counts as failed until it ends, because the messages after it have been handled."""
+        failed = self.reporter.unresolved_numbers(sequence) if self.reporter is not None else set()
+        stored = self.machine.last(sequence)
+        waiting = (span.first for span in self.machine.unended_spans(sequence) if span.first not in failed)
+        ended = min(waiting, default=stored + 1) - 1
+        return Checkpoint(*sequence, self._runtime.node_id, stored, ended, sorted(failed))
 
     def give_away(self, sequence: SequenceKey, spans: Iterable[ReceivedSpan]) -> None:
         """Delete spans that are in this node's outbox now (``takeover.py``), and resume their sequence."""
@@ -369,7 +364,6 @@ class DurableInbox:
         if now >= self._forget_at:
             self._forget_at = now + FORGET_IDLE_S
             self.machine.forget_idle()
-            self._handed_over = {key: last for key, last in self._handed_over.items() if key in self.machine.sequences}
             self._acks.forget_senders(key.journal_id for key in self.machine.sequences)
         forget_at = self._forget_at if self.machine.sequences else None
         return earliest(due, self.machine.next_deadline(), self.work.next_deadline(), forget_at)

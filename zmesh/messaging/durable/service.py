@@ -31,12 +31,13 @@ from zmesh.base.model import (
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
-from zmesh.base.records import VoterPreference
 from zmesh.base.sqlite.files import JournalLoss, holds_messages
 from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.batches import size_of
+from zmesh.messaging.durable.checkpoints.exchange import CheckpointExchange
+from zmesh.messaging.durable.checkpoints.recovery import KeptRecovery
 from zmesh.messaging.durable.expiry import StoredExpiries
 from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
@@ -98,6 +99,10 @@ REMAINING: Final = (
     "and %d dead letters. They exist only in %s, and are lost with it: start the node again while a permanent machine "
     "with zmesh 0.8 or later is up, and replay the dead letters with 'zmesh dead-letters replay --all --everywhere'"
 )
+AT_ABSENT_SENDER: Final = (
+    "this ephemeral machine's node stops with %d unhandled durable messages from node %s, which has kept them but is "
+    "not running: start that node to deliver them"
+)
 
 
 class MemberCopy(NamedTuple):
@@ -148,6 +153,8 @@ class DurableMessages:
         self._forwarder: Forwarder | None = None  # Only an ephemeral machine has one.
         self._server: ForwardingServer | None = None
         self._copies: LetterCopies | None = None  # Only a permanent machine has them.
+        self._recovery: KeptRecovery | None = None  # Only a permanent machine has one.
+        self._checkpoints: CheckpointExchange | None = None
         self._logged_counts = [0, 0, 0]  # of ``REMAINING``
         self._silence_s = silence_s
         self._takeover_s = takeover_s
@@ -206,8 +213,12 @@ class DurableMessages:
                 ).with_case("no_journal")
             on_ephemeral = is_ephemeral(self._registry.certificate_of(self._runtime.node_id))
             self._journal, outbox, inbox = await in_thread(self._read, self._storage, on_ephemeral)
+            self._checkpoints = CheckpointExchange(self._runtime, self._registry, self.locator, outbox.acks, inbox)
             if not on_ephemeral:
                 self._copies = LetterCopies(self._runtime, self._registry, outbox, inbox)
+                self._recovery = KeptRecovery(
+                    self._runtime, self._peers, self.locator, self._checkpoints, outbox.kept, self._copies
+                )
             self.outbox = outbox
             self.inbox = inbox
         self._expiries = StoredExpiries(
@@ -285,12 +296,16 @@ class DurableMessages:
                     await self.outbox.assigner.drain_and_transfer()
 
     async def hand_over(self, timeout_s: float) -> None:
-        """Before an ephemeral node leaves, give a permanent machine the messages that wait. Log those that remain."""
-        if self.outbox is not None:
-            await self.outbox.kept.finish(hands_over=not self._stays_up(self._runtime.node_id))
-        if self.inbox is not None and self.inbox.reporter is not None:
+        """Settle kept messages. An ephemeral node gives permanent ones its progress and its waiting messages."""
+        if self._recovery is not None:
+            await self._recovery.finish(timeout_s)
+        if self._checkpoints is not None and self.inbox is not None and self.inbox.reporter is not None:
             with suppress(TimeoutError):
-                await asyncio.wait_for(self.inbox.reporter.wait_for_answers(), timeout_s)
+                async with asyncio.timeout(timeout_s):
+                    await asyncio.sleep(0)  # This lets the handlers that have just returned report that.
+                    await self._checkpoints.store_own()
+                    await self.inbox.reporter.wait_for_answers()
+            self._log_absent_senders(self.inbox)
         if self._forwarder is not None:
             await self._forwarder.finish(timeout_s)
             await self._log_remaining()
@@ -303,11 +318,13 @@ class DurableMessages:
     async def _log_remaining(self) -> None:
         if self.outbox is None or self.inbox is None or (reporter := self.inbox.reporter) is None:
             return
-        received = filter(partial(self._may_be_only_copy, self.inbox), self.inbox.spans.by_row.values())
+        received = filter(self._may_be_only_copy, self.inbox.spans.by_row.values())
         counts = [self.outbox.count_unstored(), sum(len(span.senders) - span.ended_behind for span in received), 0]
         with suppress(JournalError):
             messages = [letter.message for letter in await self.inbox.written_dead_letters()]
-            counts[2] = len([each for each in messages if not reporter.is_copied(each.journal_id, key_of_entry(each))])
+            counts[2] = len(
+                [each for each in messages if not reporter.is_at_sender(each.journal_id, key_of_entry(each))]
+            )
         if counts != self._logged_counts:
             self._logged_counts = counts
             if any(counts):
@@ -315,18 +332,20 @@ class DurableMessages:
             else:
                 logger.warning("the durable messages that existed only on this machine are safe now")
 
-    def _may_be_only_copy(self, inbox: DurableInbox, received: StoredSpan) -> bool:
-        """A sender's copy of a sealed message does not count, because only this machine can decrypt it."""
-        sender = received.from_node
-        is_kept = self.locator.is_up(sender) and self.locator.keeps_copies(sender, self._runtime.node_id)
-        if inbox.may_be_handed_over(received) and not self._stays_up(sender):
-            is_kept = False
-        return not (received.is_reassignable or (is_kept and received.message_type < SEALED))
+    def _may_be_only_copy(self, received: StoredSpan) -> bool:
+        return not (received.is_reassignable or self._is_kept(received))
 
-    def _stays_up(self, node_id: str) -> bool:
-        """Whether a node is configured to vote. Any other hands over its own kept messages when it leaves."""
-        node = self._registry.table.nodes.get(node_id)
-        return node is not None and node.record.voter_preference == VoterPreference.STAYS
+    def _is_kept(self, received: StoredSpan) -> bool:
+        """A sender's copy of a sealed message does not count, because only this machine can decrypt it."""
+        return received.message_type < SEALED and self.locator.keeps_copies(received.from_node, self._runtime.node_id)
+
+    def _log_absent_senders(self, inbox: DurableInbox) -> None:
+        counts: Counter[str] = Counter()
+        for span in filter(self._is_kept, inbox.spans.by_row.values()):
+            if not (span.is_reassignable or self.locator.is_up(span.from_node)):
+                counts[span.from_node] += len(span.senders) - span.ended_behind
+        for node_id, count in counts.items():
+            logger.warning(AT_ABSENT_SENDER, count, node_id)
 
     def stop_delivering(self) -> None:
         """Stop delivering before the handlers are cancelled, so that their interrupted attempts do not count."""
@@ -339,6 +358,8 @@ class DurableMessages:
         self._dispatcher.unregister(Kind.DURABLE_BATCH, Kind.DURABLE_ACK)
         if self._forwarder is not None:
             self._forwarder.close(error)
+        if self._recovery is not None:
+            self._recovery.close()
         if self.outbox is not None and self.inbox is not None:
             self.outbox.close(error)
             self.inbox.leave()
@@ -464,6 +485,8 @@ class DurableMessages:
         if self.outbox is None or self.inbox is None or self._is_closed:
             return inf
         due = min(self.outbox.handle_timeout(now), self.inbox.handle_timeout(now))
+        if self._recovery is not None:
+            self._recovery.start_due()
         if self._pending or now < self._full_at + FULL_S:
             due = min(due, max(now, self._full_at + FULL_S))
         else:
@@ -503,21 +526,20 @@ class DurableMessages:
     def _receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process an ack about messages of this node's journal, or from a node that has sent messages here."""
         if self._journal is None or self.outbox is None or self.inbox is None:
-            is_question = ack.asked or (isinstance(ack, LetterAck) and ack.letters)
+            is_question = ack.asked or (isinstance(ack, LetterAck) and (ack.letters or ack.checkpoints))
             if is_question and self._storage is not None and not self._storage.exists():
                 self._runtime.tasks.spawn(self._open_and_answer(node_id, ack))
             return
         if isinstance(ack, LetterAck) and ack.letters:
             self._receive_letters(node_id, ack, self.inbox)
-        elif isinstance(ack, LetterAck) and ack.handed_over:
-            if ack.journal_id == self._journal.journal_id:
-                self.outbox.kept.receive_hand_over(node_id, ack.handed_over)
-            elif self.inbox.reporter is not None:
-                self.inbox.accept_hand_over(node_id, ack.journal_id, ack.handed_over)
+        elif isinstance(ack, LetterAck) and ack.checkpoints is not None and self._checkpoints is not None:
+            self._runtime.tasks.spawn(self._checkpoints.receive(node_id, ack.checkpoints))
         elif ack.journal_id == self._journal.journal_id:
             if self._forwarder is not None:
                 self._forwarder.receive_outcomes(node_id, ack.handled)
             self.outbox.receive_ack(node_id, ack)
+            if self.outbox.kept.lost and self._recovery is not None:
+                self._recovery.start_due()
         else:
             self.inbox.receive_ack(node_id, ack)
 

@@ -109,7 +109,7 @@ class StoredSpan(Struct):
     producer_id: int = UNKNOWN  # the sender's process that numbered the messages
     oldest: int = 0  # the sequence's lowest number that the sender still had when this span was stored
     target: str = ""  # a work item's capability or queue, from ``encode_target``
-    node: str = ""  # the chosen agent's node, for work items in the outbox and for unsent dead letters
+    node: str = ""  # the agent's node, for work items and kept messages in the outbox, and for unsent dead letters
     origin: str = ""  # the original sender's node, if another node has taken the work over
     earlier_attempts: int = 0  # the attempts at other agents, if the span is a single message
     is_poison_candidate: bool = False  # A node was lost while it had these messages.
@@ -278,6 +278,17 @@ class OutboxTable(SpanTable):
             for row, first in firsts.items():
                 if (span := self._table.undamaged_span(connection, row)) is not None:
                     span.drop_before(first)
+                    self._table.replace(connection, span)
+
+        self.journal.submit(write, None)
+
+    def store_nodes(self, nodes: Mapping[int, str]) -> None:
+        """Set the ``node`` of these rows, if they still exist."""
+
+        def write(connection: sqlite3.Connection) -> None:
+            for row, node_id in nodes.items():
+                if (span := self._table.undamaged_span(connection, row)) is not None:
+                    span.node = node_id
                     self._table.replace(connection, span)
 
         self.journal.submit(write, None)

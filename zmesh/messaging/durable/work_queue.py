@@ -113,6 +113,8 @@ class WorkQueue:
         self._slow: dict[OutboxKey, int] = {}  # the number of the slow item that blocks each sequence
         # Only these sequences can be released. Any other has got its assignments, which have ended its suspension.
         self._reclaimed: set[OutboxKey] = set()
+        # ``KeptRecovery`` settles these sequences. Each has the last number that its agent's node reported, if any.
+        self.lost_kept: dict[OutboxKey, int | None] = {}
         self.check_at = 0.0
         self._poll_at = 0.0
 
@@ -355,7 +357,7 @@ class WorkQueue:
                 self._receive_attempts(report)
         for position in ack.ended:
             if self._can_report_on(node_id, position.to_agent) or self._has_kept(node_id, position):
-                self._receive_ended(position)
+                self.end_up_to(position)
         if ack.gone:
             self._receive_gone(report for report in ack.gone if self._can_report_on(node_id, report.to_agent))
 
@@ -378,7 +380,7 @@ class WorkQueue:
                     if stored.attempts.get(number) != ENDED:
                         stored.attempts[number] = report.attempts
 
-    def _receive_ended(self, position: SequencePosition) -> None:
+    def end_up_to(self, position: SequencePosition) -> None:
         for span in self._assigned.ended(position.to_agent, position.priority, position.last):
             self._backlog.finished[span.to_agent] += span.length
             self._spans.delete_soon(self._shipper.remove(span))
@@ -397,12 +399,21 @@ class WorkQueue:
     def resend_lost(self, node_id: str, position: SequencePosition) -> bool:
         """Send work again if a node has less than it had acknowledged: its disk was rolled back or replaced.
 
-        Returns whether any work was resent.
+        Returns whether any work was resent, or will be once its progress is known.
         """
         if self._assigned.last_stored(position.to_agent, position.priority) <= position.last:
             return False
         if not self._can_report_on(node_id, position.to_agent):
             return False
+        sequence = position.to_agent, position.priority
+        if sequence in self._spans.kept:
+            self.lost_kept[sequence] = position.last
+        else:
+            self.resend_after(position)
+        return True
+
+    def resend_after(self, position: SequencePosition) -> None:
+        """Return the acknowledged spans after a position to the send queue. There must be some."""
         now = self._runtime.clock()
         lost: list[tuple[SentSpan, int, float | None]] = []
         for span in self._assigned.beyond(position.to_agent, position.priority, position.last):
@@ -416,7 +427,6 @@ class WorkQueue:
             self._assigned.remove(span)
         self._shipper.apply(self._machine.put_back(now, lost))
         self._shipper.locate(position.to_agent)
-        return True
 
     def receive_questions(self, node_id: str, positions: list[SequencePosition]) -> None:
         """Answer a node that is back, and asks which of its stored messages it must still handle."""

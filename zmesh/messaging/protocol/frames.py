@@ -1433,12 +1433,40 @@ class LetterReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
 
 
+class Checkpoint(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """How far the ephemeral node ``node_id`` has come in one sequence of a sender's journal."""
+
+    journal_id: _JournalId
+    to_agent: _AgentId
+    priority: _Priority
+    node_id: _NodeName
+    stored: _Number = 0  # The node has stored the messages up to this number.
+    ended: _Number = 0  # All messages up to this number have ended.
+    # These messages are dead letters. A journal has room for no more of them.
+    failed: Annotated[list[_Number], Meta(max_length=10_000)] = []
+
+
+class CheckpointAction(enum.IntEnum):
+    """The purpose of a ``CheckpointMessage``."""
+
+    STORE = 0
+    FETCH = 1  # The only checkpoint names the wanted sequence and node.
+    ANSWER = 2
+
+
+class CheckpointMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A request about checkpoints, or its answer."""
+
+    action: CheckpointAction
+    request_id: _Number
+    checkpoints: Annotated[list[Checkpoint], Meta(max_length=MAX_DURABLE_BATCH)]
+
+
 class LetterAck(DurableBatchAck, frozen=True):
-    """An ack between a permanent sender and an ephemeral receiver. Only nodes of revision 9 read these fields."""
+    """An ack about the messages of an ephemeral receiver. Only nodes of revision 9 read these fields."""
 
     letters: Annotated[list[LetterReport], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    # A sender that leaves asks to delete its copies up to these numbers, and the receiver repeats them to agree.
-    handed_over: Annotated[list[SequencePosition], Meta(max_length=MAX_DURABLE_BATCH)] = []
+    checkpoints: CheckpointMessage | None = None
 
 
 _batch_decoder = LateDecoder(_ReceivedDurableBatch)

@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 import zmesh
 from tests.support.directed import directed, ephemeral
 from tests.support.real_meshes import node_of
+from zmesh.messaging.protocol.frames import CheckpointAction, CheckpointMessage
 
 
 def collect(got, handling_s=0):
@@ -77,17 +79,180 @@ async def test_unhandled_messages_survive_two_deploys_in_order(mesh, caplog, sen
     assert "exist only in" not in caplog.text
 
 
-@pytest.mark.parametrize("is_server", [True, False])
+async def send_and_exit(mesh, handler, count=6, *, voter=False, **options):
+    """Let a script send to the container "old", and exit before that has handled everything."""
+    script = await mesh.node("script", voter=voter)
+    old = await ephemeral(mesh, "old", durable_attempts=1)
+    await old.agent(7, handler=handler)
+    await mesh.until(lambda: script.network.registry.home_of(7), 5)
+    await send(script, range(count // 2), **options)
+    await send(script, range(count // 2, count), **options)
+    await script.leave()
+    return script, old
+
+
+def numbers_in(got):
+    return [number for number, _ in got]
+
+
+@pytest.mark.parametrize(("handled", "is_server"), [(4, False), (6, False), (4, True)])
 @directed
-async def test_only_a_server_keeps_messages_beyond_its_graceful_exit(mesh, is_server):
-    await mesh.node("hub")
-    sender = await mesh.node("sender", voter=is_server)
-    await (await ephemeral(mesh)).agent(7, handler=collect([], 100))
-    (receipt,) = await send(sender, [1])
-    await sender.call(receipt.delivered)
-    await sender.leave()
-    await sender.start()
-    assert in_outbox(sender) == (1 if is_server else 0)
+async def test_sender_that_misses_two_deploys_neither_loses_nor_repeats(mesh, caplog, handled, is_server):
+    hub = await mesh.node("hub", voter=True)
+    script, old = await send_and_exit(mesh, collect(got := [], 3), voter=is_server)
+    await mesh.until(lambda: len(got) == handled, 25)
+    await old.leave()
+    assert ("2 unhandled durable messages from node script" in caplog.text) is (handled == 4)
+    await hub.leave()
+    await hub.start()
+    new = await ephemeral(mesh, "new")
+    await new.agent(7, handler=collect(got, 3))
+    await script.start()
+    await mesh.until(lambda: script.network.registry.home_of(7), 5)
+    await send(script, [6, 7])
+    await script.leave()
+    await mesh.until(lambda: len(got) == 7, 25)
+    await new.leave()
+    await (await ephemeral(mesh, "third")).agent(7, handler=collect(got))
+    await script.start()
+    await mesh.until(lambda: not in_outbox(script), 5)
+    assert got == [(number, "script") for number in range(8)]
+    assert await letters(script) == []
+    assert script.statistics.durable_outbox_bytes == 0
+    assert "exist only in" not in caplog.text
+
+
+@directed
+async def test_sender_that_is_cut_off_throughout_a_deploy_repeats_nothing(mesh):
+    await mesh.node("hub", voter=True)
+    laptop = await mesh.node("laptop")
+    old = await ephemeral(mesh, "old")
+    await old.agent(7, handler=collect(got := [], 10))
+    receipts = await send(laptop, range(3))
+    await laptop.call(receipts[-1].delivered)
+    with mesh.partition("laptop"):
+        await mesh.until(lambda: len(got) == 2, 25)
+        await old.leave()
+        await (await ephemeral(mesh, "new")).agent(7, handler=collect(got))
+    await mesh.until(lambda: not in_outbox(laptop), 40)
+    assert numbers_in(got) == [0, 1, 2]
+
+
+@directed
+async def test_container_that_still_runs_tells_its_own_progress(mesh):
+    await mesh.node("hub", voter=True)
+    script, old = await send_and_exit(mesh, collect(got := [], 3), 2)
+    await mesh.until(lambda: len(got) == 2, 25)
+    await old.call(old.network.unregister_agent, 7)
+    await (await ephemeral(mesh, "new")).agent(7, handler=collect(got))
+    await script.start()
+    await mesh.until(lambda: not in_outbox(script), 5)
+    assert (numbers_in(got), await letters(script)) == ([0, 1], [])
+
+
+@directed
+async def test_messages_that_were_handled_in_time_do_not_expire_at_their_returning_sender(mesh):
+    await mesh.node("hub", voter=True)
+    script, old = await send_and_exit(mesh, collect([], 3), 2, ttl_ms=10_000)
+    await asyncio.sleep(15)
+    await old.leave()
+    await script.start()
+    ids = [span.message_id for span in node_of(script.network).durable.outbox.all_stored()]
+    await mesh.until(lambda: not in_outbox(script), 15)
+    assert [node_of(script.network).plane.runtime.losses.log.find("", 0, each) for each in ids] == [None, None]
+
+
+@pytest.mark.parametrize("is_replayed", [False, True])
+@directed
+async def test_dead_letter_outlasts_a_deploy_that_its_sender_misses(mesh, caplog, is_replayed):
+    got = []
+
+    async def handle(message):
+        await asyncio.sleep(3)
+        await (fail if message.payload[0] == 1 else collect(got))(message)
+
+    await mesh.node("hub", voter=True)
+    script, old = await send_and_exit(mesh, handle)
+    await mesh.until(lambda: len(got) == 5, 25)
+    if is_replayed:
+        await replay(old)
+    await old.leave()
+    await (await ephemeral(mesh, "new")).agent(7, handler=collect(got))
+    await script.start()
+    await mesh.until(lambda: script.incidents("dead_letter"), 5)
+    assert await replay(script) == 1
+    await mesh.until(lambda: not in_outbox(script), 5)
+    assert numbers_in(got) == [0, 2, 3, 4, 5, 1]
+    assert "exist only in" not in caplog.text
+
+
+@pytest.mark.parametrize("cause", ["crash", "no witness"])
+@directed
+async def test_messages_whose_outcome_no_node_knows_become_dead_letters(mesh, cause):
+    hub = await mesh.node("hub", voter=True)
+    script, old = await send_and_exit(mesh, collect(got := [], 3), 2)
+    await mesh.until(lambda: got, 5)
+    if cause == "crash":
+        mesh.power_off("old")
+    else:
+        await hub.leave()
+        await old.leave()
+        await hub.start()
+    await script.start()
+    await asyncio.sleep(20)
+    assert await letters(script) == []  # The container could still return.
+    await (await ephemeral(mesh, "new")).agent(7, handler=collect(got))
+    await send(script, [2])
+    await mesh.until(lambda: not in_outbox(script), 15)
+    assert numbers_in(got) == [0, 2]
+    assert ["no other node knows" in each.error for each in await letters(script)] == [True, True]
+
+
+@pytest.mark.parametrize("claimed_node", ["old", "new"])
+@directed
+async def test_only_the_holders_own_checkpoint_ends_messages(mesh, claimed_node):
+    await mesh.node("hub", voter=True)
+    script, old = await send_and_exit(mesh, collect([], 100), 2)
+    (real,) = node_of(old.network).durable.inbox.checkpoints()
+    mesh.power_off("old")
+    new = await ephemeral(mesh, "new")
+    outbox = await new.call(node_of(new.network).durable.open_outbox)
+    message = CheckpointMessage(CheckpointAction.STORE, 0, [replace(real, node_id=claimed_node, ended=real.stored)])
+    await new.call(outbox.acks.send_checkpoints, "hub", outbox.table.journal.journal_id, message)
+    await asyncio.sleep(15)
+    await new.agent(7)
+    await script.start()
+    await mesh.until(lambda: not in_outbox(script), 25)
+    assert len(await letters(script)) == 2
+
+
+@directed
+async def test_restarted_sender_that_has_heard_from_the_container_resends_after_a_crash(mesh):
+    await mesh.node("hub", voter=True)
+    script, _ = await send_and_exit(mesh, collect(got := [], 10), 2)
+    await script.start()
+    await mesh.until(lambda: in_outbox(script) == 1, 15)
+    mesh.power_off("old")
+    await asyncio.sleep(15)
+    await (await ephemeral(mesh, "new")).agent(7, handler=collect(got))
+    await mesh.until(lambda: not in_outbox(script), 15)
+    assert numbers_in(got) == [0, 1]
+
+
+@directed
+async def test_sender_needs_no_witness_for_what_it_has_already_settled(mesh):
+    hub = await mesh.node("hub", voter=True)
+    script, old = await send_and_exit(mesh, collect([], 100), 2)
+    await old.leave()
+    await script.start()
+    await mesh.until(lambda: script.statistics.durable_outbox_bytes, 15)
+    new = await ephemeral(mesh, "new")
+    await script.leave()
+    await script.start()
+    assert script.statistics.durable_outbox_bytes == 2
+    await hub.leave()
+    await new.agent(7, handler=collect(got := []))
+    await mesh.until(lambda: numbers_in(got) == [0, 1], 15)
 
 
 @pytest.mark.parametrize("is_server", [True, False])
@@ -132,26 +297,9 @@ async def test_sender_that_restarts_during_two_deploys_remembers_what_was_handle
     assert ids == list(enumerate(each.message_id for each in receipts))
 
 
-@pytest.mark.parametrize("is_server", [True, False])
-@directed
-async def test_container_logs_the_messages_that_a_restarted_sender_no_longer_has(mesh, caplog, is_server):
-    await mesh.node("hub")
-    sender = await mesh.node("sender", voter=is_server)
-    old = await ephemeral(mesh)
-    await old.agent(7, handler=collect([], 100))
-    receipts = await send(sender, [1, 2])
-    await sender.call(receipts[-1].delivered)
-    await sender.leave()
-    await sender.start()
-    (receipt,) = await send(sender, [3])
-    await sender.call(receipt.delivered)
-    await old.leave()
-    assert ("2 that its agents have not handled" in caplog.text) is not is_server
-
-
 @pytest.mark.parametrize("delay_s", [0, 0.003, 0.01])
 @directed
-async def test_sender_and_container_that_stop_together_keep_or_log_the_message(mesh, caplog, delay_s):
+async def test_sender_and_container_that_stop_together_lose_nothing(mesh, delay_s):
     await mesh.node("hub")
     sender = await mesh.node("sender")
     old = await ephemeral(mesh)
@@ -162,27 +310,8 @@ async def test_sender_and_container_that_stop_together_keep_or_log_the_message(m
     await asyncio.sleep(delay_s)
     await asyncio.gather(leaving, sender.leave())
     await sender.start()
-    assert in_outbox(sender) or "1 that its agents have not handled" in caplog.text
-
-
-@pytest.mark.parametrize("state", ["killed", "stopping"])
-@directed
-async def test_sender_hands_nothing_over_to_a_container_that_will_not_handle_it(mesh, state):
-    await mesh.node("hub")
-    sender = await mesh.node("sender")
-    old = await ephemeral(mesh, "old")
-    await old.agent(7, handler=collect([], 100))
-    (receipt,) = await send(sender, [1])
-    await sender.call(receipt.delivered)
-    if state == "killed":
-        mesh.power_off("old")
-    else:
-        await old.call(node_of(old.network).durable.stop_delivering)
-    began = mesh.now
-    await sender.leave()
-    assert state == "killed" or mesh.now - began < 1
-    await sender.start()
-    assert in_outbox(sender) == 1
+    await (await ephemeral(mesh, "new")).agent(7, handler=collect(got := []))
+    await mesh.until(lambda: got == [(1, "sender")], 10)
 
 
 @directed

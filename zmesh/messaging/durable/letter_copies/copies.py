@@ -9,6 +9,7 @@ from typing import NamedTuple
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
+from zmesh.messaging.durable.acks import LETTERS_PER_ACK
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.outbox.sender import DurableOutbox
 from zmesh.messaging.durable.receiver import DurableInbox
@@ -76,6 +77,24 @@ class LetterCopies:
             return
         self._runtime.incidents.end(IncidentKind.JOURNAL_FAILED, source=source)
         self._send(node_id, list(map(LetterReport, distinct, states)))
+
+    async def make_dead_letters(self, node_id: str, keys: list[LetterKey], error: str, *, attempts: int) -> None:
+        """Make dead letters of kept messages whose node cannot report on them. Raises ``JournalError``.
+
+        Without ``attempts``, the messages for which the table has no room stay in the outbox.
+        """
+        count = 0
+        for start in range(0, len(keys), LETTERS_PER_ACK):
+            reports = [
+                LetterReport(key, LetterState.FAILED, error, attempts) for key in keys[start : start + LETTERS_PER_ACK]
+            ]
+            async with self._lock:
+                await self._load()
+                copying = (self._apply(node_id, self._originals.get(each.key, ()), each) for each in reports)
+                states = await asyncio.gather(*copying)
+            count += states.count(LetterState.COPIED)
+        if count:
+            self._report_kept(machine_of(node_id), count)
 
     async def _load(self) -> None:
         if not self._is_loaded:
@@ -146,11 +165,7 @@ class LetterCopies:
         for processes in [each for each in self._holders if not self._is_up(each)]:
             machine = self._holders.pop(processes)
             if count := list(self._originals.values()).count(processes):
-                reason = (
-                    f"the ephemeral machine {machine} is gone, and this node has kept its dead letters ({count:,}): "
-                    "inspect them with 'zmesh dead-letters list' or network.dead_letters(), then replay or purge them"
-                )
-                self._runtime.incidents.report(IncidentKind.DEAD_LETTER, source=machine, reason=reason)
+                self._report_kept(machine, count)
         for node_id in list(self._to_notify):
             if node_id not in self._registry.table.nodes:
                 del self._to_notify[node_id]
@@ -158,6 +173,13 @@ class LetterCopies:
                 del self._to_notify[node_id]
                 keys = (key for key, holder in self._resolved.items() if holder == node_id)
                 self._send(node_id, [LetterReport(key, LetterState.RESOLVED) for key in keys])
+
+    def _report_kept(self, machine: str, count: int) -> None:
+        reason = (
+            f"the ephemeral machine {machine} is gone, and this node has kept its dead letters ({count:,}): "
+            "inspect them with 'zmesh dead-letters list' or network.dead_letters(), then replay or purge them"
+        )
+        self._runtime.incidents.report(IncidentKind.DEAD_LETTER, source=machine, reason=reason)
 
     def _send(self, node_id: str, answers: list[LetterReport]) -> None:
         self._outbox.acks.send_letters(node_id, self._table.journal.journal_id, answers)

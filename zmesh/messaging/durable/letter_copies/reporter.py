@@ -72,8 +72,19 @@ class LetterReporter:
             sender.unanswered[key] = LetterReport(key, LetterState.RESOLVED)
             self._runtime.loop.call_soon(self._send, journal_id, sender)
 
-    def is_copied(self, journal_id: bytes, key: LetterKey) -> bool:
-        return journal_id in self._senders and key in self._senders[journal_id].copied
+    def is_at_sender(self, journal_id: bytes, key: LetterKey) -> bool:
+        """Whether the sender has copied a dead letter, or still has the message in its outbox."""
+        sender = self._senders.get(journal_id)
+        if sender is None:
+            return False
+        is_kept = key in sender.unanswered and self._locator.keeps_copies(sender.node_id, self._runtime.node_id)
+        return is_kept or key in sender.copied
+
+    def unresolved_numbers(self, sequence: SequenceKey) -> set[int]:
+        sender = self._senders.get(sequence.journal_id)
+        if sender is None:
+            return set()
+        return {key.number for key in sender.unresolved if _sequence_of(sequence.journal_id, key) == sequence}
 
     def receive(self, node_id: str, journal_id: bytes, answers: Iterable[LetterReport]) -> set[LetterKey]:
         """Process a sender's answers. Returns the dead letters to delete, because their copies were resolved."""

@@ -3,21 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Iterator
 from contextlib import suppress
 from itertools import chain, takewhile
+from math import inf
 from typing import Final
 
 from zmesh.errors import JournalError
-from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.letter_copies.keys import key_in_span
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.outbox.shipping import Shipper
 from zmesh.messaging.durable.spans import OutboxSpans
 from zmesh.messaging.durable.tables import StoredSpan
 from zmesh.messaging.durable.work_queue import WorkQueue
-from zmesh.messaging.protocol.durable import SentSpan
-from zmesh.messaging.protocol.frames import LetterKey, SequencePosition
+from zmesh.messaging.protocol.durable import OutboxKey, SentSpan
+from zmesh.messaging.protocol.frames import DurableBatchAck, LetterKey, SequencePosition
 from zmesh.messaging.protocol.work_queue import ABSENT_S
 from zmesh.messaging.runtime import NodeRuntime
 
@@ -28,7 +28,7 @@ LAST_ACKS_S: Final = 1.0
 
 
 class KeptMessages:
-    """Sends kept messages again when their agent's id has left the ephemeral node that stored them.
+    """Tracks kept messages across restarts, and notices when their agent's id has left the node that holds them.
 
     Like a work item, a kept message is tracked in ``AssignedWork`` until it has ended. Unlike one, it never changes its
     agent or its number, so the receiver need not ask whether it is still assigned.
@@ -37,59 +37,129 @@ class KeptMessages:
     def __init__(
         self,
         runtime: NodeRuntime,
-        acks: DurableBatchAcks,
         spans: OutboxSpans,
         shipper: Shipper,
         work: WorkQueue,
         locator: AgentLocator,
     ) -> None:
         self._runtime = runtime
-        self._acks = acks
+        self._shipper = shipper
         self._spans = spans
         self._machine = shipper.machine
         self._backlog = shipper.backlog
         self._assigned = shipper.backlog.assigned
         self._work = work
         self._locator = locator
-        self.ack_arrived: asyncio.Event | None = None  # It exists only once the node leaves, to keep acks cheap.
-        self._offered: dict[tuple[int, int], str] = {}  # the node that has yet to answer for each sequence
-        self._left_at: dict[tuple[int, int], float] = {}  # when each sequence's agent was found to have left its node
+        self.lost = work.lost_kept
+        self.awaits_acks = False  # Acks are passed to ``receive_ack`` only if this is set, which keeps them cheap.
+        self._ack_arrived = asyncio.Event()
+        # When each sequence counts as lost, by the sequence and its agent's new node.
+        self._lost_at: dict[tuple[OutboxKey, str | None], float] = {}
+        # The holders of these sequences have not reported to this process. The values are their last kept numbers.
+        self._unobserved: dict[OutboxKey, int] = {}
+        self._marked: list[SentSpan] = []  # The rows of these spans name a holder.
 
-    def resend_stranded(self, now: float) -> None:
-        """Return to the send queue what a lost node had stored. It waits there for the agent, and can expire."""
-        left_at = self._left_at
-        self._left_at = {}
-        for sequence in list(self._spans.kept):
-            to_agent, priority = sequence
-            node_id = self._assigned.first_node(to_agent, priority)
-            home = self._locator.home_of(to_agent)
-            if home == node_id or (home is None and self._locator.is_up(node_id)):
+    def restore(self, rows: list[StoredSpan]) -> list[StoredSpan]:
+        """Track the spans that an earlier process has left with their holders. Returns the others."""
+        marks = {(each.to_agent, each.priority): each for each in rows if each.node and not each.target}
+        others = []
+        for stored in rows:
+            mark = marks.get((stored.to_agent, stored.priority))
+            if mark is None or stored.last > mark.last:
+                others.append(stored)
                 continue
-            self._left_at[sequence] = left_at.get(sequence, now)
-            if now - self._left_at[sequence] >= LAST_REPORTS_S:
-                self._work.resend_lost(home or node_id, SequencePosition(to_agent, priority, 0))
+            span = self._shipper.add(stored)
+            if stored.node and not stored.target:
+                self._marked.append(span)
+            self._shipper.assign(span, mark.node)
+        self._unobserved = {sequence: mark.last for sequence, mark in marks.items()}
+        self.awaits_acks = bool(marks)
+        return others
 
-    async def finish(self, *, hands_over: bool) -> None:
-        """Before this node leaves, settle what it can with the receivers, because its next process may not find them.
+    def receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
+        for position in ack.ended:
+            sequence = position.to_agent, position.priority
+            # A new machine with the holder's name reports 0.
+            if position.last and self.holder_of(sequence) == node_id:
+                self._unobserved.pop(sequence, None)
+        self._ack_arrived.set()
 
-        A server waits for its messages to end. Any other program may not run again for days, and would then repeat its
-        last messages after each deploy. So it hands its own over to the receivers that confirm that they keep running.
-        """
-        arrived = self.ack_arrived = asyncio.Event()
+    def is_unobserved(self, sequence: OutboxKey) -> bool:
+        """Whether any of the sequence's kept messages may have been handled while this node was down."""
+        return 0 < self.first_number(sequence) <= self._unobserved.get(sequence, 0)
 
-        async def wait_while(is_pending: Callable[[], bool]) -> None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(LAST_ACKS_S):
-                    while is_pending():
-                        arrived.clear()
-                        await arrived.wait()
+    def holder_of(self, sequence: OutboxKey) -> str | None:
+        """The node that has stored the sequence's kept messages; None if there are none."""
+        return self._assigned.first_node(*sequence) if sequence in self._spans.kept else None
 
-        if hands_over:
-            await wait_while(self._expects_acks)
-            self._offer()
-            await wait_while(lambda: bool(self._offered))
-        else:
-            await wait_while(self._expects_outcomes)
+    def first_number(self, sequence: OutboxKey) -> int:
+        return self._assigned.first_stored(*sequence)
+
+    def unfinished(self, sequence: OutboxKey) -> Iterator[LetterKey]:
+        """Yield the sequence's kept messages that are not known to have ended."""
+        for span in self._spans.kept.get(sequence, ()):
+            for part in self._work.unfinished_parts(span):
+                for number in range(part.first, part.last + 1):
+                    yield key_in_span(self._spans.stored[span], number)
+
+    # -- when a holder is lost -----------------------------------------------------------------------------------------
+
+    def find_stranded(self, now: float) -> None:
+        """Add a sequence to ``lost`` once when its holder is gone, and once when its agent has another node."""
+        before = self._lost_at
+        self._lost_at = {}
+        for sequence in self._spans.kept:
+            if not self._is_stranded(sequence):
+                continue
+            to_agent, _ = sequence
+            home = self._locator.home_of(to_agent)
+            wait_s = 0.0 if self.is_unobserved(sequence) else LAST_REPORTS_S
+            lost_at = before.get((sequence, home), now + wait_s)
+            if lost_at <= now and sequence not in self.lost:
+                self.lost[sequence] = None
+                lost_at = inf
+            self._lost_at[sequence, home] = lost_at
+
+    def _is_stranded(self, sequence: OutboxKey) -> bool:
+        to_agent, _ = sequence
+        holder = self.holder_of(sequence)
+        home = self._locator.home_of(to_agent)
+        if holder is None or home == holder:
+            return False
+        return home is not None or not self._locator.is_up(holder)
+
+    def is_still_lost(self, sequence: OutboxKey) -> bool:
+        """A node that has just started may only have been slow to discover the holder."""
+        return self.lost[sequence] is not None or self._is_stranded(sequence)
+
+    def end_up_to(self, sequence: OutboxKey, last: int) -> None:
+        self._work.end_up_to(SequencePosition(*sequence, last))
+        self._ack_arrived.set()
+
+    def resend(self, sequence: OutboxKey) -> None:
+        """Return the rest of a lost sequence to the send queue. It waits there for the agent, and can expire."""
+        position = SequencePosition(*sequence, self.lost.pop(sequence) or 0)
+        self._unobserved.pop(sequence, None)
+        if self._assigned.last_stored(*sequence) > position.last:
+            self._work.resend_after(position)
+        elif (home := self._locator.home_of(position.to_agent)) is not None:
+            # The new node has rejected any later messages, because it lacked the kept ones.
+            self._shipper.apply(self._machine.gap(self._runtime.clock(), home, *sequence, 0))
+
+    def postpone(self, sequence: OutboxKey) -> None:
+        """Leave a lost sequence with its holder, which may only be cut off."""
+        del self.lost[sequence]
+
+    # -- when this node leaves -----------------------------------------------------------------------------------------
+
+    async def wait_for_outcomes(self) -> None:
+        """Wait up to ``LAST_ACKS_S`` for the messages to running ephemeral nodes to end."""
+        self.awaits_acks = True
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LAST_ACKS_S):
+                while self._expects_outcomes():
+                    self._ack_arrived.clear()
+                    await self._ack_arrived.wait()
 
     def _is_on_ephemeral_node(self, agent_id: int) -> bool:
         home = self._locator.home_of(agent_id)
@@ -97,40 +167,13 @@ class KeptMessages:
             home is not None and self._locator.is_up(home) and self._locator.keeps_copies(self._runtime.node_id, home)
         )
 
-    def _expects_acks(self) -> bool:
-        unacked = (agent_id for agent_id in self._machine.agents if not self._machine.is_all_acked(agent_id))
-        return any(map(self._is_on_ephemeral_node, unacked))
-
     def _expects_outcomes(self) -> bool:
-        return self._expects_acks() or any(self._is_on_ephemeral_node(agent_id) for agent_id, _ in self._spans.kept)
-
-    def _offer(self) -> None:
-        offers: dict[str, list[SequencePosition]] = {}
-        for sequence in self._spans.kept:
-            to_agent, priority = sequence
-            node_id = self._assigned.first_node(to_agent, priority)
-            if self._locator.home_of(to_agent) == node_id and self._locator.is_up(node_id):
-                self._offered[sequence] = node_id
-                last = self._assigned.last_stored(to_agent, priority)
-                offers.setdefault(node_id, []).append(SequencePosition(to_agent, priority, last))
-        for node_id, positions in offers.items():
-            self._acks.send_hand_over(node_id, self._spans.table.journal.journal_id, positions)
-
-    def receive_hand_over(self, node_id: str, positions: list[SequencePosition]) -> None:
-        """Delete this node's own messages, as far as their receiver has agreed to that."""
-        for position in positions:
-            sequence = position.to_agent, position.priority
-            if self._offered.get(sequence) != node_id:
-                continue
-            del self._offered[sequence]
-            for span in list(self._spans.kept.get(sequence, ())):
-                if span.last <= position.last and not self._spans.stored[span].origin:
-                    self._work.remove(span)
-        if self.ack_arrived is not None:
-            self.ack_arrived.set()
+        unacked = (agent_id for agent_id in self._machine.agents if not self._machine.is_all_acked(agent_id))
+        kept = (agent_id for agent_id, _ in self._spans.kept)
+        return any(map(self._is_on_ephemeral_node, chain(unacked, kept)))
 
     def store_progress(self) -> None:
-        """Shorten the rows of partly handled spans, so that the next process sends only the rest.
+        """Shorten the rows of partly handled spans, and name each sequence's holder in its last kept row.
 
         The rows then differ from the spans in memory, so call this only when the journal is about to close.
         """
@@ -140,9 +183,17 @@ class KeptMessages:
                 rest = next(self._work.unfinished_parts(span), span)
                 if rest.first > span.first:
                     firsts[stored.row] = rest.first
-        if firsts:
-            with suppress(JournalError):  # The whole spans are then sent again, as after a crash.
+        holders = {self._spans.stored[span].row: "" for span in self._marked if span in self._spans.stored}
+        for spans in self._spans.kept.values():
+            last = self._spans.stored[next(reversed(spans))]
+            holders[last.row] = last.node
+        with suppress(JournalError):  # The whole spans are then sent again, as after a crash.
+            if firsts:
                 self._spans.table.shorten(firsts)
+            if holders:
+                self._spans.table.store_nodes(holders)
+
+    # -- dead letters --------------------------------------------------------------------------------------------------
 
     async def read(self, node_id: str, key: LetterKey) -> StoredSpan | None:
         """Read a message that was sent to a node. Returns None if the outbox does not have it."""

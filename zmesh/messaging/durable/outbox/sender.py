@@ -98,7 +98,7 @@ class DurableOutbox:
         # On an ephemeral machine, this is offered each new span, and returns whether it will store the span elsewhere.
         self.divert: Callable[[SubmittedSpan], bool] | None = None
         self._work = WorkQueue(runtime, self._spans, self._shipper, locator, acks, takeover_s)
-        self.kept = KeptMessages(runtime, acks, self._spans, self._shipper, self._work, locator)
+        self.kept = KeptMessages(runtime, self._spans, self._shipper, self._work, locator)
         self._renumberer = Renumberer(runtime, self._spans, self._shipper, self.producer_id)
         self._submitted: list[SubmittedSpan] = []  # the spans that were submitted in this tick
         self._open: dict[OutboxKey, SubmittedSpan] = {}  # each sequence's last span in ``_submitted``
@@ -118,7 +118,7 @@ class DurableOutbox:
         """Begin to send the messages that an earlier process has left in the journal."""
         now = self._runtime.clock()
         spans = []
-        for stored in self._restored:
+        for stored in self.kept.restore(self._restored):
             span = self._shipper.add(stored)
             spans.append((span, stored.payload_bytes, expiry_of(stored, now, self._runtime)))
         self._restored = []
@@ -451,7 +451,7 @@ class DurableOutbox:
         has_work = bool(self.backlogs.all) or self._work.has_work
         if has_work and self._work.begin_check(now):
             self._work.reclaim()
-            self.kept.resend_stranded(now)
+            self.kept.find_stranded(now)
             self._backlog.update_prefetch()
             self._work.poll_assigned_work(now)
             self.assigner.mesh_changed()  # The directory and the members' reports change without notice.
@@ -470,8 +470,8 @@ class DurableOutbox:
         if ack.asked:
             self._work.receive_questions(node_id, ack.asked)
         self.assigner.ack_arrived()
-        if self.kept.ack_arrived is not None:
-            self.kept.ack_arrived.set()
+        if self.kept.awaits_acks:
+            self.kept.receive_ack(node_id, ack)
 
     def _receive_positions(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process up to which numbers a node has stored its sequences."""

@@ -191,7 +191,7 @@ class Shipper:
         is_kept = self._locator.keeps_copies(self._runtime.node_id, assignee)
         for span in effect.spans:
             if is_acked and assignee and (is_kept or self._spans.stored[span].target):
-                self._assign(span, assignee)
+                self.assign(span, assignee)
                 continue
             stored = self.remove(span)
             if is_acked:
@@ -207,7 +207,7 @@ class Shipper:
                     "the message's TTL expired before the receiver stored it",
                 )
 
-    def _assign(self, span: SentSpan, node_id: str) -> None:
+    def assign(self, span: SentSpan, node_id: str) -> None:
         """Record that the node of the agent has stored these messages, which stay here until they have ended."""
         stored = self._spans.stored[span]
         self.backlog.assigned.stored(span, node_id)

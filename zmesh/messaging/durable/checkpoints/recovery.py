@@ -1,0 +1,115 @@
+"""``KeptRecovery``: decides what becomes of kept messages after the node that stored them has lost them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from zmesh.base.incidents import IncidentKind
+from zmesh.errors import JournalError
+from zmesh.messaging.durable.checkpoints.exchange import CheckpointExchange
+from zmesh.messaging.durable.letter_copies.copies import LetterCopies
+from zmesh.messaging.durable.locator import AgentLocator
+from zmesh.messaging.durable.outbox.kept import KeptMessages
+from zmesh.messaging.durable.spans import RETRY_S
+from zmesh.messaging.protocol.durable import OutboxKey
+from zmesh.messaging.protocol.frames import Checkpoint
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.registry.initial_sync import InitialSync
+
+DISCOVERY_S: Final = 0.1  # A node that is still discovering the mesh asks again at this interval.
+FAILED: Final = "the message became a dead letter on the ephemeral node {}, which has logged the error"
+UNKNOWN: Final = (
+    "the ephemeral node {} stopped while this node was down, and no other node knows whether it handled the message"
+)
+
+
+class KeptRecovery:
+    """Asks for the checkpoint of a sequence's former *holder*, before the sequence is sent to another node.
+
+    With a checkpoint, only the unhandled messages are sent again. Without one, the holder has crashed, is cut off, or
+    had no witness, and the messages wait until the agent has a successor. A sender that has followed the holder's
+    progress then sends the rest again. One that was down could repeat any number of messages, so it makes dead letters.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        peers: InitialSync,
+        locator: AgentLocator,
+        exchange: CheckpointExchange,
+        kept: KeptMessages,
+        copies: LetterCopies,
+    ) -> None:
+        self._runtime = runtime
+        self._peers = peers
+        self._locator = locator
+        self._exchange = exchange
+        self._kept = kept
+        self._copies = copies
+        self._running: dict[OutboxKey, asyncio.Task[None]] = {}
+
+    def start_due(self) -> None:
+        """Begin to recover the sequences that were found to be lost."""
+        for sequence in self._kept.lost:
+            if sequence not in self._running:
+                self._running[sequence] = self._runtime.tasks.spawn(self._run(sequence))
+
+    async def finish(self, timeout_s: float) -> None:
+        """Before this node leaves, let the kept messages end if they do so soon. New ones may wait behind them."""
+        self._kept.find_stranded(self._runtime.clock())
+        self.start_due()
+        await self._kept.wait_for_outcomes()
+        awaited = [task for (to_agent, _), task in self._running.items() if self._locator.home_of(to_agent)]
+        if awaited:
+            await asyncio.wait(awaited, timeout=timeout_s)
+            await self._kept.wait_for_outcomes()
+
+    def close(self) -> None:
+        for task in self._running.values():
+            task.cancel()
+
+    async def _run(self, sequence: OutboxKey) -> None:
+        source = "kept messages"
+        try:
+            if await self._settle(sequence):
+                self._kept.resend(sequence)
+            else:
+                self._kept.postpone(sequence)
+            self._runtime.incidents.end(IncidentKind.JOURNAL_FAILED, source=source)
+        except JournalError as error:
+            reason = f"the durable messages of a former ephemeral node are on hold: {error}"
+            self._runtime.incidents.begin(IncidentKind.JOURNAL_FAILED, source=source, reason=reason)
+            await asyncio.sleep(RETRY_S)
+        finally:
+            del self._running[sequence]
+
+    async def _settle(self, sequence: OutboxKey) -> bool:
+        """End the messages that must not be sent again. Returns False if it is too early to tell."""
+        to_agent, _ = sequence
+        holder = self._kept.holder_of(sequence)
+        if holder is None:
+            return True  # The holder's last reports have ended all messages.
+        checkpoint = await self._fetch(holder, sequence)
+        if not self._kept.is_still_lost(sequence):
+            return False
+        if checkpoint is not None:
+            failed = set(checkpoint.failed)
+            keys = [key for key in self._kept.unfinished(sequence) if key.number in failed] if failed else []
+            await self._copies.make_dead_letters(holder, keys, FAILED.format(holder), attempts=1)
+            self._kept.end_up_to(sequence, checkpoint.ended)
+            return True
+        has_successor = self._locator.home_of(to_agent) is not None
+        if has_successor and self._kept.is_unobserved(sequence):
+            keys = list(self._kept.unfinished(sequence))
+            await self._copies.make_dead_letters(holder, keys, UNKNOWN.format(holder), attempts=0)
+        return has_successor or self._kept.holder_of(sequence) is None
+
+    async def _fetch(self, holder: str, sequence: OutboxKey) -> Checkpoint | None:
+        first = self._kept.first_number(sequence)
+        while True:
+            knows_all_witnesses = self._peers.is_complete()
+            checkpoint = await self._exchange.fetch(holder, *sequence, first)
+            if checkpoint is not None or knows_all_witnesses:
+                return checkpoint
+            await asyncio.sleep(DISCOVERY_S)
