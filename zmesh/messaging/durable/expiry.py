@@ -7,7 +7,7 @@ has the expiry by the wall clock, for the next process. ``StoredExpiries`` corre
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from math import inf
 from typing import Final
@@ -15,7 +15,7 @@ from typing import Final
 from zmesh.base.limits import MAX_TTL_MS
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.errors import JournalError
-from zmesh.messaging.durable.tables import SpanTable, StoredSpan
+from zmesh.messaging.durable.tables import MAX_DEAD_LETTERS, InboxTable, SpanTable, StoredSpan
 from zmesh.messaging.runtime import NodeRuntime
 
 CORRECTED_AT_ONCE: Final = 256  # One transaction rewrites this many rows, so that other commits need not wait long.
@@ -45,22 +45,54 @@ def expiry_of(stored: StoredSpan, now: float, runtime: NodeRuntime) -> float | N
 
 def update_expires_ms(stored: StoredSpan, runtime: NodeRuntime) -> None:
     """Express the expiry of a span with a TTL by the present setting of the wall clock."""
-    stored.expires_ms = max(1, runtime.wall_ms() + round(1000 * _left_s(stored, runtime)))
+    stored.expires_ms = _on_wall_clock(start_ttl(stored, runtime), runtime)
+
+
+def _on_wall_clock(expires_at: float, runtime: NodeRuntime) -> int:
+    return max(1, runtime.wall_ms() + round(1000 * (expires_at - runtime.transports.lease_clock())))
+
+
+class LetterExpiries:
+    """When the latest dead letters with a TTL expire. Their spans are not in memory, but a replay needs that time."""
+
+    def __init__(self, runtime: NodeRuntime, table: InboxTable) -> None:
+        self._runtime = runtime
+        self._table = table
+        self._expires_at: dict[str, float] = {}  # by message id, on the lease clock
+
+    def __len__(self) -> int:
+        return len(self._expires_at)
+
+    def add(self, stored: StoredSpan, message_ids: Iterable[str]) -> None:
+        """Record that these messages of a span are dead letters."""
+        if stored.expires_ms:
+            self._expires_at |= dict.fromkeys(message_ids, start_ttl(stored, self._runtime))
+            while len(self._expires_at) > MAX_DEAD_LETTERS:
+                del self._expires_at[next(iter(self._expires_at))]
+
+    async def correct(self) -> None:
+        """Store the expiries by the present setting of the wall clock. Raises ``JournalError``."""
+        expiries = {message_id: _on_wall_clock(at, self._runtime) for message_id, at in self._expires_at.items()}
+        if expiries:
+            await wait_for_callback(partial(self._table.store_letter_expiries, expiries))
 
 
 class StoredExpiries:
     """Rewrites the expiries in the journal after the wall clock was set."""
 
-    def __init__(self, runtime: NodeRuntime, spans: Mapping[SpanTable, Collection[StoredSpan]]) -> None:
+    def __init__(
+        self, runtime: NodeRuntime, spans: Mapping[SpanTable, Collection[StoredSpan]], letters: LetterExpiries
+    ) -> None:
         """``spans`` has a live view of each table's spans."""
         self._runtime = runtime
         self._spans = spans
+        self._letters = letters
         self._corrected_steps = runtime.clock_steps.count()
         self._correcting = asyncio.Lock()
 
     def handle_timeout(self, now: float) -> float:
         """Look at the clock while the journal has messages. Returns when to call this again."""
-        if not any(self._spans.values()):
+        if not (self._letters or any(self._spans.values())):
             return inf
         if self._runtime.clock_steps.count() != self._corrected_steps and not self._correcting.locked():
             self._runtime.tasks.spawn(self.correct())
@@ -75,6 +107,7 @@ class StoredExpiries:
             try:
                 for table, spans in self._spans.items():
                     await self._correct_table(table, spans)
+                await self._letters.correct()
             except JournalError:
                 return  # The next check tries again, and this process does not need the stored times.
             self._corrected_steps = steps

@@ -19,7 +19,7 @@ from zmesh.errors import JournalError, Refused
 from zmesh.messaging.durable.acks import DurableBatchAcks, WorkProgress
 from zmesh.messaging.durable.batches import MESSAGE_BYTES, spans_of
 from zmesh.messaging.durable.dispatch import DispatchedSpan, InboxDispatcher
-from zmesh.messaging.durable.expiry import expiry_of, start_ttl
+from zmesh.messaging.durable.expiry import LetterExpiries, expiry_of, start_ttl
 from zmesh.messaging.durable.forwarding.proofs import certificate_of, check_origin, has_proof, ticket_of
 from zmesh.messaging.durable.letter_copies.keys import key_in_span, key_of_entry
 from zmesh.messaging.durable.letter_copies.reporter import LetterReporter
@@ -182,6 +182,7 @@ class DurableInbox:
         rng = random.Random(f"{runtime.node_id} {runtime.incarnation}")
         self.machine = DurableReceiver(rng, attempts)
         self.spans = InboxSpans(self.table, self.machine)
+        self.letter_expiries = LetterExpiries(runtime, self.table)
         self._progress = WorkProgress(self.machine, acks, is_ephemeral=is_ephemeral)
         self.reporter = LetterReporter(runtime, locator, acks, self._progress) if is_ephemeral else None
         self._updates = InboxUpdates(runtime.loop, self.table, self._incidents, self._progress)
@@ -201,15 +202,16 @@ class DurableInbox:
         self._is_leaving = False
         self._forget_at = 0.0
         self._restored = self.table.load_now()
-        self._restored_letters = self.table.letter_heads_now() if is_ephemeral else []
+        self._restored_letters = self.table.letter_heads_now()
 
     def start(self) -> None:
         """Begin to deliver the messages that an earlier process has left in the journal."""
         now = self._runtime.clock()
         restored = [part for stored in self._restored for part in self._restore(stored, now)]
         self._restored = []
-        if self.reporter is not None:
-            for _, stored, failure in self._restored_letters:
+        for _, stored, failure in self._restored_letters:
+            self.letter_expiries.add(stored, [stored.message_id])
+            if self.reporter is not None:
                 self.reporter.add(stored, [stored.first], failure)
         self._restored_letters = []
         self._apply(self.machine.restore(now, self.table.last_numbers, restored))
@@ -572,6 +574,8 @@ class DurableInbox:
         stored = self.spans.by_row[span.row]
         if failure is None and stored.attempts.get(span.first, 0) >= self._attempts:
             self._has_ended_at_last_attempt = True
+        if failure is not None:
+            self.letter_expiries.add(stored, self.spans.ids_of(span))
         if self.reporter is not None:
             if failure is not None:
                 self.reporter.add(stored, range(span.first, span.last + 1), failure)

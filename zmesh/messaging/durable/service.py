@@ -222,7 +222,9 @@ class DurableMessages:
             self.outbox = outbox
             self.inbox = inbox
         self._expiries = StoredExpiries(
-            self._runtime, {outbox.table: outbox.all_stored(), inbox.table: inbox.spans.by_row.values()}
+            self._runtime,
+            {outbox.table: outbox.all_stored(), inbox.table: inbox.spans.by_row.values()},
+            inbox.letter_expiries,
         )
         self._watchers = (
             OrphanedWork(self._runtime, self.locator, inbox, outbox),
@@ -632,6 +634,8 @@ class DurableMessages:
         if to is not None:
             check_destination(to)
         outbox, inbox = await self._open()
+        if self._expiries is not None:
+            await self._expiries.correct()
         if to is None:
             return await inbox.replay(numbers) + await self._send_unsent(outbox, inbox, numbers)
         found = await inbox.letters(numbers)

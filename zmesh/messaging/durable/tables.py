@@ -498,6 +498,10 @@ class InboxTable(SpanTable):
         """Like ``letter_heads``. Blocks."""
         return self.journal.run(self._heads)
 
+    def store_letter_expiries(self, expiries: Mapping[str, int], done: Done[None]) -> None:
+        """Replace the ``expires_ms`` of the dead letters with these message ids."""
+        self.journal.submit(lambda connection: self._letters.store_expiries(connection, expiries), done)
+
     def letters(self, letters: Iterable[int], done: Done[list[StoredSpan]]) -> None:
         """Read these dead letters with their payloads, to send them to another agent. They are not removed."""
         requested = list(letters)
@@ -868,6 +872,14 @@ class DeadLetterTable:
         found = [connection.execute(query, (letter,)).fetchone() for letter in letters]
         spans = [unpack_row(*row) for row in found if row is not None]
         return [span for span in spans if span is not None]
+
+    def store_expiries(self, connection: sqlite3.Connection, expiries: Mapping[str, int]) -> None:
+        for letter, listed, _ in self.all(connection):
+            if listed.expires_ms and listed.message_id in expiries:
+                for span in self.read(connection, [letter]):
+                    span.expires_ms = expiries[span.message_id]
+                    _, head, _ = pack_row(span.row >> NUMBER_BITS, span)
+                    connection.execute("UPDATE dead_letters SET head = ? WHERE letter = ?", (head, letter))
 
     def take(self, connection: sqlite3.Connection, letter: int) -> tuple[int, bytes, bytes] | None:
         """Remove a letter. Returns its original row, or None if the letter is missing or damaged."""

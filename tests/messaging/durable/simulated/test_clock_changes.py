@@ -108,3 +108,33 @@ async def test_absent_subscribers_stay_when_the_clock_skips_a_month(mesh):
     await desk.start()
     await subscribe()
     await mesh.until(lambda: len(got) == 4, 10)
+
+
+@pytest.mark.parametrize(
+    ("kind", "step_s", "restart"),
+    [
+        ("original", DAY_S, "never"),
+        ("original", DAY_S, "before"),
+        ("original", -DAY_S, "after"),
+        ("copy", DAY_S, "never"),
+    ],
+)
+@directed
+async def test_ttl_of_a_dead_letter_counts_only_the_time_that_passes(mesh, kind, step_s, restart):
+    board = failing = await mesh.node("board", durable_attempts=1)
+    if kind == "copy":
+        failing = await ephemeral(mesh, durable_attempts=1)
+    agent = await failing.agent(7, handler=lambda _: 1 / 0)
+    await send_with_ttls(board, 10, 100)
+    await asyncio.sleep(1)
+    await (failing.leave() if kind == "copy" else board.call(agent.close))
+    if restart == "before":
+        await board.start()
+    await asyncio.sleep(15)
+    board.host.clock.step_wall(step_s)
+    if restart == "after":
+        await asyncio.sleep(5)
+        await board.start()
+    letters = await board.call(board.network.dead_letters)
+    assert await board.call(board.network.replay_dead_letters, [each.letter for each in letters]) == 2
+    assert await received_by(board) == [100]

@@ -126,6 +126,7 @@ class LetterCopies:
         message.node = node_id
         message.earlier_attempts = 0
         message.is_poison_candidate = False
+        self._inbox.letter_expiries.add(message, [message.message_id])
         failure = FailedAttempts(report.error, self._runtime.wall_ms(), report.attempts)
         letter: int = await wait_for_callback(partial(self._table.dead_letter_unsent, message, failure))
         if not letter:  # The table has no room for refused messages, and has reported that.
