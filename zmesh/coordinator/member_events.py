@@ -160,7 +160,7 @@ class MemberEventHandler:
             self._agent_manager.forget_senders(record.node_id)
         if event.kind is MemberEventKind.DIED:
             self._end_requests(record.node_id)
-            self._agent_manager.queues.node_died(record.node_id)
+            self._agent_manager.queues.sender.node_died(record.node_id)
             self._schedule_giving_up(record)
         elif event.kind is MemberEventKind.LEFT:
             self._schedule_departure(record.node_id)

@@ -939,7 +939,7 @@ class AgentManager:
             home_of = self._registry.home_of
             self._newcomers = {sender: entry for sender, entry in self._newcomers.items() if home_of(sender) is None}
         self.router.mesh_changed()
-        self.queues.models.clear()
+        self.queues.sender.models.clear()
         self.recipients.forget_plans()
         self.durable.mesh_changed()
 

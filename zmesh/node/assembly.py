@@ -547,7 +547,7 @@ class Node:
         # Stop the handlers while shared state is still running, so that their last writes reach other nodes.
         await self.plane.mailboxes.stop_handlers(leaving)
         await self.durable.hand_over(drain_s)
-        await self.agent_manager.queues.hand_over(drain_s)
+        await self.agent_manager.queues.deferred.hand_over(drain_s)
         await self.agent_manager.groups.leave_mesh(drain_s)
         if self._retained is not None:
             await self._retained.leave(drain_s)

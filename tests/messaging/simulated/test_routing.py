@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from zmesh import AgentMessage, AgentNetwork, Capability, Choice, MessageFailed, NetworkError, PeerLost
-from zmesh.messaging.groups.queue_groups import Queues
+from zmesh.messaging.groups.queues.sender import QueueSender
 from zmesh.messaging.rpc.requester import Requester, RequestSettings
 from zmesh.testing import Draw, Place, Simulation, direct
 from zmesh.testing.scenario import draw_faults
@@ -142,10 +142,10 @@ def test_the_storm_finds_it_where_every_request_is_given_to_another(monkeypatch:
 
 @pytest.mark.slow
 def test_the_storm_finds_it_where_a_queue_does_not_continue_with_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    def forgetful(self: Queues, node_id: str) -> None:
+    def forgetful(self: QueueSender, node_id: str) -> None:
         return None
 
-    monkeypatch.setattr(Queues, "node_died", forgetful)
-    monkeypatch.setattr(Queues, "failed", lambda *_: None)
-    monkeypatch.setattr(Queues, "on_outcomes", lambda *_: None)
+    monkeypatch.setattr(QueueSender, "node_died", forgetful)
+    monkeypatch.setattr(QueueSender, "failed", lambda *_: None)
+    monkeypatch.setattr(QueueSender, "on_outcomes", lambda *_: None)
     assert any("nobody knows" in wrong for world in storms(2) for wrong in world.wrongs())

@@ -14,7 +14,7 @@ from tests.messaging.groups.real.test_queues import GROUP, QUEUE, Members, jobs,
 from tests.messaging.groups.simulated.test_queue_outcomes import Worker, outcomes, publisher_for
 from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import node_of, until
-from zmesh.messaging.groups.queue_groups import MAX_UNHANDLED
+from zmesh.messaging.groups.queues.sender import MAX_UNHANDLED
 from zmesh.messaging.protocol.frames import AskOutcome
 from zmesh.testing import inspect_node
 

@@ -1,0 +1,218 @@
+"""``DeferredMessages``: messages to queue groups that wait on their publisher's node."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+
+from msgspec import Struct
+
+from zmesh.base.limits import INLINE_BYTES
+from zmesh.base.process.tasks import cancel_and_wait
+from zmesh.errors import PeerLost
+from zmesh.messaging.groups.backpressure.throttles import MAX_OUTAGE_S
+from zmesh.messaging.groups.queues.sender import STALL_CHECK_S, QueuedMessage, QueueSender
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter
+from zmesh.messaging.mailboxes.handlers import OVERDRAWN
+from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.routes.router import Router
+from zmesh.registry.registry import Registry
+
+logger = logging.getLogger("zmesh.messages")
+
+
+QueueAndPriority = tuple[tuple[str, str], int]
+
+
+class DeferredQueue(Struct):
+    """The messages of one queue group and priority that wait for room, and the task that sends them."""
+
+    task: asyncio.Task[None]
+    messages: deque[QueuedMessage]
+    size: int = 0
+    # Publishers wait for an unreachable member until this time.
+    wait_until: float | None = None
+    has_overflowed: bool = False
+
+    def append(self, message: QueuedMessage) -> None:
+        self.messages.append(message)
+        self.size += len(message.envelope)
+
+    def pop_oldest(self) -> QueuedMessage:
+        message = self.messages.popleft()
+        self.size -= len(message.envelope)
+        return message
+
+
+class DeferredMessages:
+    """Keeps the messages whose publishers must not wait, and gives them to the ``QueueSender`` in order.
+
+    A member's handler never waits for room in its own queue group, because all members might do so. Its message is
+    *deferred* instead: a background task sends it once a member has room. So is a message that finds no room while all
+    members are unreachable, because they may return within the resume window.
+    """
+
+    def __init__(self, plane: DataPlane, registry: Registry, router: Router, sender: QueueSender) -> None:
+        self._runtime = plane.runtime
+        self._links = plane.links
+        self._registry = registry
+        self._router = router
+        self._sender = sender
+        self._cycles = CycleLimiter(plane.runtime, plane.mailboxes)
+        self._deferred: dict[QueueAndPriority, DeferredQueue] = {}
+
+    def are_ahead_of(self, message: QueuedMessage) -> bool:
+        """Whether messages of the same queue group and priority are deferred."""
+        return (message.queue, message.options.priority) in self._deferred
+
+    def queues_of(self, mailbox: Mailbox) -> Sequence[tuple[str, str]]:
+        record = self._registry.agents_of(self._runtime.node_id).get(mailbox.agent_id)
+        return () if record is None else record.queues
+
+    def must_defer(self, mailbox: Mailbox, message: QueuedMessage) -> bool:
+        """Whether a handler's message is for the handler's own queue group, and cannot be sent at once."""
+        if message.queue not in self.queues_of(mailbox):
+            return False
+        if self.are_ahead_of(message):
+            return True
+        # A large message may have to wait even if its member has room now.
+        is_small = len(message.envelope) <= INLINE_BYTES
+        if is_small and self._sender.has_free_slot and self._sender.member_with_room(message, ()) is not None:
+            return False
+        # An agent does not receive its own messages.
+        return self._registry.table.index.all_members(message.queue) != [message.from_agent]
+
+    async def defer(self, mailbox: Mailbox, message: QueuedMessage) -> None:
+        """Keep a message until a member has room. Raises ``MailboxFull`` if too many are kept."""
+        key = message.queue, message.options.priority
+        topic, name = message.queue
+        await self._cycles.admit(
+            mailbox,
+            f"the queue group {name!r} of {topic!r}",
+            partial(self._backlog_bytes, key),
+            is_only_receiver=len(self._registry.table.index.all_members(message.queue)) == 1,
+        )
+        self._append_deferred(message)
+
+    def is_unreachable(self, queue: tuple[str, str]) -> bool:
+        """Whether a queue group has members, but only on nodes that are presumed dead."""
+        members = self._registry.members(queue)
+        return bool(members) and all(self._registry.table.is_gone(node_id) for _, node_id, _ in members)
+
+    async def wait_behind(self, message: QueuedMessage) -> None:
+        """Wait until the deferred messages are sent, unless the queue group is unreachable.
+
+        A member that was setting the pace gets ``MAX_OUTAGE_S`` to return, or its publisher would overrun the buffer.
+        """
+        queue = message.queue
+        deferred = self._deferred[queue, message.options.priority]
+        clock = self._runtime.clock
+        if deferred.wait_until is None and self.is_unreachable(queue) and self._has_full_member(queue):
+            deferred.wait_until = clock() + MAX_OUTAGE_S
+        while self.is_unreachable(queue):
+            if deferred.wait_until is None or clock() >= deferred.wait_until or self._sender.has_left:
+                return
+            await asyncio.sleep(STALL_CHECK_S)
+        if deferred.messages:
+            await deferred.messages[-1].next_change().wait()
+
+    def _has_full_member(self, queue: tuple[str, str]) -> bool:
+        links = ((agent_id, self._links.get(node_id)) for agent_id, node_id, _ in self._registry.members(queue))
+        return any(link is not None and agent_id in link.full_mailboxes for agent_id, link in links)
+
+    def hold(self, message: QueuedMessage) -> None:
+        """Keep a message for an unreachable queue group. Beyond one window it is lost, so that no publisher waits."""
+        held_bytes = self._backlog_bytes((message.queue, message.options.priority))
+        if self.is_unreachable(message.queue) and held_bytes < self._runtime.window_bytes:
+            message.tried = ()
+            self._append_deferred(message)
+        else:
+            deferred = self._deferred.get((message.queue, message.options.priority))
+            if deferred is not None and not deferred.has_overflowed:
+                deferred.has_overflowed = True
+                logger.warning(
+                    "events of %r are being dropped, because no member of its queue group is reachable: publish with "
+                    "durable=True to keep them",
+                    message.group,
+                )
+            self._sender.take_slot()
+            node = f"node {message.tried[-1].node_id}" if message.tried else "the node of each member"
+            self._sender.lose(message, PeerLost(f"{node} was lost, and the buffer for redelivery is full"))
+
+    def _append_deferred(self, message: QueuedMessage) -> None:
+        key = message.queue, message.options.priority
+        if key not in self._deferred:
+            self._sender.models.clear()  # The fast path would overtake the deferred messages.
+            context = copy_context()
+            context.run(OVERDRAWN.set, None)  # Unlike a handler, the task must wait for credit.
+            task = context.run(self._runtime.tasks.spawn, self._send_deferred(key))
+            self._deferred[key] = DeferredQueue(task, deque())
+        self._deferred[key].append(message)
+
+    def _backlog_bytes(self, key: QueueAndPriority) -> int:
+        """The size of the deferred messages. Sent ones add their overhead, so that each handled one shows progress."""
+        deferred = self._deferred.get(key)
+        if deferred is None:
+            return 0
+        queue, _ = key
+        return deferred.size + (len(deferred.messages) + self._router.outstanding_in(queue)) * MESSAGE_OVERHEAD_BYTES
+
+    async def _send_deferred(self, key: QueueAndPriority) -> None:
+        deferred = self._deferred[key]
+        queue, _ = key
+        while deferred.messages:
+            if self.is_unreachable(queue):
+                # Publishers may be waiting behind any of these messages.
+                for message in deferred.messages:
+                    message.notify_change()
+                await asyncio.sleep(STALL_CHECK_S)
+                continue
+            if self._sender.has_free_slot:
+                self._sender.take_slot()
+            else:
+                await self._sender.wait_for_slot()
+            await self._send_oldest(deferred)
+        del self._deferred[key]
+
+    async def _send_oldest(self, deferred: DeferredQueue) -> None:
+        message = deferred.messages[0]
+        is_sent = await self._sender.send(message)
+        if not is_sent and not self._sender.is_handing_over and self.is_unreachable(message.queue):
+            message.tried = ()
+            self._sender.free_slots(1)
+            return
+        deferred.pop_oldest()
+        if is_sent:
+            message.notify_change()
+        else:
+            self._sender.lose(message, PeerLost("the members have gone while the message waited for room"))
+
+    async def hand_over(self, timeout_s: float) -> None:
+        """Send the deferred messages to members on other nodes, even to full ones, because this node is leaving."""
+        if not self._deferred:
+            return
+        await cancel_and_wait([deferred.task for deferred in self._deferred.values()])
+        self._sender.is_handing_over = True
+        local_members = tuple(self._router.on_nodes([self._runtime.node_id]))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                for key, deferred in list(self._deferred.items()):
+                    while deferred.messages:
+                        deferred.messages[0].tried = local_members
+                        self._sender.take_slot()
+                        await self._send_oldest(deferred)
+                    del self._deferred[key]
+
+    def close(self) -> None:
+        for deferred in self._deferred.values():
+            deferred.task.cancel()
+            for message in deferred.messages:
+                self._sender.take_slot()
+                self._sender.lose(message, PeerLost("this node left the mesh while the message waited for room"))
+        self._deferred.clear()

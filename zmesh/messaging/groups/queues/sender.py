@@ -1,0 +1,541 @@
+"""``QueueSender``: sends each message to one member of a queue group, and tracks it until it is handled."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from math import inf
+from typing import Final
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmesh.base.limits import ATTACHMENT_BYTES, INLINE_BYTES
+from zmesh.base.model import MessageType
+from zmesh.errors import MessageFailed, NetworkError, PeerLost, UnknownAgent
+from zmesh.messaging.groups.topics import PublishedTopic
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.links.receipts import DeliveryProgress, Receipt, failure_of
+from zmesh.messaging.losses import HANDLED
+from zmesh.messaging.outbox import Outbox, Route
+from zmesh.messaging.pending_requests import OpenRequests
+from zmesh.messaging.protocol.balancing import MAX_ATTEMPTS
+from zmesh.messaging.protocol.frames import Kind, TraceHeaders
+from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.routes.router import Destination, Router, has_room
+from zmesh.messaging.validation import SendOptions
+from zmesh.registry.registry import Registry
+
+# A node tracks at most this many messages that queue groups have not handled yet. At the limit, publishers wait.
+MAX_UNHANDLED: Final = 4096
+# A member counts as stalled if its oldest message is the same at two checks, which are this far apart.
+STALL_CHECK_S: Final = 1.0
+MOVED: Final = frozenset((LossCause.AGENT_CLOSED, LossCause.UNKNOWN_AGENT, LossCause.OVERFLOW, LossCause.PEER_LOST))
+
+
+class QueueSender:
+    """Delivers the messages that this node's agents publish to queue groups.
+
+    There is no broker. This node sends each message to the queue member that has the fewest of this node's messages in
+    flight. It then tracks the message until it is handled. If the member is unreachable, closed or full, another member
+    gets the message. A stalled member is asked to return messages that it has not begun, if another member has fewer.
+    """
+
+    def __init__(
+        self,
+        plane: DataPlane,
+        registry: Registry,
+        router: Router,
+        append: Callable[[Route, bytes], Awaitable[int]],
+    ) -> None:
+        self._runtime = plane.runtime
+        self._registry = registry
+        self._router = router
+        self._requests = plane.requests
+        self._append = append
+        self._status = plane.dispatcher.delivery_status
+        # These messages were sent, and are not known to be handled yet. They are keyed by outbox and record number.
+        self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}
+        self._runs: dict[Outbox, deque[QueuedRun]] = {}  # Further messages are tracked as runs, oldest first.
+        # For one iteration of the event loop, a topic's plain message is the model for the runs that follow it. Its
+        # envelope lacks the payload, and its destination is set only if there is no other member to choose.
+        self.models: dict[str | None, QueuedMessage] = {}
+        # A receiver does not confirm that it has handled a message unless the sender asks. These are the numbers of the
+        # messages that this node has yet to ask about.
+        self._unasked: defaultdict[Outbox, list[int]] = defaultdict(list)
+        # Messages are batched only if they share a ``Route`` object. So each destination's latest (topic, route) is
+        # kept for reuse, for one iteration of the event loop.
+        self._routes: dict[Destination, tuple[str, Route]] = {}
+        self._is_ask_due = self.has_left = False
+        self.is_handing_over = False
+        self._unhandled = 0
+        # These publishers are waiting, because ``MAX_UNHANDLED`` messages are unhandled.
+        self._waiting: deque[asyncio.Future[None]] = deque()
+        # These sends are waiting for room at their member, because no other member had any.
+        self._blocked: dict[asyncio.Timeout, QueuedMessage] = {}
+        # This is each member's oldest message at the last check. It is None until the first message is published.
+        self._oldest: dict[Destination, QueuedMessage] | None = None
+        self._status.listeners.append(self)
+
+    def publish_at_once(self, topic: PublishedTopic, model: QueuedMessage, payload: bytes) -> Receipt | None:
+        """Publish a message like ``model``, and add it to a run. Returns None if the caller needs the slow path."""
+        envelope = model.envelope + payload
+        if self._unhandled >= MAX_UNHANDLED or len(envelope) > INLINE_BYTES:
+            return None
+        try:
+            member = model.destination or self._router.choose_member(model.queue, model.from_agent)
+        except UnknownAgent:
+            return None
+        outbox = member.outbox or self._router.outbox_to(member)
+        if outbox.budget <= 0 or member.agent_id in outbox.full_mailboxes:
+            return None
+        record = outbox.next_record
+        run = runs[-1] if (runs := self._runs.get(outbox)) else None
+        if not run or run.model is not model or run.member is not member or run.first + len(run.envelopes) != record:
+            if self._registry.table.is_gone(member.node_id):
+                return None
+            run = QueuedRun(model, member, self._route(model, member, outbox), record, [], {})
+            self._runs.setdefault(outbox, deque()).append(run)
+            model.destination = None if self._router.has_choice(model.queue) else member
+        run.envelopes.append(envelope)
+        self._unasked[outbox].append(record)
+        self._unhandled += 1
+        member.outstanding += 1
+        outbox.append(run.route, envelope)
+        number = topic.append(model.from_agent, payload, encoding=run.route.encoding)
+        topic.sender = -1  # The next message must not take the topic's fast path, which skips the queue groups.
+        return Receipt(QueuedDelivery(topic.receipt_prefix, topic, (), run, record), number)
+
+    @property
+    def has_free_slot(self) -> bool:
+        return self._unhandled < MAX_UNHANDLED
+
+    def take_slot(self) -> None:
+        """Count a message as unhandled, even beyond the limit. ``end`` and ``lose`` free its slot."""
+        self._unhandled += 1
+
+    async def wait_for_slot(self) -> None:
+        """Take the next slot that becomes free."""
+        slot: asyncio.Future[None] = self._runtime.loop.create_future()
+        self._waiting.append(slot)
+        try:
+            await slot
+        except asyncio.CancelledError:
+            if not slot.cancelled():
+                self.free_slots(1)
+            raise
+
+    def free_slots(self, count: int) -> None:
+        """Let the longest-waiting publishers send a message each. Any further slots become free."""
+        self._unhandled -= count
+        while self._waiting and self._unhandled < MAX_UNHANDLED:
+            slot = self._waiting.popleft()
+            if not slot.done():
+                slot.set_result(None)
+                self._unhandled += 1
+
+    async def send(self, message: QueuedMessage) -> bool:
+        """Send a message to a queue group member that has not been tried yet. Returns False if there is none."""
+        while True:
+            try:
+                destination = self._router.choose_member(message.queue, message.from_agent, message.tried)
+            except UnknownAgent:
+                return False
+            outbox = self._router.outbox_to(destination)
+            has_to_wait = not has_room(outbox, destination.agent_id)
+            if has_to_wait:
+                destination = self.member_with_room(message, message.tried) or destination
+                outbox = self._router.outbox_to(destination)
+                has_to_wait = not has_room(outbox, destination.agent_id)
+            message.tried += (destination,)
+            # A message stays buffered until a dead node returns. Skip that node if this could block publishers.
+            is_crowded = self._unhandled > MAX_UNHANDLED // 2 or len(message.envelope) > ATTACHMENT_BYTES
+            if (has_to_wait or is_crowded) and self._registry.table.is_gone(destination.node_id):
+                continue
+            # Schedule a status request, which asks the receiver to report when it has handled the message. The append
+            # below schedules a flush. Scheduling the request first lets that flush send both in one frame.
+            self._ask_soon()
+            route = self._route(message, destination, outbox)
+            destination.outstanding += 1
+            try:
+                if has_to_wait or len(message.envelope) > INLINE_BYTES:
+                    number = await self._append_later(route, message, is_blocked=has_to_wait)
+                    self._ask_soon()
+                else:
+                    number = outbox.append(route, message.envelope)
+            except BaseException as error:
+                destination.outstanding -= 1
+                if isinstance(error, TimeoutError):
+                    message.tried = message.tried[:-1]
+                if isinstance(error, PeerLost | TimeoutError):
+                    continue
+                raise
+            message.destination = destination
+            message.outbox = outbox
+            message.number = number
+            self._sent.setdefault(outbox, {})[number] = message
+            self._unasked[outbox].append(number)
+            return True
+
+    def member_with_room(self, message: QueuedMessage, excluding: Iterable[Destination]) -> Destination | None:
+        """Return the least busy member that can take a message at once, if there is one."""
+        excluded = list(excluding)
+        with suppress(UnknownAgent):
+            while True:
+                member = self._router.choose_member(message.queue, message.from_agent, excluded)
+                outbox = self._router.outbox_to(member)
+                # A mailbox that was full stays listed until this node has used its allowance.
+                full = outbox.full_mailboxes.get(member.agent_id)
+                if has_room(outbox, member.agent_id) or (outbox.budget > 0 and full is not None and full.has_allowance):
+                    return member
+                excluded.append(member)
+        return None
+
+    async def _append_later(self, route: Route, message: QueuedMessage, *, is_blocked: bool) -> int:
+        """Raises ``PeerLost``, or ``TimeoutError`` if a blocked message should go to another member instead."""
+        if self.is_handing_over:
+            appending = route.outbox.append_with_credit(route, message.envelope)
+            return await self._requests.unless_dead(route.outbox, appending)
+        async with asyncio.timeout(None) as scope:
+            if is_blocked:
+                self._blocked[scope] = message
+            try:
+                return await self._requests.unless_dead(route.outbox, self._append(route, message.envelope))
+            finally:
+                self._blocked.pop(scope, None)
+
+    def _route(self, message: QueuedMessage, destination: Destination, outbox: Outbox) -> Route:
+        """Return a route for a message. The previous route is reused if possible, so that the messages form a batch.
+
+        Different topics never share a route. The access policy refuses a batch as a whole, so one forbidden topic would
+        make the other messages fail too.
+        """
+        from_agent = message.from_agent
+        priority = message.options.priority
+        encoding = message.options.encoding
+        trace = message.trace
+        last = self._routes.get(destination)
+        if last is not None and last[0] == message.group:
+            route = last[1]
+            is_alike = route.from_agent == from_agent and route.priority == priority and route.trace == trace
+            if is_alike and route.outbox is outbox and route.encoding is encoding:
+                return route
+        to_agent = destination.agent_id
+        route = Route(outbox, Kind.QUEUED, to_agent, from_agent, MessageType.BROADCAST, priority, 0, trace, encoding)
+        self._routes[destination] = message.group, route
+        return route
+
+    # -- stalled members -----------------------------------------------------------------------------------------------
+
+    def _check_members(self, now: float) -> float:
+        """Move messages away from stalled members. Returns when to check again."""
+        for scope, message in list(self._blocked.items()):
+            member = message.tried[-1]
+            is_full = member.outbox is None or member.agent_id in member.outbox.full_mailboxes
+            if is_full and self.member_with_room(message, message.tried) is not None:
+                del self._blocked[scope]
+                scope.reschedule(self._runtime.loop.time())
+        held: dict[Destination, list[QueuedMessage]] = {}
+        for outbox in self._sent | self._runs:
+            for message in self._split_runs(outbox).values():
+                held.setdefault(message.tried[-1], []).append(message)
+        before = self._oldest or {}
+        self._oldest = {member: its_messages[0] for member, its_messages in held.items()}
+        for member, its_messages in held.items():
+            if before.get(member) is its_messages[0]:
+                self._reclaim(member, its_messages)
+        return now if self._unhandled else inf
+
+    def _reclaim(self, member: Destination, messages: Sequence[QueuedMessage]) -> None:
+        """Ask a stalled member to return its newest messages, so that the least busy member has equally many.
+
+        A hung member loses half of its messages at each check. A member that is only slow keeps enough to stay busy.
+        """
+        node = self._registry.table.nodes.get(member.node_id)
+        if node is None or not node.record.is_revision_7:
+            return
+        outstanding = 0
+        for message in {each.queue: each for each in messages}.values():
+            other = self.member_with_room(message, [member])
+            if other is None:
+                return
+            outstanding = max(outstanding, other.outstanding)
+        kept = (len(messages) + outstanding + 1) // 2 if outstanding else len(messages) // 2
+        for message in messages[kept:]:
+            message.is_reclaimed = True
+        if kept < len(messages) and (outbox := messages[kept].outbox) is not None and outbox.closed is None:
+            outbox.append_about(Kind.CANCEL, self._route(messages[kept], member, outbox), messages[kept].number)
+
+    # -- outcomes ------------------------------------------------------------------------------------------------------
+
+    def _ask_soon(self) -> None:
+        if not self._is_ask_due:
+            self._is_ask_due = True
+            self._runtime.loop.call_soon(self._ask)
+
+    def _ask(self) -> None:
+        unasked = self._unasked
+        self._unasked = defaultdict(list)
+        self._routes = {}
+        self.models.clear()
+        self._is_ask_due = False
+        if self._oldest is None:
+            self._oldest = {}
+            self._runtime.timers.add(self._check_members, STALL_CHECK_S)
+        for outbox, numbers in unasked.items():
+            if outbox.closed is None:
+                self._status.ask(outbox, numbers)
+            else:
+                self.failed(outbox, outbox.closed)
+
+    def unanswered(self, outbox: Outbox) -> Iterable[int]:
+        """Return the record numbers of the messages sent through ``outbox`` that have no outcome yet.
+
+        The receiver has forgotten the earlier questions, and would now report the messages that it has returned as
+        handled. So reclaimed messages are sent again instead.
+        """
+        sent = self._split_runs(outbox)
+        for number in [number for number, message in sent.items() if message.is_reclaimed]:
+            self.on_outcomes(outbox, range(number, number + 1), LossCause.OVERFLOW, "its member was stalled")
+        return sent
+
+    def _split_runs(self, outbox: Outbox) -> dict[int, QueuedMessage]:
+        """Track all messages of an outbox one by one. Returns them in the order in which they were sent."""
+        sent = self._sent.get(outbox, {})
+        for run in self._runs.pop(outbox, ()):
+            sent |= run.split()
+        self._sent[outbox] = dict(sorted(sent.items()))
+        return self._sent[outbox]
+
+    def on_outcomes(self, outbox: Outbox, numbers: range, outcome: str, detail: str) -> None:
+        """Complete, redeliver or fail the messages with these record numbers, depending on the reported outcome."""
+        runs = self._runs.get(outbox)
+        while runs and (run := runs[0]).first < numbers.stop:
+            if outcome == HANDLED and run.first >= numbers.start and not run.messages:
+                count = min(len(run.envelopes), numbers.stop - run.first)
+                del run.envelopes[:count]
+                run.first += count
+                run.member.outstanding -= count
+                self.free_slots(count)
+            else:
+                self._sent.setdefault(outbox, {}).update(run.split())
+            if not run.envelopes:
+                runs.popleft()
+        sent = self._sent.get(outbox, {})
+        for number in numbers if len(numbers) <= len(sent) else sorted(each for each in sent if each in numbers):
+            if (message := sent.pop(number, None)) is None:
+                continue
+            if outcome == HANDLED:
+                self.end(message)
+            elif outcome in MOVED:
+                self._redeliver_soon(message, failure_of(outbox, number, outcome, detail))
+            else:
+                self.end(message, failure_of(outbox, number, outcome, detail))
+
+    def failed(self, outbox: Outbox, error: NetworkError) -> None:
+        """Handle the failure of an outbox by sending its unconfirmed messages to other queue members."""
+        self._unasked.pop(outbox, None)
+        self._split_runs(outbox)
+        for message in self._sent.pop(outbox, {}).values():
+            self._redeliver_soon(message, type(error)(*error.args))
+
+    def node_died(self, node_id: str) -> None:
+        """Redeliver the unconfirmed messages sent to a dead node. If the node returns, they may be handled twice."""
+        for outbox in [outbox for outbox in self._sent | self._runs if outbox.origin.node_id == node_id]:
+            self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
+
+    def _redeliver_soon(self, message: QueuedMessage, error: NetworkError) -> None:
+        message.leave_member()
+        if message.is_reclaimed or message.attempts < MAX_ATTEMPTS:
+            redelivery = self._runtime.tasks.spawn(self._redeliver(message, error))
+            redelivery.add_done_callback(lambda task: self.end(message, error) if task.cancelled() else None)
+        else:
+            self.end(message, error)
+
+    async def _redeliver(self, message: QueuedMessage, error: NetworkError) -> None:
+        """Send a message to another queue member. If there is none, the message fails with ``error``."""
+        was_reclaimed = message.is_reclaimed
+        message.is_reclaimed = False
+        if was_reclaimed:
+            message.tried = message.tried[-1:]
+        else:
+            message.attempts += 1
+        try:
+            is_sent = not self.has_left and await self.send(message)
+            if was_reclaimed and not (is_sent or self.has_left):  # The other members have gone meanwhile.
+                message.tried = ()
+                is_sent = await self.send(message)
+        except Exception:
+            self.end(message, error)
+            raise
+        if is_sent:
+            self._runtime.statistics.queued_moved += 1
+            message.notify_change()
+        else:
+            self.lose(message, error)
+
+    def lose(self, message: QueuedMessage, error: NetworkError) -> None:
+        group, queue = message.queue
+        text = f"the queue group {queue!r} of group {group!r} has no subscriber left to handle the message ({error})"
+        prefix = message.outbox.receipt_prefix if message.outbox is not None else ""
+        self._runtime.losses.record(
+            LossCause.UNKNOWN_AGENT, prefix, message.number, detail=text, from_agent=message.from_agent
+        )
+        self.end(message, error)
+
+    def end(self, message: QueuedMessage, error: NetworkError | None = None) -> None:
+        message.leave_member()
+        message.is_over = True
+        message.error = error
+        message.envelope = b""
+        self.free_slots(1)
+        if message.changed is not None:
+            message.notify_change()
+
+    def close(self) -> None:
+        """Stop tracking messages at shutdown. No error is set, because the receivers may still handle the messages."""
+        sent = [self._split_runs(outbox) for outbox in self._sent | self._runs]
+        self._sent = {}
+        self._unasked.clear()
+        self.has_left = True
+        for messages in sent:
+            for message in messages.values():
+                message.is_abandoned = True
+                self.end(message)
+
+
+class QueuedRun(Struct, eq=False):
+    """Consecutive records to one member. Only their bytes are kept, for as long as they are handled in order."""
+
+    model: QueuedMessage
+    member: Destination
+    route: Route
+    first: int  # The run's messages before this record number have been handled.
+    envelopes: list[bytes]
+    messages: dict[int, QueuedMessage]  # These replace the envelopes when the run is split.
+
+    def split(self) -> dict[int, QueuedMessage]:
+        """Give each unhandled message a state of its own, and return the messages by record number."""
+        model = replace(self.model, tried=(self.member,), destination=self.member, outbox=self.route.outbox)
+        for number, envelope in enumerate(self.envelopes, self.first):
+            self.messages[number] = replace(model, envelope=envelope, number=number)
+        self.envelopes = []
+        return self.messages
+
+
+class QueuedMessage(Struct, eq=False):
+    """A message on its way to a member of one queue."""
+
+    requests: OpenRequests
+    queue: tuple[str, str]
+    group: str
+    from_agent: int
+    envelope: bytes
+    options: SendOptions
+    trace: TraceHeaders | None
+    tried: tuple[Destination, ...] = ()
+    attempts: int = 1
+    destination: Destination | None = None  # None while no member is assigned
+    outbox: Outbox | None = None
+    number: int = 0
+    is_reclaimed: bool = False  # Its member has been asked to return it.
+    is_over: bool = False
+    # This is true if this node shut down before it learned whether the message was handled.
+    is_abandoned: bool = False
+    error: NetworkError | None = None  # set if the message has failed
+    # This event is set when the message is redelivered or finished.
+    changed: asyncio.Event | None = None
+
+    def leave_member(self) -> None:
+        if self.destination is not None:
+            self.destination.outstanding -= 1
+            self.destination = None
+
+    def notify_change(self) -> None:
+        changed = self.changed
+        self.changed = None
+        if changed is not None:
+            changed.set()
+
+    def next_change(self) -> asyncio.Event:
+        if self.changed is None:
+            self.changed = asyncio.Event()
+        return self.changed
+
+    async def acknowledged(self) -> None:
+        """Wait until the receiving node has acknowledged the message."""
+        while not self.is_over:
+            outbox = self.outbox
+            number = self.number
+            changed = self.next_change()
+            try:
+                if outbox is not None and self.destination is not None:
+                    await self.requests.unless_dead(outbox, outbox.acknowledged(number))
+                    return
+            except (PeerLost, MessageFailed):
+                pass
+            await changed.wait()
+        if self.error is not None:
+            raise self.error
+
+    async def handled(self) -> None:
+        """Wait until an agent has handled the message. Raises ``MessageFailed`` or ``PeerLost`` if delivery fails."""
+        while not self.is_over:
+            await self.next_change().wait()
+        if self.error is not None:
+            raise self.error
+        if self.is_abandoned:
+            raise PeerLost("this node left the mesh before the message was confirmed as handled")
+
+
+class QueuedDelivery(Struct, eq=False):
+    """Tracks the delivery of a published message to a topic's queue groups, and to the topic's other subscribers."""
+
+    receipt_prefix: str
+    _topic: DeliveryProgress
+    _messages: Sequence[QueuedMessage]
+    _run: QueuedRun | None = None  # If this is set, the only message is the run's record with the number ``_record``.
+    _record: int = 0
+
+    @property
+    def _queued(self) -> Sequence[QueuedMessage]:
+        run = self._run
+        return self._messages if run is None or self._record < run.first else (run.split()[self._record],)
+
+    def is_sent(self, number: int) -> bool:
+        open_ones = (message for message in self._queued if not message.is_over)
+        return self._topic.is_sent(number) and all(
+            message.outbox is not None and message.outbox.is_sent(message.number) for message in open_ones
+        )
+
+    async def sent(self, number: int) -> None:
+        await self.acknowledged(number)
+
+    def is_acknowledged(self, number: int) -> bool:
+        open_ones = (message for message in self._queued if not message.is_over)
+        return self._topic.is_acknowledged(number) and all(
+            message.outbox is not None and message.outbox.is_acknowledged(message.number) for message in open_ones
+        )
+
+    async def acknowledged(self, number: int) -> None:
+        """Wait until all receiving nodes have the message."""
+        await self._topic.acknowledged(number)
+        for message in self._queued:
+            await message.acknowledged()
+
+    async def handled(self, number: int) -> None:
+        """Wait until one member of each queue group has handled the message.
+
+        Ordinary subscribers are not waited for, because they do not report when they have handled a message.
+        """
+        for message in self._queued:
+            await message.handled()
+
+    def cause_of(self, number: int) -> str:
+        """Return the reason why delivery failed, as far as this node knows."""
+        for message in self._queued:
+            if (error := message.error) is not None:
+                return error.cause if isinstance(error, MessageFailed) else LossCause.PEER_LOST
+        return self._topic.cause_of(number)
