@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 
 import pytest
 from msgspec.structs import replace
@@ -483,3 +484,36 @@ async def test_container_that_returns_drops_the_dead_letters_that_were_purged_me
     await asyncio.sleep(10)
     assert [each.message_id for each in await letters(old)] == [second.message_id]
     assert await letters(server) == []
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize("seed", range(10))
+@directed
+async def test_runs_of_a_script_and_graceful_deploys_in_any_order_deliver_each_message_once(mesh, seed):
+    rng = random.Random(seed)
+    await mesh.node("hub", voter=True)
+    script = await mesh.node("script", voter=False)
+    got = []
+
+    async def run_script():
+        for first in range(0, 12, 4):
+            await asyncio.sleep(rng.choice([0, 0.5, 3]))
+            await send(script, range(first, first + 4))
+            await script.leave()
+            await asyncio.sleep(rng.uniform(0, 8))
+            await script.start()
+
+    async def deploy():
+        container = None
+        for version in range(4):
+            successor = await ephemeral(mesh, f"web{version}")
+            if container is not None:
+                await container.leave()
+            container = successor
+            await asyncio.sleep(rng.choice([0, 0, 3]))
+            await container.agent(7, handler=collect(got, rng.choice([0.1, 0.7, 2])))
+            await asyncio.sleep(rng.uniform(0, 8))
+
+    await asyncio.gather(run_script(), deploy())
+    await mesh.until(lambda: not in_outbox(script), 60)
+    assert (numbers_in(got), await letters(script)) == (list(range(12)), [])

@@ -88,7 +88,8 @@ class CheckpointExchange:
     async def _request(self, node_id: str, action: CheckpointAction, checkpoints: list[Checkpoint]) -> list[Checkpoint]:
         """Returns the checkpoints of the answer, or none if the node is down or does not answer."""
         request = CheckpointMessage(action, next(self._request_ids), checkpoints)
-        answer = self._answers[node_id, request.request_id] = self._runtime.loop.create_future()
+        answer: asyncio.Future[list[Checkpoint]] = self._runtime.loop.create_future()
+        self._answers[node_id, request.request_id] = answer
         try:
             for _ in range(REQUESTS):
                 if not self._locator.is_up(node_id):
