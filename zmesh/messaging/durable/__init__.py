@@ -22,7 +22,7 @@ The modules, in the order of a message's path:
 - ``outbox/``: ``DurableOutbox`` numbers, commits and sends messages, and processes acks
 - ``forwarding/``: an ephemeral machine stores its messages in the outbox of a permanent one
 - ``letter_copies/``: a permanent sender keeps copies of the dead letters of an ephemeral receiver
-- ``checkpoints/``: an ephemeral receiver leaves its progress on permanent nodes, for senders that are down
+- ``bookmarks/``: an ephemeral receiver leaves its progress on permanent nodes, for senders that are down
 - ``batches``: converts batches into the spans of the inbox, and into the form that earlier versions accept
 - ``receiver``: ``DurableInbox`` deduplicates and commits batches, and decides what becomes of each message
 - ``dispatch``: hands messages to mailboxes, and collects their outcomes

@@ -21,7 +21,7 @@ from zmesh.messaging.protocol.durable import AckStored, DurableReceiver, Gap, Re
 from zmesh.messaging.protocol.frames import (
     MAX_DURABLE_BATCH,
     MAX_ERROR_CHARS,
-    CheckpointMessage,
+    BookmarkMessage,
     DurableBatchAck,
     DurableOutcome,
     Kind,
@@ -187,10 +187,10 @@ class DurableBatchAcks:
         for at in range(0, len(reports), LETTERS_PER_ACK):
             self._transmit(route, encode_durable(LetterAck(journal_id, letters=reports[at : at + LETTERS_PER_ACK])))
 
-    def send_checkpoints(self, node_id: str, journal_id: bytes, message: CheckpointMessage) -> None:
-        """Send a request about checkpoints, or its answer, to another node now."""
+    def send_bookmarks(self, node_id: str, journal_id: bytes, message: BookmarkMessage) -> None:
+        """Send a request about bookmarks, or its answer, to another node now."""
         route = Route(self._link_to(node_id), Kind.DURABLE_ACK, 0, 0, 0, 0, 0)
-        self._transmit(route, encode_durable(LetterAck(journal_id, checkpoints=message)))
+        self._transmit(route, encode_durable(LetterAck(journal_id, bookmarks=message)))
 
     def _transmit(self, route: Route, payload: bytes) -> None:
         if len(payload) > INLINE_BYTES:

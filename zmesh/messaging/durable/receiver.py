@@ -43,7 +43,7 @@ from zmesh.messaging.protocol.durable import (
     SequenceKey,
     parts_by_attempts,
 )
-from zmesh.messaging.protocol.frames import SEALED, Checkpoint, DurableBatch, DurableBatchAck
+from zmesh.messaging.protocol.frames import SEALED, Bookmark, DurableBatch, DurableBatchAck
 from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.runtime import NodeRuntime, unsealed
 from zmesh.security.crypto.sealing import purpose_of_message
@@ -335,20 +335,20 @@ class DurableInbox:
         for position in ack.reclaimed:
             self.work.answer_reclaim(now, ack.journal_id, position)
 
-    def checkpoints(self) -> Iterator[Checkpoint]:
-        """Yield a checkpoint for each sequence whose sender may have kept messages."""
+    def bookmarks(self) -> Iterator[Bookmark]:
+        """Yield a bookmark for each sequence whose sender may have kept messages."""
         for sequence in list(map(SequenceKey._make, self.table.last_numbers)):
             sender = self._acks.senders.get(sequence.journal_id, "")
             if not self._locator.is_known(sender) or self._locator.keeps_copies(sender, self._runtime.node_id):
-                yield self.checkpoint_of(sequence)
+                yield self.bookmark_of(sequence)
 
-    def checkpoint_of(self, sequence: SequenceKey) -> Checkpoint:
+    def bookmark_of(self, sequence: SequenceKey) -> Bookmark:
         """A replayed dead letter counts as failed until it ends, because the messages after it have been handled."""
         failed = self.reporter.unresolved_numbers(sequence) if self.reporter is not None else set()
         stored = self.machine.last(sequence)
         waiting = (span.first for span in self.machine.unended_spans(sequence) if span.first not in failed)
         ended = min(waiting, default=stored + 1) - 1
-        return Checkpoint(*sequence, self._runtime.node_id, stored, ended, sorted(failed))
+        return Bookmark(*sequence, self._runtime.node_id, stored, ended, sorted(failed))
 
     def give_away(self, sequence: SequenceKey, spans: Iterable[ReceivedSpan]) -> None:
         """Delete spans that are in this node's outbox now (``takeover.py``), and resume their sequence."""

@@ -36,8 +36,8 @@ from zmesh.base.sqlite.journal import Done, Journal, wait_for
 from zmesh.errors import JournalError, NetworkError, NotJoined, UnknownAgent, UsageError
 from zmesh.messaging.durable.acks import DurableBatchAcks
 from zmesh.messaging.durable.batches import size_of
-from zmesh.messaging.durable.checkpoints.exchange import CheckpointExchange
-from zmesh.messaging.durable.checkpoints.recovery import KeptRecovery
+from zmesh.messaging.durable.bookmarks.exchange import BookmarkExchange
+from zmesh.messaging.durable.bookmarks.recovery import KeptRecovery
 from zmesh.messaging.durable.expiry import StoredExpiries
 from zmesh.messaging.durable.forwarding.forwarder import Forwarder
 from zmesh.messaging.durable.forwarding.server import ForwardingServer
@@ -154,7 +154,7 @@ class DurableMessages:
         self._server: ForwardingServer | None = None
         self._copies: LetterCopies | None = None  # Only a permanent machine has them.
         self._recovery: KeptRecovery | None = None  # Only a permanent machine has one.
-        self._checkpoints: CheckpointExchange | None = None
+        self._bookmarks: BookmarkExchange | None = None
         self._logged_counts = [0, 0, 0]  # of ``REMAINING``
         self._silence_s = silence_s
         self._takeover_s = takeover_s
@@ -213,11 +213,11 @@ class DurableMessages:
                 ).with_case("no_journal")
             on_ephemeral = is_ephemeral(self._registry.certificate_of(self._runtime.node_id))
             self._journal, outbox, inbox = await in_thread(self._read, self._storage, on_ephemeral)
-            self._checkpoints = CheckpointExchange(self._runtime, self._registry, self.locator, outbox.acks, inbox)
+            self._bookmarks = BookmarkExchange(self._runtime, self._registry, self.locator, outbox.acks, inbox)
             if not on_ephemeral:
                 self._copies = LetterCopies(self._runtime, self._registry, outbox, inbox)
                 self._recovery = KeptRecovery(
-                    self._runtime, self._peers, self.locator, self._checkpoints, outbox.kept, self._copies
+                    self._runtime, self._peers, self.locator, self._bookmarks, outbox.kept, self._copies
                 )
             self.outbox = outbox
             self.inbox = inbox
@@ -301,11 +301,11 @@ class DurableMessages:
         """Settle kept messages. An ephemeral node gives permanent ones its progress and its waiting messages."""
         if self._recovery is not None:
             await self._recovery.finish(timeout_s)
-        if self._checkpoints is not None and self.inbox is not None and self.inbox.reporter is not None:
+        if self._bookmarks is not None and self.inbox is not None and self.inbox.reporter is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     await asyncio.sleep(0)  # This lets the handlers that have just returned report that.
-                    await self._checkpoints.store_own()
+                    await self._bookmarks.store_own()
                     await self.inbox.reporter.wait_for_answers()
             self._log_absent_senders(self.inbox)
         if self._forwarder is not None:
@@ -528,14 +528,14 @@ class DurableMessages:
     def _receive_ack(self, node_id: str, ack: DurableBatchAck) -> None:
         """Process an ack about messages of this node's journal, or from a node that has sent messages here."""
         if self._journal is None or self.outbox is None or self.inbox is None:
-            is_question = ack.asked or (isinstance(ack, LetterAck) and (ack.letters or ack.checkpoints))
+            is_question = ack.asked or (isinstance(ack, LetterAck) and (ack.letters or ack.bookmarks))
             if is_question and self._storage is not None and not self._storage.exists():
                 self._runtime.tasks.spawn(self._open_and_answer(node_id, ack))
             return
         if isinstance(ack, LetterAck) and ack.letters:
             self._receive_letters(node_id, ack, self.inbox)
-        elif isinstance(ack, LetterAck) and ack.checkpoints is not None and self._checkpoints is not None:
-            self._runtime.tasks.spawn(self._checkpoints.receive(node_id, ack.checkpoints))
+        elif isinstance(ack, LetterAck) and ack.bookmarks is not None and self._bookmarks is not None:
+            self._runtime.tasks.spawn(self._bookmarks.receive(node_id, ack.bookmarks))
         elif ack.journal_id == self._journal.journal_id:
             if self._forwarder is not None:
                 self._forwarder.receive_outcomes(node_id, ack.handled)

@@ -1433,7 +1433,7 @@ class LetterReport(msgspec.Struct, array_like=True, frozen=True, gc=False):
     attempts: Annotated[int, Meta(ge=0, lt=1 << 31)] = 0
 
 
-class Checkpoint(msgspec.Struct, array_like=True, frozen=True, gc=False):
+class Bookmark(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """How far the ephemeral node ``node_id`` has come in one sequence of a sender's journal."""
 
     journal_id: _JournalId
@@ -1446,27 +1446,27 @@ class Checkpoint(msgspec.Struct, array_like=True, frozen=True, gc=False):
     failed: Annotated[list[_Number], Meta(max_length=10_000)] = []
 
 
-class CheckpointAction(enum.IntEnum):
-    """The purpose of a ``CheckpointMessage``."""
+class BookmarkAction(enum.IntEnum):
+    """The purpose of a ``BookmarkMessage``."""
 
     STORE = 0
-    FETCH = 1  # The only checkpoint names the wanted sequence and node.
+    FETCH = 1  # The only bookmark names the wanted sequence and node.
     ANSWER = 2
 
 
-class CheckpointMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A request about checkpoints, or its answer."""
+class BookmarkMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A request about bookmarks, or its answer."""
 
-    action: CheckpointAction
+    action: BookmarkAction
     request_id: _Number
-    checkpoints: Annotated[list[Checkpoint], Meta(max_length=MAX_DURABLE_BATCH)]
+    bookmarks: Annotated[list[Bookmark], Meta(max_length=MAX_DURABLE_BATCH)]
 
 
 class LetterAck(DurableBatchAck, frozen=True):
     """An ack about the messages of an ephemeral receiver. Only nodes of revision 9 read these fields."""
 
     letters: Annotated[list[LetterReport], Meta(max_length=MAX_DURABLE_BATCH)] = []
-    checkpoints: CheckpointMessage | None = None
+    bookmarks: BookmarkMessage | None = None
 
 
 _batch_decoder = LateDecoder(_ReceivedDurableBatch)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 import zmesh
 from tests.support.directed import directed, ephemeral
 from tests.support.real_meshes import node_of
-from zmesh.messaging.protocol.frames import CheckpointAction, CheckpointMessage
+from zmesh.messaging.protocol.frames import BookmarkAction, BookmarkMessage
 
 
 def collect(got, handling_s=0):
@@ -187,7 +187,7 @@ async def test_dead_letter_outlasts_a_deploy_that_its_sender_misses(mesh, caplog
     assert "exist only in" not in caplog.text
 
 
-@pytest.mark.parametrize("cause", ["crash", "no witness"])
+@pytest.mark.parametrize("cause", ["crash", "no trustee"])
 @directed
 async def test_messages_whose_outcome_no_node_knows_become_dead_letters(mesh, cause):
     hub = await mesh.node("hub", voter=True)
@@ -211,15 +211,15 @@ async def test_messages_whose_outcome_no_node_knows_become_dead_letters(mesh, ca
 
 @pytest.mark.parametrize("claimed_node", ["old", "new"])
 @directed
-async def test_only_the_holders_own_checkpoint_ends_messages(mesh, claimed_node):
+async def test_only_the_holders_own_bookmark_ends_messages(mesh, claimed_node):
     await mesh.node("hub", voter=True)
     script, old = await send_and_exit(mesh, collect([], 100), 2)
-    (real,) = node_of(old.network).durable.inbox.checkpoints()
+    (real,) = node_of(old.network).durable.inbox.bookmarks()
     mesh.power_off("old")
     new = await ephemeral(mesh, "new")
     outbox = await new.call(node_of(new.network).durable.open_outbox)
-    message = CheckpointMessage(CheckpointAction.STORE, 0, [replace(real, node_id=claimed_node, ended=real.stored)])
-    await new.call(outbox.acks.send_checkpoints, "hub", outbox.table.journal.journal_id, message)
+    message = BookmarkMessage(BookmarkAction.STORE, 0, [replace(real, node_id=claimed_node, ended=real.stored)])
+    await new.call(outbox.acks.send_bookmarks, "hub", outbox.table.journal.journal_id, message)
     await asyncio.sleep(15)
     await new.agent(7)
     await script.start()
@@ -241,7 +241,7 @@ async def test_restarted_sender_that_has_heard_from_the_container_resends_after_
 
 
 @directed
-async def test_sender_needs_no_witness_for_what_it_has_already_settled(mesh):
+async def test_sender_needs_no_trustee_for_what_it_has_already_settled(mesh):
     hub = await mesh.node("hub", voter=True)
     script, old = await send_and_exit(mesh, collect([], 100), 2)
     await old.leave()

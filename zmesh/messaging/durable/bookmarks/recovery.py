@@ -7,13 +7,13 @@ from typing import Final
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.errors import JournalError
-from zmesh.messaging.durable.checkpoints.exchange import CheckpointExchange
+from zmesh.messaging.durable.bookmarks.exchange import BookmarkExchange
 from zmesh.messaging.durable.letter_copies.copies import LetterCopies
 from zmesh.messaging.durable.locator import AgentLocator
 from zmesh.messaging.durable.outbox.kept import KeptMessages
 from zmesh.messaging.durable.spans import RETRY_S
 from zmesh.messaging.protocol.durable import OutboxKey
-from zmesh.messaging.protocol.frames import Checkpoint
+from zmesh.messaging.protocol.frames import Bookmark
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.initial_sync import InitialSync
 
@@ -25,10 +25,10 @@ UNKNOWN: Final = (
 
 
 class KeptRecovery:
-    """Asks for the checkpoint of a sequence's former *holder*, before the sequence is sent to another node.
+    """Asks for the bookmark of a sequence's former *holder*, before the sequence is sent to another node.
 
-    With a checkpoint, only the unhandled messages are sent again. Without one, the holder has crashed, is cut off, or
-    had no witness, and the messages wait until the agent has a successor. A sender that has followed the holder's
+    With a bookmark, only the unhandled messages are sent again. Without one, the holder has crashed, is cut off, or
+    had no trustee, and the messages wait until the agent has a successor. A sender that has followed the holder's
     progress then sends the rest again. One that was down could repeat any number of messages, so it makes dead letters.
     """
 
@@ -37,7 +37,7 @@ class KeptRecovery:
         runtime: NodeRuntime,
         peers: InitialSync,
         locator: AgentLocator,
-        exchange: CheckpointExchange,
+        exchange: BookmarkExchange,
         kept: KeptMessages,
         copies: LetterCopies,
     ) -> None:
@@ -90,14 +90,14 @@ class KeptRecovery:
         holder = self._kept.holder_of(sequence)
         if holder is None:
             return True  # The holder's last reports have ended all messages.
-        checkpoint = await self._fetch(holder, sequence)
+        bookmark = await self._fetch(holder, sequence)
         if not self._kept.is_still_lost(sequence):
             return False
-        if checkpoint is not None:
-            failed = set(checkpoint.failed)
+        if bookmark is not None:
+            failed = set(bookmark.failed)
             keys = [key for key in self._kept.unfinished(sequence) if key.number in failed] if failed else []
             await self._copies.make_dead_letters(holder, keys, FAILED.format(holder), attempts=1)
-            self._kept.end_up_to(sequence, checkpoint.ended)
+            self._kept.end_up_to(sequence, bookmark.ended)
             return True
         has_successor = self._locator.home_of(to_agent) is not None
         if has_successor and self._kept.is_unobserved(sequence):
@@ -105,11 +105,11 @@ class KeptRecovery:
             await self._copies.make_dead_letters(holder, keys, UNKNOWN.format(holder), attempts=0)
         return has_successor or self._kept.holder_of(sequence) is None
 
-    async def _fetch(self, holder: str, sequence: OutboxKey) -> Checkpoint | None:
+    async def _fetch(self, holder: str, sequence: OutboxKey) -> Bookmark | None:
         first = self._kept.first_number(sequence)
         while True:
-            knows_all_witnesses = self._peers.is_complete()
-            checkpoint = await self._exchange.fetch(holder, *sequence, first)
-            if checkpoint is not None or knows_all_witnesses:
-                return checkpoint
+            knows_all_trustees = self._peers.is_complete()
+            bookmark = await self._exchange.fetch(holder, *sequence, first)
+            if bookmark is not None or knows_all_trustees:
+                return bookmark
             await asyncio.sleep(DISCOVERY_S)

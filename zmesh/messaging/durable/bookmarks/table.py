@@ -1,4 +1,4 @@
-"""``CheckpointTable``: the checkpoints that a witness stores for other nodes."""
+"""``BookmarkTable``: the bookmarks that a trustee stores for other nodes."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from msgspec import msgpack
 
 from zmesh.base.process.loop import wait_for_callback
 from zmesh.messaging.durable.tables import MessageJournal
-from zmesh.messaging.protocol.frames import Checkpoint
+from zmesh.messaging.protocol.frames import Bookmark
 
 MAX_STORED_BYTES: Final = 4 * 1024 * 1024  # This is room for about 60,000 sequences. The oldest are deleted first.
 _SERIAL_BYTES: Final = 8
-_NEWEST: Final = "SELECT max(value) FROM meta WHERE name GLOB 'checkpoint:*' AND typeof(value) = 'blob'"
+_NEWEST: Final = "SELECT max(value) FROM meta WHERE name GLOB 'bookmark:*' AND typeof(value) = 'blob'"
 _PRUNE: Final = (
     "DELETE FROM meta WHERE name IN (SELECT name FROM (SELECT name, sum(length(value)) OVER (ORDER BY value DESC) "
-    "AS total FROM meta WHERE name GLOB 'checkpoint:*') WHERE total > ?)"
+    "AS total FROM meta WHERE name GLOB 'bookmark:*') WHERE total > ?)"
 )
 
 
-class CheckpointTable:
-    """The furthest checkpoint of each sequence, in rows of ``meta``. All methods raise ``JournalError``.
+class BookmarkTable:
+    """The furthest bookmark of each sequence, in rows of ``meta``. All methods raise ``JournalError``.
 
     A value begins with the serial number of its transaction, so values sort by age. A damaged row counts as missing.
     """
@@ -33,32 +33,32 @@ class CheckpointTable:
         self._journal = journal
         self._max_bytes = max_bytes
 
-    async def store(self, checkpoints: Sequence[Checkpoint]) -> None:
+    async def store(self, bookmarks: Sequence[Bookmark]) -> None:
         def write(connection: sqlite3.Connection) -> None:
             (newest,) = connection.execute(_NEWEST).fetchone()
             serial = int.from_bytes((newest or b"")[:_SERIAL_BYTES]) + 1
-            for checkpoint in checkpoints:
-                name = _name_of(checkpoint)
+            for bookmark in bookmarks:
+                name = _name_of(bookmark)
                 known = _read(connection, name)
-                if known is None or known.ended <= checkpoint.ended:
-                    value = serial.to_bytes(_SERIAL_BYTES) + msgpack.encode(checkpoint)
+                if known is None or known.ended <= bookmark.ended:
+                    value = serial.to_bytes(_SERIAL_BYTES) + msgpack.encode(bookmark)
                     row = name, value, crc32(name.encode() + value)
                     connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?, ?)", row)
             connection.execute(_PRUNE, (self._max_bytes,))
 
         await wait_for_callback(partial(self._journal.submit, write))
 
-    async def find(self, wanted: Checkpoint) -> Checkpoint | None:
-        """The stored checkpoint of the same sequence."""
+    async def find(self, wanted: Bookmark) -> Bookmark | None:
+        """The stored bookmark of the same sequence."""
         return await wait_for_callback(partial(self._journal.submit, partial(_read, name=_name_of(wanted))))
 
 
-def _name_of(checkpoint: Checkpoint) -> str:
-    return f"checkpoint:{checkpoint.journal_id.hex()}:{checkpoint.to_agent:x}:{checkpoint.priority}"
+def _name_of(bookmark: Bookmark) -> str:
+    return f"bookmark:{bookmark.journal_id.hex()}:{bookmark.to_agent:x}:{bookmark.priority}"
 
 
-def _read(connection: sqlite3.Connection, name: str) -> Checkpoint | None:
+def _read(connection: sqlite3.Connection, name: str) -> Bookmark | None:
     for value, checksum in connection.execute("SELECT value, checksum FROM meta WHERE name = ?", (name,)).fetchall():
         if isinstance(value, bytes) and crc32(name.encode() + value) == checksum:
-            return msgpack.decode(value[_SERIAL_BYTES:], type=Checkpoint)
+            return msgpack.decode(value[_SERIAL_BYTES:], type=Bookmark)
     return None

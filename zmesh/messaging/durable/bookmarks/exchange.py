@@ -1,0 +1,130 @@
+"""``BookmarkExchange``: stores bookmarks on trustees, fetches them, and answers the requests of other nodes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import count
+from operator import attrgetter
+from typing import Final
+
+from zmesh.base.records import NodeRecord, VoterPreference
+from zmesh.errors import JournalError
+from zmesh.messaging.durable.acks import DurableBatchAcks
+from zmesh.messaging.durable.bookmarks.table import BookmarkTable
+from zmesh.messaging.durable.locator import AgentLocator
+from zmesh.messaging.durable.receiver import DurableInbox
+from zmesh.messaging.protocol.durable import SequenceKey
+from zmesh.messaging.protocol.frames import MAX_DURABLE_BATCH, Bookmark, BookmarkAction, BookmarkMessage
+from zmesh.messaging.runtime import NodeRuntime
+from zmesh.registry.registry import Registry
+
+TRUSTEES: Final = 3  # With this many, a rolling restart of the servers leaves one that can answer.
+REPEAT_S: Final = 1.0  # A request can be lost with its connection, so it is repeated at this interval.
+REQUESTS: Final = 5  # A node that has answered none of this many requests is given up.
+
+
+class BookmarkExchange:
+    """Both sides of the requests about bookmarks.
+
+    A trustee answers from its table. An ephemeral node answers from its inbox, because its agent's id may move to
+    another node while it still runs.
+    """
+
+    def __init__(
+        self,
+        runtime: NodeRuntime,
+        registry: Registry,
+        locator: AgentLocator,
+        acks: DurableBatchAcks,
+        inbox: DurableInbox,
+    ) -> None:
+        self._runtime = runtime
+        self._registry = registry
+        self._locator = locator
+        self._acks = acks
+        self._inbox = inbox
+        self._journal_id = inbox.table.journal.journal_id
+        self._table = BookmarkTable(inbox.table.journal)
+        self._request_ids = count()
+        self._answers: dict[tuple[str, int], asyncio.Future[list[Bookmark]]] = {}  # by node and request id
+
+    def _trustees(self) -> list[str]:
+        """All nodes make the same choice. A machine's own node is more likely to stay up than its other nodes."""
+
+        def rank(record: NodeRecord) -> tuple[bool, bool, str]:
+            return record.voter_preference != VoterPreference.STAYS, "/" in record.node_id, record.node_id
+
+        capable = (record for record in self._registry.records_up() if record.is_revision_9 and not record.client)
+        ranked = (record.node_id for record in sorted(capable, key=rank))
+        return list(filter(self._locator.may_serve, ranked))[:TRUSTEES]
+
+    async def store_own(self) -> None:
+        """Store this ephemeral node's bookmarks on the trustees. Call this after its handlers have stopped."""
+        bookmarks = list(self._inbox.bookmarks())
+        trustees = self._trustees()
+        await asyncio.gather(
+            *(
+                self._request(node_id, BookmarkAction.STORE, bookmarks[start : start + MAX_DURABLE_BATCH])
+                for start in range(0, len(bookmarks), MAX_DURABLE_BATCH)
+                for node_id in trustees
+            )
+        )
+
+    async def fetch(self, holder: str, to_agent: int, priority: int, first: int) -> Bookmark | None:
+        """The furthest bookmark that ``holder`` has made after it had stored this node's message ``first``.
+
+        Raises ``JournalError``.
+        """
+        wanted = Bookmark(self._journal_id, to_agent, priority, holder)
+        others = [node_id for node_id in (holder, *self._trustees()) if node_id != self._runtime.node_id]
+        answers = await asyncio.gather(*(self._request(each, BookmarkAction.FETCH, [wanted]) for each in others))
+        answers.append(await self._find(wanted))
+        # An earlier machine may have had the holder's name, and has then not stored that message.
+        found = (each for answer in answers for each in answer if each.node_id == holder and each.stored >= first)
+        return max(found, key=attrgetter("ended"), default=None)
+
+    async def _request(self, node_id: str, action: BookmarkAction, bookmarks: list[Bookmark]) -> list[Bookmark]:
+        """Returns the bookmarks of the answer, or none if the node is down or does not answer."""
+        request = BookmarkMessage(action, next(self._request_ids), bookmarks)
+        answer: asyncio.Future[list[Bookmark]] = self._runtime.loop.create_future()
+        self._answers[node_id, request.request_id] = answer
+        try:
+            for _ in range(REQUESTS):
+                if not self._locator.is_up(node_id):
+                    break
+                self._acks.send_bookmarks(node_id, self._journal_id, request)
+                await asyncio.wait([answer], timeout=self._runtime.with_min_wait(REPEAT_S))
+                if answer.done():
+                    return answer.result()
+            return []
+        finally:
+            del self._answers[node_id, request.request_id]
+
+    async def receive(self, node_id: str, message: BookmarkMessage) -> None:
+        """Process another node's request or answer."""
+        if message.action is BookmarkAction.ANSWER:
+            waiting = self._answers.get((node_id, message.request_id))
+            if waiting is not None and not waiting.done():
+                waiting.set_result(message.bookmarks)
+            return
+        found = []
+        with suppress(JournalError):  # The request is repeated.
+            if message.action is BookmarkAction.STORE:
+                await self._store(node_id, message.bookmarks)
+            elif message.bookmarks:
+                found = await self._find(message.bookmarks[0])
+            answer = BookmarkMessage(BookmarkAction.ANSWER, message.request_id, found)
+            self._acks.send_bookmarks(node_id, self._journal_id, answer)
+
+    async def _store(self, node_id: str, bookmarks: Iterable[Bookmark]) -> None:
+        """A node may speak only for itself, because a false bookmark would delete messages."""
+        if self._locator.keeps_copies(self._runtime.node_id, node_id):
+            await self._table.store([each for each in bookmarks if each.node_id == node_id])
+
+    async def _find(self, wanted: Bookmark) -> list[Bookmark]:
+        if wanted.node_id == self._runtime.node_id:
+            return [self._inbox.bookmark_of(SequenceKey(wanted.journal_id, wanted.to_agent, wanted.priority))]
+        stored = await self._table.find(wanted)
+        return [] if stored is None else [stored]
