@@ -55,7 +55,7 @@ MemberRequest = SubmitCommands | SubmitReads | RenewLeases | DescribeGroup | Man
 _Answers = asyncio.Queue[tuple[str, StrongMessage | NetworkError]]  # each with the member that was asked
 
 
-class Deadline(Struct, frozen=True, gc=False):
+class RequestDeadline(Struct, frozen=True, gc=False):
     """When a call times out, by the clock of ``GroupRequests``. All requests of the call share it."""
 
     at: float
@@ -128,20 +128,20 @@ class GroupRequests:
 
     # -- commands and reads --------------------------------------------------------------------------------------------
 
-    def deadline(self, timeout_s: float, grace_s: float = 0.0) -> Deadline:
+    def deadline(self, timeout_s: float, grace_s: float = 0.0) -> RequestDeadline:
         """The deadline of a call that begins now."""
         at = self._clock() + timeout_s
-        return Deadline(at, at + grace_s)
+        return RequestDeadline(at, at + grace_s)
 
     @property
     def attempt_s(self) -> float:
         """How long to wait for a member. Repeating requests to a leader that is only slow would add to its load."""
         return max(ATTEMPT_S, 2 * self.latency_s)
 
-    def longest_wait_s(self, deadline: Deadline) -> float:
+    def longest_wait_s(self, deadline: RequestDeadline) -> float:
         return max(deadline.latest - self._clock(), self.remaining_s(deadline))
 
-    def remaining_s(self, deadline: Deadline) -> float:
+    def remaining_s(self, deadline: RequestDeadline) -> float:
         """A default timeout begins again when the store has started, and whenever it makes progress."""
         at = max(deadline.at, min(deadline.latest, self.store_started_at + TIMEOUT_S))
         if deadline.latest > deadline.at:
@@ -151,7 +151,9 @@ class GroupRequests:
                 return self._relay_setup_s()
         return at - self._clock()
 
-    def submit(self, kind: Submit, data: bytes, deadline: Deadline, *, has_large_result: bool = False) -> GroupRequest:
+    def submit(
+        self, kind: Submit, data: bytes, deadline: RequestDeadline, *, has_large_result: bool = False
+    ) -> GroupRequest:
         """Send a command or read. Its ``future`` gets the result, or ``MinorityPartition``."""
         self.check_open()
         self._thread.check()
@@ -340,7 +342,7 @@ class GroupRequests:
         for request in requests:
             request.ticket = 0
             if sent is not None and now - sent.sent_at >= MAX_TRANSFER_S:
-                request.deadline = Deadline(request.deadline.at, request.deadline.at)
+                request.deadline = RequestDeadline(request.deadline.at, request.deadline.at)
         self._attempt(requests, make)
 
     def _leader_answered(self, node_id: str, sent_at: float) -> None:
@@ -537,7 +539,7 @@ class GroupRequest(Struct, eq=False):
     """
 
     data: bytes
-    deadline: Deadline
+    deadline: RequestDeadline
     future: asyncio.Future[bytes]
     is_large: bool = False
     is_probe: bool = False  # A probe only checks whether the store is available.
@@ -556,7 +558,7 @@ class GroupRequest(Struct, eq=False):
         self.failing_since = min(self.failing_since, now)
         is_hopeless = 2 * sum(name in self.failures for name in voters) > len(voters)
         if is_hopeless and len(self.data) > LARGE_BYTES and now - self.failing_since >= FULL_S:
-            self.deadline = Deadline(now, now)
+            self.deadline = RequestDeadline(now, now)
 
 
 class _Attempt(Struct):

@@ -51,10 +51,10 @@ from zmesh.state.protocol.kv_store import (
 from zmesh.state.strong.availability import QuorumMonitor
 from zmesh.state.strong.client.requests import (
     ELECTION_S,
-    Deadline,
     GroupRequest,
     GroupRequests,
     MemberRequest,
+    RequestDeadline,
     Submit,
     unavailable,
 )
@@ -133,7 +133,7 @@ class StrongClient(StrongStore):
         if absence := self.absence:
             raise unavailable(absence)
 
-    def _deadline(self, timeout_s: float) -> Deadline:
+    def _deadline(self, timeout_s: float) -> RequestDeadline:
         """The deadline of a call. A timeout that the user has chosen is never extended.
 
         A default timeout allows for what a first call may have to wait for: creating the store takes about 40 fsyncs,
@@ -184,11 +184,13 @@ class StrongClient(StrongStore):
             return self._execute_in_session(command, deadline)
         return self._execute_large(command, size, deadline)
 
-    async def _execute_large(self, command: Txn | GrantLease | RevokeLease, size: int, deadline: Deadline) -> Result:
+    async def _execute_large(
+        self, command: Txn | GrantLease | RevokeLease, size: int, deadline: RequestDeadline
+    ) -> Result:
         async with self._reserve(self._uploads, size, deadline):
             return await self._execute_in_session(command, deadline)
 
-    async def _execute_in_session(self, command: Txn | GrantLease | RevokeLease, deadline: Deadline) -> Result:
+    async def _execute_in_session(self, command: Txn | GrantLease | RevokeLease, deadline: RequestDeadline) -> Result:
         if self._free_slots and not self._queued_calls:
             self._free_slots -= 1
         else:
@@ -223,7 +225,7 @@ class StrongClient(StrongStore):
         finally:
             self._release_slot()
 
-    async def _wait_for_slot(self, deadline: Deadline) -> None:
+    async def _wait_for_slot(self, deadline: RequestDeadline) -> None:
         loop = asyncio.get_running_loop()
         granted: asyncio.Future[None] = loop.create_future()
         self._slot_waiters.append(granted)
@@ -250,7 +252,7 @@ class StrongClient(StrongStore):
                 return
         self._free_slots += 1
 
-    async def _within(self, deadline: Deadline, turn: Awaitable[object]) -> None:
+    async def _within(self, deadline: RequestDeadline, turn: Awaitable[object]) -> None:
         """Wait no longer than this call may, since the calls ahead of it may have longer timeouts."""
         try:
             async with sliding_timeout(partial(self._requests.longest_wait_s, deadline)):
@@ -258,7 +260,7 @@ class StrongClient(StrongStore):
         except TimeoutError:
             raise self._requests.timeout_error(is_sent=self._exists()) from None
 
-    async def _fetch(self, kind: Submit, request: GroupRequest, deadline: Deadline) -> bytes:
+    async def _fetch(self, kind: Submit, request: GroupRequest, deadline: RequestDeadline) -> bytes:
         """Repeat a request whose result was deferred, as soon as there is room for the result."""
         deferred = request.future.result()
         if not deferred[1:].isdigit():
@@ -270,14 +272,14 @@ class StrongClient(StrongStore):
         return data
 
     @asynccontextmanager
-    async def _reserve(self, window: ByteWindow, size: int, deadline: Deadline) -> AsyncIterator[None]:
+    async def _reserve(self, window: ByteWindow, size: int, deadline: RequestDeadline) -> AsyncIterator[None]:
         try:
             async with window.reserve(size, partial(self._requests.remaining_s, deadline)):
                 yield
         except TimeoutError:
             raise self._requests.timeout_error(is_sent=self._exists()) from None
 
-    async def _open_session(self, deadline: Deadline) -> _Session:
+    async def _open_session(self, deadline: RequestDeadline) -> _Session:
         acquiring = self._opening.acquire()
         await (self._within(deadline, acquiring) if self._opening.locked() else acquiring)
         try:
@@ -291,7 +293,7 @@ class StrongClient(StrongStore):
         finally:
             self._opening.release()
 
-    async def _grant(self, ttl_s: float, deadline: Deadline) -> HeldLease:
+    async def _grant(self, ttl_s: float, deadline: RequestDeadline) -> HeldLease:
         """Get a lease outside of a session. If the command takes effect twice, the unused lease expires."""
         if self.absence:
             await self._fail_for_absence()
