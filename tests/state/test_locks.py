@@ -9,9 +9,11 @@ import pytest
 from zmesh.state.protocol.kv_codec import decode_command, decode_reads, encode_command
 from zmesh.state.protocol.kv_store import (
     AgeRange,
+    Delete,
     GrantLease,
     KeyValue,
     KeyValueStore,
+    Put,
     Range,
     ReadResult,
     RevokeLease,
@@ -99,3 +101,18 @@ def test_tokens_grow_with_each_holder(monkeypatch: pytest.MonkeyPatch) -> None:
         assert held == sorted(held)
     monkeypatch.setattr(store, "queue_position", lambda item: item.key)
     assert any(held != sorted(held) for held in map(tokens_of_holders, range(20))), "in another order they do not"
+
+
+def test_reads_by_age_equal_a_scan_while_queues_grow_and_shrink() -> None:
+    random = Random(1)
+    keys = KeyValueStore()
+    for index in range(1, 1200):
+        is_growing = index // 200 % 2 == 0
+        names = [f"{random.choice(['a/', 'a/b/', 'c/'])}{number}" for number in random.sample(range(40), 3)]
+        keys.apply(index, Txn((), tuple(Put(name, b"") if is_growing else Delete(name) for name in names)))
+        prefix = random.choice(["a/", "a/b/", "c/"])
+        after = random.choice(["", "", f"{prefix}2"])
+        created_by = random.choice([0, random.randint(1, keys.revision)])
+        read = AgeRange(prefix, after, count=random.randint(1, 3), created_by=created_by)
+        found, scanned = keys.read((read, Range(prefix, after))).answers
+        assert list(found.items) == read.select(scanned.items)

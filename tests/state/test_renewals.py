@@ -105,3 +105,43 @@ async def test_a_waiter_with_overdue_renewals_keeps_its_place_and_holds_the_lock
     is_answering = True
     await entering
     assert second.fencing_token == first.fencing_token + 1
+
+
+@directed
+async def test_more_leases_than_fit_into_one_message_are_renewed(mesh):
+    await mesh.node("a")
+    script = await mesh.node("script", client=True)
+    store = await script.call(lambda: node_of(script.network).state_host.strong.client)
+    first, last = [(await script.call(store.grant, 10.0, 10.0, lambda: None)).lease_id for _ in range(2)]
+    assert await script.call(store.renew, [first, *range(100, 10_000), last], 5.0) == [first, last]
+
+
+@directed
+async def test_many_waiters_are_renewed_without_being_polled_and_a_new_holder_is_polled_at_once(mesh):
+    clock = asyncio.get_running_loop().time
+    renewed = []
+    polls = []
+
+    class CountingLease(HeldLease):
+        @property
+        def renew_at(self):
+            polls.append(self.lease_id)
+            return super().renew_at
+
+    async def renew(numbers, _timeout_s):
+        renewed.extend(numbers)
+        return numbers
+
+    held = HeldLeases(clock, renew, None, IncidentLog(lambda _incident: None))
+    leases = [CountingLease(number, 12.0, clock()) for number in range(200)]
+    for lease in leases:
+        held.hold(lease, lambda: None)
+        lease.is_queued = True
+    await asyncio.sleep(4.5)
+    assert renewed == list(range(200))
+    leases[0].is_queued = False
+    held.rely_on(leases[0], 3.0)
+    await asyncio.sleep(3.0)
+    assert renewed[200:] == [0, 0, 0]
+    assert polls.count(1) < 20
+    await held.close()

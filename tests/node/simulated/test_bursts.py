@@ -361,8 +361,6 @@ async def wait_for_effects(workload, burst, count):
 @pytest.mark.parametrize("name", NAMES)
 @partial(directed, longest_s=300.0)
 async def test_burst_succeeds_without_warnings_at_linear_cost(mesh, caplog, name, scale):
-    if name == "one_lock" and scale > 1:
-        pytest.xfail("each waiter scans the lock's queue, which nearly doubles its cost among 1,000 waiters")
     target = await mesh.node("target")
     source = await mesh.node("source")
     workload = WORKLOADS[name](source.network, target.network)

@@ -459,7 +459,17 @@ class Lease:
 class Items:
     """The present state of each key. Entries are immutable, so a copy of ``now`` is a snapshot."""
 
-    __slots__ = ("_order", "attached", "history", "key_leases", "now", "revision", "unused_leases", "used_bytes")
+    __slots__ = (
+        "_ages",
+        "_order",
+        "attached",
+        "history",
+        "key_leases",
+        "now",
+        "revision",
+        "unused_leases",
+        "used_bytes",
+    )
 
     def __init__(self, revision: int = 0) -> None:
         self.revision = revision  # of the last change
@@ -470,6 +480,7 @@ class Items:
         self.unused_leases: set[int] = set()
         self.history = EventHistory(revision)
         self._order = OrderedKeys()
+        self._ages = AgeIndex()
 
     def restore(self, items: Iterable[KeyValue]) -> None:
         """Add a part of a snapshot."""
@@ -477,6 +488,7 @@ class Items:
             self.now[item.key] = item
             self.used_bytes += len(item.key) + len(item.value)
             self._order.add(item.key)
+            self._ages.add(item.key, item.create_revision)
             self._attach(item.key, 0, item.lease)
 
     def put(self, put: Put, revision: int) -> int:
@@ -487,6 +499,7 @@ class Items:
         before = self.now.get(key)
         if before is None:
             self._order.add(key)
+            self._ages.add(key, revision)
             self.used_bytes += len(key) + len(value)
             created = revision
             version = 1
@@ -510,6 +523,7 @@ class Items:
         if before is None:
             return 0
         self._order.remove(key)
+        self._ages.remove(key, before.create_revision)
         self.used_bytes -= len(key) + len(before.value)
         self.history.add(KeyValue(key, b"", 0, revision, 0, 0))
         self.revision = revision
@@ -544,13 +558,18 @@ class Items:
     def _find_all(self, read: Range, room: int) -> tuple[ReadResult, int]:
         found: list[KeyValue] = []
         items = map(self.now.__getitem__, self._order.under(read.prefix, read.after))
-        for item in read.select(items) if isinstance(read, AgeRange) and read.count else items:
+        for item in self._select_by_age(read, items) if isinstance(read, AgeRange) and read.count else items:
             size = _item_size(item)
             if size > room or len(found) >= read.limit:
                 return ReadResult(tuple(found), True), room
             found.append(item)
             room -= size
         return ReadResult(tuple(found), False), room
+
+    def _select_by_age(self, read: AgeRange, items: Iterable[KeyValue]) -> list[KeyValue]:
+        if read.after:
+            return read.select(items)
+        return read.select(self.now[key] for key in self._ages.candidates(read, items))
 
 
 def _item_size(item: KeyValue) -> int:
@@ -635,6 +654,54 @@ class OrderedKeys:
                 if not key.startswith(prefix):
                     return
                 yield key
+
+
+MIN_INDEXED_KEYS: Final = 16  # A shorter queue is scanned.
+
+
+class AgeIndex:
+    """The long queues of locks in the order of creation, so that a waiter finds its predecessor without a scan.
+
+    A prefix is indexed from its first ``AgeRange`` until it has few keys again. The index changes no answer, so it is
+    not part of the replicated state.
+    """
+
+    __slots__ = ("_queues",)
+
+    def __init__(self) -> None:
+        # By the length of a prefix and then by the prefix, these are sorted lists of (create revision, key).
+        self._queues: dict[int, dict[str, list[tuple[int, str]]]] = {}
+
+    def add(self, key: str, create_revision: int) -> None:
+        for length, queues in self._queues.items():
+            if queue := queues.get(key[:length]):
+                insort(queue, (create_revision, key))
+
+    def remove(self, key: str, create_revision: int) -> None:
+        for length, queues in list(self._queues.items()):
+            if queue := queues.get(key[:length]):
+                del queue[bisect_left(queue, (create_revision, key))]
+                if len(queue) < MIN_INDEXED_KEYS:
+                    del queues[key[:length]]
+                if not queues:
+                    del self._queues[length]
+
+    def candidates(self, read: AgeRange, items: Iterable[KeyValue]) -> list[str]:
+        """A few keys that include those which ``read`` selects. ``items`` lazily yields all keys with its prefix."""
+        queue = self._queues.get(len(read.prefix), {}).get(read.prefix)
+        if queue is None:
+            queue = sorted((item.create_revision, item.key) for item in items)
+            if len(queue) >= MIN_INDEXED_KEYS:
+                self._queues.setdefault(len(read.prefix), {})[read.prefix] = queue
+        if not read.created_by:
+            return [key for _, key in queue[: read.count]]
+        start = 0
+        end = bisect_left(queue, (read.created_by + 1,))
+        if end > read.count:
+            # The keys of one transaction are equally old, so all of them are candidates.
+            oldest_revision, _ = queue[end - read.count]
+            start = bisect_left(queue, (oldest_revision,))
+        return [key for _, key in queue[start:end]]
 
 
 HISTORY_EVENTS: Final = 10_000  # seconds of a busy store: a lost connection is back by then

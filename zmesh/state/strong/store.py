@@ -13,6 +13,7 @@ from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import aclosing, nullcontext, suppress
+from heapq import heappop, heappush
 from math import inf
 from typing import Final, NamedTuple, Protocol, TypeVar
 
@@ -490,6 +491,9 @@ class HeldLeases:
         self.renew_all = renew
         self._revoke = revoke
         self._held: dict[int, tuple[HeldLease, Callable[[], None]]] = {}
+        # Each tick checks the polled leases. The others wait for locks, in a heap of (renewal time, lease id).
+        self._polled: dict[int, HeldLease] = {}
+        self._deferred: list[tuple[float, int]] = []
         self._incidents = incidents
         self._tasks = Tasks(incidents)
         self._names: dict[int, tuple[str, Callable[[], str]]] = {}  # of the leases whose loss the user must hear of
@@ -508,6 +512,7 @@ class HeldLeases:
     def hold(self, lease: HeldLease, lost: Callable[[], None]) -> None:
         """Start to renew a lease."""
         self._held[lease.lease_id] = lease, lost
+        self._polled[lease.lease_id] = lease
         self._has_changed.set()
         if self._renewing is None or self._renewing.done():
             self._renewing = self._tasks.supervise("leases", self._renew)
@@ -515,6 +520,7 @@ class HeldLeases:
     def rely_on(self, lease: HeldLease, trust_s: float) -> None:
         """Record that a lease holds a lock now. See ``HeldLease.set_validity``."""
         lease.set_validity(trust_s)
+        self._poll(lease.lease_id)
         self._has_changed.set()
 
     def name(self, lease: int, name: str, why_denied: Callable[[], str] = str) -> None:
@@ -525,6 +531,7 @@ class HeldLeases:
     def stop_renewing(self, lease: int) -> None:
         """Stop renewing a lease, and do not call ``lost``. The lease expires."""
         self._held.pop(lease, None)
+        self._polled.pop(lease, None)
         self._names.pop(lease, None)
 
     def end_soon(self, lease: int) -> None:
@@ -560,7 +567,8 @@ class HeldLeases:
         while self._held:
             now = self._clock()
             is_waiting = renewal is not None and not renewal.done()
-            if over := [number for number in self._held if self._is_over(number, now, is_waiting)]:
+            self._update_polled(now + self._took_s[-1])
+            if over := [number for number in self._polled if self._is_over(number, now, is_waiting)]:
                 why = self._failure or (NO_RENEWAL if is_waiting else "this process was stalled")
                 logger.warning(
                     "this node's locks, elections or session could not be renewed, and have expired: %s", why
@@ -574,16 +582,38 @@ class HeldLeases:
                 renewal = self._tasks.spawn(self._ask(due, max(ASK_S, ttl_s)), "lease renewal")
             self._has_changed.clear()
             await asyncio.sleep(TICK_S)
-            leases = [lease for lease, _ in self._held.values()]
-            if leases and not self._names and all(lease.validity_s == lease.ttl_s for lease in leases):
+            leases = self._polled.values()
+            if self._held and not self._names and all(lease.validity_s == lease.ttl_s for lease in leases):
+                times = [lease.renew_at for lease in leases] + [renew_at for renew_at, _ in self._deferred[:1]]
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(min(lease.renew_at for lease in leases) - self._clock()):
+                    async with asyncio.timeout(min(times) - self._clock()):
                         await self._has_changed.wait()
+
+    def _update_polled(self, answered_at: float) -> None:
+        """Among many leases, poll those of waiters only when they are due. A long queue would slow down every tick."""
+        are_few = len(self._held) <= RENEWED_TOGETHER
+        while self._deferred:
+            renew_at, number = self._deferred[0]
+            if renew_at > answered_at and not are_few:
+                break
+            heappop(self._deferred)
+            self._poll(number)
+        if are_few:
+            return
+        for lease in list(self._polled.values()):
+            if lease.is_queued and lease.renew_at > answered_at:
+                del self._polled[lease.lease_id]
+                heappush(self._deferred, (lease.renew_at, lease.lease_id))
+
+    def _poll(self, number: int) -> None:
+        if number in self._held:
+            lease, _ = self._held[number]
+            self._polled[number] = lease
 
     def _due(self, answered_at: float) -> list[int]:
         """The leases to renew now. If there are any, those that would be due before the next request join them."""
-        leases = [lease for lease, _ in self._held.values()]
-        if len(leases) <= RENEWED_TOGETHER and any(answered_at >= lease.renew_at for lease in leases):
+        leases = self._polled.values()
+        if len(self._held) <= RENEWED_TOGETHER and any(answered_at >= lease.renew_at for lease in leases):
             answered_at += min(lease.validity_s for lease in leases) / RENEWALS
         return [lease.lease_id for lease in leases if answered_at >= lease.renew_at]
 
@@ -622,6 +652,7 @@ class HeldLeases:
                 reason = f"this node has lost {name}, because {why_denied() or why}"
                 if not self._incidents.report(IncidentKind.LEASE_LOST, source=name, reason=reason):
                     logger.warning("%s", reason)
+            self._polled.pop(lease, None)
             found = self._held.pop(lease, None)
             if found is not None:
                 found[1]()

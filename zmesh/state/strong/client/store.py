@@ -19,6 +19,7 @@ from zmesh.errors import LeaseGone, MinorityPartition, NetworkError, Refused, Us
 from zmesh.state.flow_control import LARGE_BYTES, ByteWindow
 from zmesh.state.protocol.kv_codec import (
     DEFERRED,
+    MAX_COMMANDS,
     DescribeGroup,
     GroupAction,
     GroupDescription,
@@ -316,6 +317,11 @@ class StrongClient(StrongStore):
         return lease
 
     async def renew(self, leases: list[int], timeout_s: float) -> list[int]:
+        if len(leases) > MAX_COMMANDS:
+            first, rest = await asyncio.gather(
+                self.renew(leases[:MAX_COMMANDS], timeout_s), self.renew(leases[MAX_COMMANDS:], timeout_s)
+            )
+            return first + rest
         answer = await self._requests.ask(lambda ticket: RenewLeases(ticket, leases), timeout_s)
         if isinstance(answer, LeasesRenewed):
             return answer.leases
