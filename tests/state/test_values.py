@@ -29,8 +29,8 @@ class Watched:
         self.there = Shard("b")
         self.view = PartsView(KEY, ItemKind.MAP, self.parts, self.decode, lambda: self.now_ms)
 
-    def parts(self, items: Items) -> dict[bytes, bytes | int]:
-        return {name: item.value for name, item in crdt.fields(items, self.now_ms).items()}
+    def parts(self, items: Items, now_ms: int) -> dict[bytes, bytes | int]:
+        return {name: item.value for name, item in crdt.fields(items, now_ms).items()}
 
     def decode(self, name: bytes, data: bytes | int) -> tuple[bytes, Any]:
         return name, decode_value(data)
@@ -55,7 +55,8 @@ class Watched:
             self.here.delete(KEY)
 
     def agrees(self) -> bool:
-        return self.view.read(self.here) == [self.decode(*part) for part in self.parts(self.here.items(KEY)).items()]
+        parts = self.parts(self.here.items(KEY), self.now_ms)
+        return self.view.read(self.here) == [self.decode(*part) for part in parts.items()]
 
 
 @pytest.mark.computes

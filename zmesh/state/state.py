@@ -305,7 +305,7 @@ class LocalState:
     def kinds(self, key: str) -> list[ItemKind]:
         """Return the data types, such as counter or set, that are stored under a key. Normally there is at most one."""
         items = self.weak.shard(self.weak.use_of(key)).items(key)
-        now_ms = self.weak.wall_ms()
+        now_ms = self.weak.ttls.now_ms()
         return sorted(dict.fromkeys(item.kind for item in items.values() if item.is_alive(now_ms)))
 
     def watch(self, prefix: str, timeout: WatchTimeout) -> AsyncGenerator[str]:
@@ -391,6 +391,7 @@ class StateHost:
             config.client,
             runtime.clock,
             runtime.wall_ms,
+            runtime.clock_steps,
             storage.weak if storage is not None else None,
             runtime.incidents,
             peers,

@@ -58,18 +58,19 @@ class LocalCrdt:
         if self._pacer.must_yield((self._key, name), is_write=False):
             await self._pacer.pause()
         shard = await self._store.readable(self._use, self._key)
+        now_ms = self._store.ttls.now_ms()
         items = shard.items(self._key) if name is None else shard.part(self._key, self._kind, name)
         match self._kind:
             case ItemKind.COUNTER:
                 return shard.total(self._key)
             case ItemKind.FLAG:
-                return crdt.is_enabled(items, self._store.wall_ms())
+                return crdt.is_enabled(items, now_ms)
             case ItemKind.REGISTER:
-                item = crdt.latest(items, self._store.wall_ms())
+                item = crdt.latest(items, now_ms)
                 return None if item is None else decode_value(item.value)
             case ItemKind.MULTI_REGISTER:
-                return [decode_value(item.value) for item in crdt.concurrent(items, self._store.wall_ms())]
-        return self._build([self._decode(*part) for part in self._parts(items).items()])
+                return [decode_value(item.value) for item in crdt.concurrent(items, now_ms)]
+        return self._build([self._decode(*part) for part in self._parts(items, now_ms).items()])
 
     def watch(self, timeout: WatchTimeout) -> AsyncGenerator[Any]:
         has_parts = self._kind in (ItemKind.SET, ItemKind.MAP)
@@ -77,7 +78,7 @@ class LocalCrdt:
 
     async def _watch_parts(self) -> AsyncGenerator[Any]:
         """Watch a set or a map, and decode only the parts that change."""
-        view = PartsView(self._key, self._kind, self._parts, self._decode, self._store.wall_ms)
+        view = PartsView(self._key, self._kind, self._parts, self._decode, self._store.ttls.now_ms)
         with closing(view):
             async with aclosing(watch_key(self._store, self._key, partial(self._read_view, view))) as values:
                 async for value in values:
@@ -108,7 +109,9 @@ class LocalCrdt:
             # A multi-register would keep showing each earlier value that this write fails to remove.
             is_removal = self._kind is ItemKind.MULTI_REGISTER
             shard = await self._store.writable(self._use, self._key, need, is_removal=is_removal)
-        shard.put(self._key, self._kind, name, value, self._store.stamp(), self._store.expiry(ttl_s))
+        item = shard.put(self._key, self._kind, name, value, self._store.stamp(), self._store.expiry(ttl_s))
+        if item.expires_ms:
+            self._store.ttls.start(self._use.number, self._key, item, item.expires_ms)
         self._store.wrote(self._use, self._key)
         if self._pacer.must_yield_after_write:
             await self._pacer.pause()
@@ -128,11 +131,11 @@ class LocalCrdt:
         if self._pacer.must_yield_after_write:
             await self._pacer.pause()
 
-    def _parts(self, items: Items) -> dict[bytes, bytes | int]:
+    def _parts(self, items: Items, now_ms: int) -> dict[bytes, bytes | int]:
         """The encoded elements of a set or values of a map, sorted by name."""
         if self._kind is ItemKind.SET:
-            return {name: name for name in crdt.elements(items, self._store.wall_ms())}
-        return {name: item.value for name, item in crdt.fields(items, self._store.wall_ms()).items()}
+            return {name: name for name in crdt.elements(items, now_ms)}
+        return {name: item.value for name, item in crdt.fields(items, now_ms).items()}
 
     def _decode(self, name: bytes, data: bytes | int) -> Any:
         return decode_value(data) if self._kind is ItemKind.SET else (name.decode(), decode_value(data))
@@ -166,7 +169,7 @@ class PartsView:
         self,
         key: str,
         kind: ItemKind,
-        parts_of: Callable[[Items], Mapping[bytes, bytes | int]],
+        parts_of: Callable[[Items, int], Mapping[bytes, bytes | int]],
         decode: Callable[[bytes, bytes | int], Any],
         wall_ms: Callable[[], int],
     ) -> None:
@@ -188,10 +191,10 @@ class PartsView:
             self.close()
             self._shard = shard
             self._changes = shard.follow(self._key, self._kind)
-        changed = self._changes.take()
         now_ms = self._wall_ms()
+        changed = self._changes.take()
         if changed is None or len(self._ends) > 2 * len(shard.items(self._key)) + crdt.FEW:
-            self._read_all(shard.items(self._key))
+            self._read_all(shard.items(self._key), now_ms)
         else:
             ended = []
             while self._ends and self._ends[0][0] <= now_ms:
@@ -203,8 +206,8 @@ class PartsView:
             found[bisect_left(self._names, name)] = self._decode(name, data)
         return found
 
-    def _read_all(self, items: Items) -> None:
-        parts = self._parts_of(items)
+    def _read_all(self, items: Items, now_ms: int) -> None:
+        parts = self._parts_of(items, now_ms)
         self._decoded = [self._decode(*part) for part in parts.items()]
         self._names = list(parts)
         self._nested = {name: data for name, data in parts.items() if is_nested(data)}
@@ -213,7 +216,7 @@ class PartsView:
 
     def _read_one(self, name: bytes, items: Items, now_ms: int) -> None:
         at = bisect_left(self._names, name)
-        data = self._parts_of(items).get(name)
+        data = self._parts_of(items, now_ms).get(name)
         is_present = at < len(self._names) and self._names[at] == name
         end = at + 1 if is_present else at  # the slice ``at:end`` is the part, or the gap where it belongs
         self._nested.pop(name, None)
@@ -318,7 +321,7 @@ class Versioned:
         """
         if len(state.data) > VALUE_BYTES:
             raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
-        present = crdt.siblings(shard.items(key), self._store.wall_ms())
+        present = crdt.siblings(shard.items(key), self._store.ttls.now_ms())
         clock = joined_clocks(seen) if seen is not None else None
         if clock is None and self._policy_of(key) is Resolution.KEEP_ALL and len(present) > 1:
             clock = {}  # the writer has not read the values, so it must not replace them
@@ -334,6 +337,8 @@ class Versioned:
         stamp = self._store.stamp()
         expires_ms = self._store.expiry(ttl_s)
         item = crdt.put_versioned(shard, key, blob, stamp, seen=clock, own=own, expires_ms=expires_ms, name=archive)
+        if expires_ms:
+            self._store.ttls.start(crdt.shard_of(key), key, item, expires_ms)
         if isinstance(state.vector_clock, ReadClock):
             state.vector_clock.written[node, state.agent_id] = item.dot
         self._store.wrote(self._store.use_of(key), key)
@@ -357,7 +362,7 @@ class Versioned:
 
     def siblings(self, shard: Shard, key: str) -> list[DistributedState]:
         """All concurrent values, the latest last."""
-        return [self._state_of(key, item) for item in crdt.siblings(shard.items(key), self._store.wall_ms())]
+        return [self._state_of(key, item) for item in crdt.siblings(shard.items(key), self._store.ttls.now_ms())]
 
     def get(self, shard: Shard, key: str) -> DistributedState | None:
         """Read a value by the key's policy, and store it if it was merged. Raises ``ConcurrentWrites``."""
@@ -380,7 +385,7 @@ class Versioned:
     def causes_of(self, shard: Shard, key: str) -> list[bytes]:
         """The encoded causal histories of a key's values."""
         found = []
-        for item in crdt.siblings(shard.items(key), self._store.wall_ms()):
+        for item in crdt.siblings(shard.items(key), self._store.ttls.now_ms()):
             if isinstance(item.value, bytes) and len(item.value) >= HEAD.size:
                 size = HEAD.unpack_from(item.value)[2]
                 found.append(item.value[HEAD.size : HEAD.size + size])
@@ -388,7 +393,7 @@ class Versioned:
 
     def archives_of(self, shard: Shard, key: str) -> list[bytes]:
         """The older parts of those histories that are too long for a value's head."""
-        return [item.name for item in crdt.siblings(shard.items(key), self._store.wall_ms()) if item.name]
+        return [item.name for item in crdt.siblings(shard.items(key), self._store.ttls.now_ms()) if item.name]
 
     def _state_of(self, key: str, item: CrdtItem) -> DistributedState:
         blob = item.value if isinstance(item.value, bytes) else b""

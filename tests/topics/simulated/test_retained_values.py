@@ -224,6 +224,38 @@ async def test_writes_on_both_sides_of_a_partition_keep_their_order_despite_a_wr
     assert await set_points(b) == [22] * 12
 
 
+@pytest.mark.parametrize(("names", "restarts"), [("a", False), ("a", True), ("abc", False), ("abc", True)])
+@directed
+async def test_ttl_keeps_its_length_when_all_clocks_are_set(mesh, names, restarts):
+    nodes = [await mesh.node(name) for name in names]
+    script = await mesh.node("script", client=True)
+    await set_all(script, 18, ttl_s=30)
+    expires_at = mesh.now + 28
+    await script.leave()
+    for node in nodes:
+        node.host.clock.step_wall(3 * 86_400)
+        await asyncio.sleep(3)
+    if restarts:
+        for node in nodes:
+            await node.start()
+    await asyncio.sleep(expires_at - 3 - mesh.now)
+    assert await set_points(nodes[0]) == [18] * 12
+    await asyncio.sleep(2)
+    assert await set_points(nodes[0]) == []
+
+
+@directed
+async def test_value_keeps_its_ttl_when_the_clock_is_set_before_it_is_stored(mesh):
+    board = await mesh.node("board")
+    for value in (18, 22):
+        await board.call(board.network.topic("setpoints.hall").publish, value, retain=True, ttl_s=30)
+        await asyncio.sleep(0.1)
+    board.host.clock.step_wall(3600)
+    await board.leave()
+    await board.start()
+    assert await set_points(board) == [22]
+
+
 @pytest.mark.parametrize("skew_s", [180, -180])
 @simulated
 async def test_delayed_event_of_a_machine_with_a_wrong_clock_is_ordered_by_its_true_time(mesh, skew_s):
@@ -616,7 +648,7 @@ async def test_cleared_value_does_not_return_when_its_tombstone_is_deleted_after
     await asyncio.sleep(520)
     for hours, keys in ((23, ("~retained/level",)), (1, ())):
         for node in (a, b):
-            node.host.clock.step_wall(hours * 3600)
+            node.skip_time(hours * 3600)
         await asyncio.sleep(10)
         assert inspect_node(a.network).state.keys == keys
     assert await a.call(retained, a.network, "level") == []

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
@@ -23,6 +23,9 @@ from zmesh.state.protocol.interests import (
 ShardNumber = Annotated[int, Meta(ge=0, lt=SHARDS)]
 BucketNumber = Annotated[int, Meta(ge=0, lt=BUCKETS)]
 Hash = Annotated[int, Meta(ge=0)]  # of 64 bits: MessagePack has no larger integers
+MAX_LEFT_MS: Final = 1 << 61  # With this bound, the sum of a time and a ttl is still a ``Count``.
+# For each of a message's items with an expiry, this is the rest of its ttl, if the sender knows it. Since version 0.9.
+Ttls = tuple[Annotated[int, Meta(ge=-MAX_LEFT_MS, le=MAX_LEFT_MS)] | None, ...]
 
 
 class ShardDigest(Struct, array_like=True, frozen=True, gc=False):
@@ -87,6 +90,7 @@ class ShardPage(Struct, array_like=True, frozen=True, gc=False, tag=2):
     after: Cursor | None
     until: Cursor | None  # None: up to the end
     projected_for: Count | None = None  # This is the tag of the request's scope, if the sender has applied it.
+    ttls_ms: Ttls = ()
 
 
 class Push(Struct, array_like=True, frozen=True, gc=False, tag=3):
@@ -96,6 +100,7 @@ class Push(Struct, array_like=True, frozen=True, gc=False, tag=3):
     delta: Delta
     epoch: Count
     tickets: tuple[Count, ...]
+    ttls_ms: Ttls = ()
 
 
 class Ack(Struct, array_like=True, frozen=True, gc=False, tag=4):
@@ -127,6 +132,7 @@ class ReadAnswer(Struct, array_like=True, frozen=True, gc=False, tag=6):
     # Unless this is None, the context has only the writers of the request's ``known`` items. Those of them that the
     # replica has too are listed here, instead of in ``items`` and ``context``.
     shared: tuple[Dot, ...] | None = None
+    ttls_ms: Ttls = ()
 
     @property
     def dots(self) -> set[Dot]:
@@ -193,6 +199,7 @@ class ResendRequest(Struct, array_like=True, frozen=True, gc=False, tag=14):
     tickets: tuple[Count, ...]
 
 
+ItemMessage = Push | ShardPage | ReadAnswer
 Message = (
     Digest
     | PageRequest

@@ -81,7 +81,7 @@ class Dot(Struct, array_like=True, frozen=True, order=True, gc=False):
 class CrdtItem(Struct, array_like=True, frozen=True, gc=False):
     """The data that one write has stored. ``dot`` is the unique id of that write.
 
-    An item must not change after it becomes visible to other nodes.
+    An item must not change after it becomes visible to other nodes, except that each copy may correct ``expires_ms``.
     """
 
     dot: Dot
@@ -354,6 +354,11 @@ class Shard:
     def delete(self, key: str) -> None:
         """Remove all items of a key that this replica has seen, whichever replica wrote them."""
         self.remove(key, list(self.items(key)))
+
+    def set_expiry(self, key: str, item: CrdtItem, expires_ms: int) -> None:
+        """Change when one of this copy's items expires. The change is stored, but is no write and is not replicated."""
+        self._put(key, self._keys[key], replace(item, expires_ms=expires_ms))
+        self._changes.of(key).cells[_cell_of(item)] = None
 
     @property
     def next_expiry_ms(self) -> int | None:

@@ -9,6 +9,7 @@ are in ``state/protocol``; this package connects them to the network, the disk a
 - ``usage``: the shards that local users have open, and the keys that they watch
 - ``replicator``: drives anti-entropy: messages, connections and effects
 - ``committer``: group commit of all shards to the disk
+- ``expiry``: keeps the length of ttls when clocks differ or are set
 - ``quorum_queue``: limits the QUORUM operations in flight
 - ``shard_map``: which nodes store each shard, as this node knows it
 - ``placement_epochs``: agreement on that placement, through the Raft store

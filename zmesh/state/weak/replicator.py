@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from zmesh.base.clock_steps import ClockSteps
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.timers import Timers
 from zmesh.state.channel import Channel, Service
@@ -29,10 +30,9 @@ from zmesh.state.protocol.anti_entropy import (
 from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy, encode_anti_entropy
 from zmesh.state.protocol.anti_entropy_messages import (
     Digest,
+    ItemMessage,
     Message,
-    Push,
     QuorumRefusal,
-    ReadAnswer,
     ReadRequest,
     ShardDigest,
     ShardPage,
@@ -43,6 +43,7 @@ from zmesh.state.protocol.placement import Epoch
 from zmesh.state.weak.access_check import WeakAccessCheck
 from zmesh.state.weak.committer import Committer
 from zmesh.state.weak.disk import ShardsDisk
+from zmesh.state.weak.expiry import ItemTtls
 from zmesh.state.weak.placement_epochs import EpochTracker
 from zmesh.state.weak.recovery import RollbackRecovery
 from zmesh.state.weak.redaction import DiskRedactor
@@ -77,6 +78,7 @@ class Replicator:
         watchers: KeyWatchers,
         clock: Callable[[], float],
         wall_ms: Callable[[], int],
+        clock_steps: ClockSteps,
         incidents: IncidentLog,
         timers: Timers,
     ) -> None:
@@ -94,6 +96,7 @@ class Replicator:
         self._timers = timers
         self.machine: AntiEntropy | None = None
         self.committer = Committer(recovery, redactor, epochs, self.perform, clock, incidents, timers)
+        self.ttls = ItemTtls(wall_ms, clock_steps, self.committer)
         self.uses = [ShardUse(number) for number in range(SHARDS)]
         self.stamps = HybridClock()
         self._ahead_ms = 0  # the latest time of a write that is too far ahead of this node's clock, or 0
@@ -115,6 +118,7 @@ class Replicator:
         """Start to drive a machine that has loaded the copies on this disk."""
         self.machine = machine
         self.committer.open(machine, disk)
+        self.ttls.open(machine.copies)
 
     @property
     def copies(self) -> Mapping[int, ShardCopy]:
@@ -210,7 +214,10 @@ class Replicator:
             message = replace(message, tickets=())
         if isinstance(message, Unobserve):
             self.interruptions += 1
-        self.perform(machine.receive(self._clock(), node_id, message))
+        new_ttls = self.ttls.new_in(received) if isinstance(received, ItemMessage) else []
+        effects = machine.receive(self._clock(), node_id, message)
+        self.ttls.start_received(new_ttls)
+        self.perform(effects)
         if isinstance(message, ShardPage):
             self.committer.schedule()  # the page may contain only removals, which must be committed too
         self.wake_waiters()
@@ -379,8 +386,10 @@ class Replicator:
                 self.send(effect.node, Unobserve(effect.message.shard))
             return
         message = self._access_check.as_sent(effect.node, effect.message)
+        if isinstance(message, ItemMessage):
+            message = self.ttls.add_to(message)
         parts = self.recovery.incomplete.disclaimed(message) if isinstance(message, Digest) else (message,)
-        has_values = isinstance(message, Push | ShardPage | ReadAnswer)
+        has_values = isinstance(message, ItemMessage)
         for part in parts:
             payload = encode_anti_entropy(self.machine.abbreviate(effect.node, part))
             self._channel.send(

@@ -8,6 +8,7 @@ from contextlib import suppress
 from math import inf
 from typing import Final
 
+from zmesh.base.clock_steps import ClockSteps
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import LoopThread, outcome
 from zmesh.base.process.tasks import Tasks
@@ -79,6 +80,7 @@ class WeakStore:
         is_client: bool,
         clock: Callable[[], float],
         wall_ms: Callable[[], int],
+        clock_steps: ClockSteps,
         storage: ShardsStorage | None,
         incidents: IncidentLog,
         peers: InitialSync,
@@ -94,7 +96,7 @@ class WeakStore:
         # A transient node's writes are safe only once another node has stored them.
         self._is_transient = is_client or is_ephemeral
         self._clock = clock
-        self.wall_ms = wall_ms
+        self._wall_ms = wall_ms
         self._storage = storage
         self._incidents = incidents
         self._peers = peers
@@ -131,10 +133,12 @@ class WeakStore:
             watchers=self.watchers,
             clock=clock,
             wall_ms=wall_ms,
+            clock_steps=clock_steps,
             incidents=incidents,
             timers=timers,
         )
         self.committer = self.replicator.committer
+        self.ttls = self.replicator.ttls
         self.pacer = StatePacer(clock, self.committer, self._thread)
         self.uses = self.replicator.uses
         self.on_full_replica_digest = self.replicator.on_full_replica_digest
@@ -390,7 +394,7 @@ class WeakStore:
 
     def stamp(self) -> int:
         """A hybrid logical timestamp for a write."""
-        return self.replicator.stamps.tick(self.wall_ms())
+        return self.replicator.stamps.tick(self._wall_ms())
 
     def expiry(self, ttl_s: object) -> int:
         """When a write with this time to live expires, in Unix ms; 0: never. Raises ``UsageError``."""
@@ -400,7 +404,7 @@ class WeakStore:
             raise UsageError(
                 f"ttl_s must be a positive number of seconds up to {MAX_TTL_S:.0f}, or None, not {ttl_s!r}"
             )
-        return self.wall_ms() + max(1, int(ttl_s * 1000))
+        return self.ttls.follow_clock() + max(1, int(ttl_s * 1000))
 
     def wrote(self, use: ShardUse, key: str) -> None:
         """Schedule the commit of a key that was written on this node, and notify its watchers."""
@@ -516,7 +520,7 @@ class WeakStore:
 
     def _report_expiries(self, now: float) -> float:
         """Wake the watches of keys whose values have just expired."""
-        now_ms = self.wall_ms()
+        now_ms = self.ttls.now_ms()
         due_ms = inf
         for copy in self.copies.values():
             if copy.shard.next_expiry_ms is not None:
@@ -532,7 +536,8 @@ class WeakStore:
         machine = self.replicator.machine
         if machine is None or self.replicator.has_left:
             return inf
-        before_ms = self.wall_ms() - MAX_SKEW_MS
+        self.ttls.prune(now)
+        before_ms = self.ttls.now_ms() - MAX_SKEW_MS
         is_aging = now >= self._age_needs_at
         if is_aging:
             self._age_needs_at = now + IDLE_S
@@ -591,6 +596,7 @@ class WeakStore:
             use.drop()  # later writes raise ``NotJoined``
         if self.replicator.machine is None:
             return
+        self.ttls.follow_clock()
         with suppress(NetworkError):  # The disk's error has already been reported.
             await self.committer.wait_until_committed()
         if self.committer.disk_error is None:

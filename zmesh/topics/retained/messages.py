@@ -30,7 +30,8 @@ _Topic = Annotated[str, Meta(min_length=1, max_length=GROUP_NAME_BYTES)]
 _Key = Annotated[str, Meta(max_length=255)]
 _Shard = Annotated[int, Meta(ge=0, lt=SHARDS)]
 # With this bound, the sum of a time and a duration still fits into a MessagePack integer.
-_Milliseconds = Annotated[int, Meta(ge=0, lt=1 << 60)]
+MAX_MILLISECONDS: Final = (1 << 60) - 1
+_Milliseconds = Annotated[int, Meta(ge=0, le=MAX_MILLISECONDS)]
 
 # A topic and a key, which together identify a register.
 RegisterId = tuple[str, str]

@@ -18,13 +18,14 @@ from zmesh.errors import NetworkError
 from zmesh.messaging.groups.retention import NEARLY_FULL
 from zmesh.node_interface import NodeParts
 from zmesh.security.policy.rules import Act
-from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, Shard, shard_of
+from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, Shard, milliseconds_of, shard_of
 from zmesh.topics.retained.channel import RetainedChannel
 from zmesh.topics.retained.clock import SharedClock
 from zmesh.topics.retained.messages import (
     CLOCK_TOLERANCE_US,
     CORRECTION_MS,
     KEY_PREFIX,
+    MAX_MILLISECONDS,
     PAGE_BYTES,
     ReadValues,
     RegisterId,
@@ -191,16 +192,35 @@ class RetainedServer:
         cursors: dict[int, int] = {}
         size = 0
         for number, cursor in request.cursors.items():
-            for position, value in self._indexes[number].since(cursor):
+            for position, stored in self._indexes[number].since(cursor):
                 if size >= PAGE_BYTES:
                     return ServerReply(request.ticket, now_ms, False, values, cursors, has_more=True)
                 cursors[number] = position
-                if matches(request.pattern, value.topic):
+                if matches(request.pattern, stored.topic):
+                    value = self._with_corrected_ttl(number, stored, now_ms)
                     is_revoked = self._is_revoked(value.node_id, value.incarnation, value.ordered_at_us // 1000)
                     is_served = value.is_alive(now_ms - CORRECTION_MS) and not is_revoked
                     values.append(value if is_served else replace(value, payload=b""))
                     size += values[-1].size
         return ServerReply(request.ticket, now_ms, False, values, cursors)
+
+    def _with_corrected_ttl(self, number: int, value: RetainedValue, now_ms: int) -> RetainedValue:
+        """Add the time that the shared clock has skipped to a ttl. The store has counted the real time."""
+        if not value.ttl_ms:
+            return value
+        own_ms = self._store.ttls.now_ms()
+        items = self._indexes[number].shard.part(KEY_PREFIX + value.topic, ItemKind.REGISTER, value.key.encode())
+        ttl_ms = value.ttl_ms
+        for item in items.values():
+            left_ms = self._store.ttls.left_ms(number, item.dot)
+            was_postponed = item.expires_ms > milliseconds_of(item.stamp) + value.ttl_ms + TOMBSTONE_MS
+            if left_ms is None and was_postponed:
+                left_ms = item.expires_ms - max(own_ms, now_ms)
+            if left_ms is not None:
+                ttl_ms = max(ttl_ms, now_ms + left_ms - TOMBSTONE_MS - value.ordered_at_us // 1000)
+        if ttl_ms <= value.ttl_ms + CLOCK_TOLERANCE_US // 1000:
+            return value
+        return replace(value, ttl_ms=min(ttl_ms, MAX_MILLISECONDS))
 
     async def _write(self, node_id: str, request: WriteValues) -> ServerReply:
         topics = dict.fromkeys(value.topic for value in request.values)
@@ -247,12 +267,25 @@ class RetainedServer:
             return None
         payload = value.payload if index.size < 2 * MAX_SHARD_BYTES else b""
         value = replace(value, ordered_at_us=ordered_at_us, payload=payload)
-        expires_ms = now_us // 1000 + value.ttl_ms + TOMBSTONE_MS if value.ttl_ms or not payload else 0
-        key = KEY_PREFIX + value.topic
-        index.shard.put(key, ItemKind.REGISTER, value.key.encode(), encode(value), self._store.stamp(), expires_ms)
+        self._write_register(number, value, now_us // 1000)
         index.set(register, value)
-        self._store.wrote(self._store.uses[number], key)
         return superseded
+
+    def _write_register(self, number: int, value: RetainedValue, now_ms: int) -> None:
+        """Write the store's item, which expires ``TOMBSTONE_MS`` after the value. ``now_ms`` is the shared time."""
+        store = self._store
+        expires_ms = 0
+        if not value.payload:
+            expires_ms = now_ms + value.ttl_ms + TOMBSTONE_MS
+        elif value.ttl_ms:
+            expires_ms = min(value.ordered_at_us // 1000, now_ms) + value.ttl_ms + TOMBSTONE_MS
+        key = KEY_PREFIX + value.topic
+        shard = self._indexes[number].shard
+        own_ms = store.ttls.follow_clock()
+        item = shard.put(key, ItemKind.REGISTER, value.key.encode(), encode(value), store.stamp(), expires_ms)
+        if expires_ms:
+            store.ttls.start(number, key, item, own_ms + expires_ms - now_ms)
+        store.wrote(store.uses[number], key)
 
     def _notify_publishers(self, superseded: Iterable[RetainedValue]) -> None:
         """Have publishers drop these values, which they would otherwise keep offering to late subscribers."""

@@ -60,6 +60,7 @@ class RetainedWriter:
         self._pending: dict[RegisterId, RetainedMessage] = {}
         # A timestamp has whole milliseconds, so this has the exact time of publication of the pending messages. One
         # that is written again has no entry: it counts from the start of its millisecond, and cannot win a second race.
+        # The times are without the wall clock's steps, because the clock may be set before the write.
         self._published_at_us: dict[RegisterId, int] = {}
         # The store has declined these values, because they are too large or their shard is full.
         self._declined: set[RegisterId] = set()
@@ -126,8 +127,9 @@ class RetainedWriter:
 
     def _add_published(self, topic: str, messages: Iterable[RetainedMessage]) -> None:
         now_us = self._runtime.wall_ns() // 1000
+        steps_us = 1000 * self._runtime.clock_steps.offset_ms()
         for message in messages:
-            self._published_at_us[topic, message.key] = min(now_us, message.timestamp * 1000 + 999)
+            self._published_at_us[topic, message.key] = min(now_us, message.timestamp * 1000 + 999) - steps_us
             self._add(topic, [message])
 
     def _remove_pending(self, register: RegisterId) -> None:
@@ -276,7 +278,9 @@ class RetainedWriter:
             runtime.incidents.report(IncidentKind.RETAINED_LIMIT, source=topic, reason=reason)
             payload = b""
         ttl = self._ttls.get(register)
-        published_at_us = self._published_at_us.get(register, message.timestamp * 1000)
+        published_at_us = message.timestamp * 1000
+        if register in self._published_at_us:
+            published_at_us = self._published_at_us[register] + 1000 * runtime.clock_steps.offset_ms()
         return RetainedValue(
             topic,
             key,

@@ -138,6 +138,11 @@ def test_a_message_of_a_released_node_has_no_scope() -> None:
     assert (digest.serial, digest.bases, read.known, answer.shared) == (0, (), None, None)
 
 
+def test_a_message_of_a_released_node_has_no_ttls() -> None:
+    vectors = accepted("10-anti-entropy", "message before 0.9").values()
+    assert [decode_anti_entropy(data).ttls_ms for data, _ in vectors] == [()] * 4
+
+
 def test_keys_and_hashes_are_as_the_page_says() -> None:
     page = (Path(__file__).parents[4] / "docs" / "spec" / "10-anti-entropy.md").read_text(encoding="utf-8")
     found = HASHES.findall(page)
