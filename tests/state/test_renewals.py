@@ -145,3 +145,37 @@ async def test_many_waiters_are_renewed_without_being_polled_and_a_new_holder_is
     assert renewed[200:] == [0, 0, 0]
     assert polls.count(1) < 20
     await held.close()
+
+
+@directed
+async def test_burst_of_locks_keeps_its_order_and_has_few_leases_at_once(mesh):
+    node = await mesh.node("a")
+    store = await node.call(lambda: node_of(node.network).state_host.strong.client)
+    lease_counts = []
+
+    async def take(number):
+        async with node.coordinator.lock(str(number)) as lock:
+            lease_counts.append(len(store.held_leases._held))
+            return lock.fencing_token
+
+    await node.call(take, 0)
+    tokens = await node.call(lambda: asyncio.gather(*map(take, range(600))))
+    assert tokens == sorted(tokens)
+    assert max(lease_counts) < 400
+
+
+@directed
+async def test_whole_burst_of_locks_fails_soon_in_a_partition(mesh):
+    await mesh.node("a")
+    script = await mesh.node("script", client=True)
+
+    async def take(number):
+        async with script.coordinator.lock(str(number)):
+            pass
+
+    await script.call(take, 0)
+    with mesh.partition("a"):
+        began_at = mesh.now
+        errors = await script.call(lambda: asyncio.gather(*map(take, range(600)), return_exceptions=True))
+        assert all(isinstance(error, MinorityPartition) for error in errors)
+        assert mesh.now - began_at < 12

@@ -12,7 +12,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from contextlib import aclosing, nullcontext, suppress
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext, suppress
 from heapq import heappop, heappush
 from math import inf
 from typing import Final, NamedTuple, Protocol, TypeVar
@@ -383,6 +383,10 @@ class StrongStore(ABC):
         if isinstance(found, int):
             raise unexpected(done)
         return found.items[0] if found.items else KeyValue(key, b"", 0, 0, 0, 0), done.revision
+
+    def turn_to_queue(self, timeout_s: float) -> AbstractAsyncContextManager[None]:
+        """A candidate for a lock gets its lease and writes its key within this block, which may have to wait."""
+        return nullcontext()
 
     def lock_backend(self, settings: LockSettings) -> LocalLock:
         return LocalLock(self, settings)
@@ -788,18 +792,19 @@ class LocalLock:
     async def _queue(self) -> bool:
         """Queue for the lock, and wait until it is free. Returns False if the lease expired meanwhile."""
         self._lost = asyncio.Event()
-        lease = self._lease = await self._client.grant(self._ttl_s, ANSWER_S, self._lose)
-        lease.is_queued = True
-        txn = enter(self._prefix, self._lease.lease_id, self._value, self._label)
-        key = key_of(self._prefix, lease.lease_id, self._label)
-        if self.replaces.startswith(self._prefix):
-            txn = Txn((), (Delete(self.replaces), *txn.then))
-        if self.on_queueing is not None:
-            self.on_queueing(key)
-        try:
-            self.fencing_token = (await self._client.transact(txn, ANSWER_S)).revision
-        except LeaseGone:
-            return False
+        async with self._client.turn_to_queue(ANSWER_S):
+            lease = self._lease = await self._client.grant(self._ttl_s, ANSWER_S, self._lose)
+            lease.is_queued = True
+            txn = enter(self._prefix, self._lease.lease_id, self._value, self._label)
+            key = key_of(self._prefix, lease.lease_id, self._label)
+            if self.replaces.startswith(self._prefix):
+                txn = Txn((), (Delete(self.replaces), *txn.then))
+            if self.on_queueing is not None:
+                self.on_queueing(key)
+            try:
+                self.fencing_token = (await self._client.transact(txn, ANSWER_S)).revision
+            except LeaseGone:
+                return False
         own_and_predecessor = AgeRange(self._prefix, count=2, created_by=self.fencing_token)
         while True:
             waiting, revision = await self._client.by_age(own_and_predecessor, ANSWER_S)

@@ -67,6 +67,9 @@ SESSION_S: Final = 30.0  # how long the store keeps the session of a node that n
 SESSION_RETRY_S: Final = 0.01
 FULL_SESSION_S: Final = 0.05  # between two checks whether the oldest command of a full session was answered
 IN_FLIGHT: Final = 1000  # running commands of one session; the store remembers the results of somewhat more
+# This many candidates enter the queues of locks at once. Otherwise a burst would take all its locks before the first
+# release gets a slot, and the node would have to renew and poll all their leases meanwhile.
+MAX_ENTERING: Final = 128
 ROUND_TRIPS: Final = 4  # that a default timeout allows for on a slow store: a redirect, a session, and a margin
 STATUS_RETRY_S: Final = 0.05
 STARTUP_S: Final = 25.0  # the most that is added to a default timeout while the store is starting
@@ -115,6 +118,7 @@ class StrongClient(StrongStore):
         self._free_slots = IN_FLIGHT
         self._slot_waiters: deque[asyncio.Future[None]] = deque()
         self._queued_calls = 0  # They wait for a slot, or have just got one. No later call may overtake them.
+        self._entering = asyncio.Semaphore(MAX_ENTERING)
         self._uploads = ByteWindow()
         self._downloads = ByteWindow()
 
@@ -306,6 +310,17 @@ class StrongClient(StrongStore):
         raise unexpected(result)
 
     # -- leases --------------------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def turn_to_queue(self, timeout_s: float) -> AsyncIterator[None]:
+        if self._entering.locked():
+            await self._within(self._deadline(timeout_s), self._entering.acquire())
+        else:
+            await self._entering.acquire()
+        try:
+            yield
+        finally:
+            self._entering.release()
 
     async def grant(self, ttl_s: float, timeout_s: float, lost: Callable[[], None]) -> HeldLease:
         deadline = self._deadline(timeout_s)
