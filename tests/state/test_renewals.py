@@ -139,6 +139,8 @@ async def test_many_waiters_are_renewed_without_being_polled_and_a_new_holder_is
         lease.is_queued = True
     await asyncio.sleep(4.5)
     assert renewed == list(range(200))
+    held.hold(HeldLease(200, 12.0, clock()), lambda: None)  # The next tick defers the waiters again.
+    await asyncio.sleep(0.1)
     leases[0].is_queued = False
     held.rely_on(leases[0], 3.0)
     await asyncio.sleep(3.0)

@@ -10,9 +10,9 @@ from zmesh.node.network import node_of
 
 BEHIND_S = 12 * 3600
 TTL_S = 20
-LEVELS = [zmesh.ConsistencyLevel.EVENTUAL, zmesh.ConsistencyLevel.CAUSAL]
-ALL = [True, [1], b"v", b"v"]
-NONE = [False, [], None, None]
+LEVELS = [zmesh.ConsistencyLevel.EVENTUAL, zmesh.ConsistencyLevel.CAUSAL, zmesh.ConsistencyLevel.QUORUM]
+ALL = [True, [1], b"v", b"v", b"v"]
+NONE = [False, [], None, None, None]
 
 
 async def write(state):
@@ -75,13 +75,15 @@ async def test_node_that_joins_later_gets_the_rest_of_the_ttl(mesh):
 
 @directed
 async def test_time_in_transit_extends_no_ttl(mesh):
-    nodes = a, _ = await start_nodes(mesh, "ab", "")
+    nodes = a, b = await start_nodes(mesh, "ab", "")
     await assert_values(nodes, NONE)
     with mesh.partition("a"):
-        await a.call(write, a.network.state)
-        written_at = mesh.now
+        await a.call(a.network.state.set("set").add, 1, ttl_s=TTL_S)
         await asyncio.sleep(2)
-    await assert_expiry(mesh, nodes, written_at)
+    await asyncio.sleep(TTL_S - 3)
+    assert await b.call(b.network.state.set("set").value) == [1]
+    await asyncio.sleep(1.5)
+    await assert_values(nodes, NONE)
 
 
 @directed
