@@ -65,6 +65,7 @@ from zmesh.messaging.groups.publisher import PublishedRecord
 from zmesh.messaging.groups.queue_groups import Queues
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.links.receipts import Receipt
+from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joined_items
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.outbox import LABEL_OVERHEAD_BYTES, Label, Outbox, ReceivedMessage, Route, message_route
@@ -710,9 +711,10 @@ class AgentManager:
         self.request_timeout_s = request_timeout_s
         self.max_message_bytes = runtime.max_message_bytes
         self._plane = plane
-        self._cyclic = CyclicSender(plane, self.router)
-        self.queues = Queues(plane, registry, self.router, self._append)
-        self.groups = Groups(plane, signer, self.queues, self.announce, own_record, peers)
+        cycles = CycleLimiter(runtime, plane.mailboxes)
+        self._cyclic = CyclicSender(plane, self.router, cycles)
+        self.queues = Queues(plane, registry, self.router, cycles, self._append)
+        self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers)
         self.denials = Denials(runtime, registry, self.groups.memberships)
         self.pacer = SendPacer(plane, self.groups.publisher)
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
@@ -1101,7 +1103,7 @@ class AgentManager:
             if sender is not None and sender.agent_id == route.to_agent:
                 # A long backlog would drop these messages, so they keep their backpressure while that is safe.
                 is_perishable = sender.drops or route.ttl_ms
-                if not (is_perishable and sender.has_spare_slot):
+                if not is_perishable or await self._cyclic.would_block_agent(sender):
                     return await self._cyclic.send_locally(sender, route, payload, label)
         if route.to_agent in outbox.full_mailboxes:
             await self._full_mailboxes.enter(outbox, route.to_agent, route.priority)

@@ -6,7 +6,7 @@ import pytest
 
 import zmesh
 from tests.messaging.simulated.test_cycles import KIB, Crawler
-from tests.support.real_meshes import Mesh, in_loop
+from tests.support.real_meshes import Mesh, in_loop, until
 
 
 @pytest.mark.parametrize("queue", ["crawlers", None])
@@ -24,3 +24,22 @@ async def test_plain_crawler_visits_every_page_once(tmp_path, queue):
         await network.serve(crawl)
         await network.topic("pages", bytes).publish(crawler.page(0))
         await crawler.check()
+
+
+@in_loop
+async def test_endless_cycle_of_a_plain_subscriber_raises(tmp_path):
+    errors = []
+
+    @zmesh.subscriber("pages", queue="crawlers")
+    def crawl(page: bytes) -> None:
+        try:
+            while not errors:
+                zmesh.connect().topic("pages", bytes).publish(page)
+        except zmesh.MailboxFull as error:
+            errors.append(str(error))
+
+    async with Mesh(tmp_path) as mesh:
+        network = await mesh.node("a")
+        await network.serve(crawl)
+        await network.topic("pages", bytes).publish(bytes(900 * KIB))
+        await until(lambda: errors, "a call has failed")

@@ -160,7 +160,7 @@ async def test_cycle_beyond_64_mib_raises_and_keeps_what_was_accepted(mesh, way)
     ("way", "nodes"), [("id", "a"), ("key", "ab"), pytest.param("queue", "ab", marks=pytest.mark.slow), ("topic", "a")]
 )
 @simulated
-async def test_endless_cycle_through_child_tasks_raises_after_30_s(mesh, way, nodes):
+async def test_endless_cycle_through_child_tasks_raises(mesh, way, nodes):
     crawler = Crawler(10**9, MIB // 2, gathers=True)
     failed_at = []
 
@@ -175,7 +175,97 @@ async def test_endless_cycle_through_child_tasks_raises_after_30_s(mesh, way, no
     began = mesh.now
     await send(crawler.page(0))
     await until(lambda: failed_at, "a call has failed")
-    assert 30 <= failed_at[0] - began < 40
+    assert failed_at[0] - began < (5 if nodes == "a" else 40)
+
+
+@simulated
+async def test_endless_cycle_through_a_task_group_raises(mesh):
+    errors = []
+
+    async def visit(send, page):
+        try:
+            async with asyncio.TaskGroup() as group:
+                for _ in range(0 if page else 70):
+                    group.create_task(send(bytes(MIB)))
+        except* zmesh.MailboxFull as error:
+            errors.append(error)
+
+    send = await start_members(mesh, "id", "a", visit)
+    await send(b"")
+    await until(lambda: errors, "a call has failed")
+
+
+async def send_many(send, count=70, size=MIB):
+    for _ in range(count):
+        await send(bytes(size))
+
+
+@pytest.mark.parametrize(("way", "nodes"), [("id", "a"), ("capability", "a"), ("queue", "a"), ("topic", "a")])
+@simulated
+async def test_background_task_waits_at_the_limit_for_a_slow_handler(mesh, way, nodes):
+    tasks = []
+    handled = []
+
+    async def visit(send, page):
+        if page:
+            handled.append(None)
+        else:
+            tasks.append(asyncio.create_task(send_many(send)))
+            await asyncio.sleep(40)
+
+    send = await start_members(mesh, way, nodes, visit)
+    await send(b"")
+    await asyncio.sleep(39)
+    assert not tasks[0].done()
+    await tasks[0]
+    await until(lambda: len(handled) == 70, "all messages are handled")
+
+
+@simulated
+async def test_background_task_is_not_held_up_by_its_hung_handler_beside_another_subscriber(mesh):
+    tasks = []
+
+    async def visit(send, _):
+        tasks.append(asyncio.create_task(send_many(send)))
+        await asyncio.Event().wait()
+
+    send = await start_members(mesh, "topic", "a", visit)
+    await WAYS["topic"](mesh.nodes[0], lambda *_: asyncio.sleep(0))
+    await send(b"")
+    await asyncio.sleep(1)
+    await asyncio.wait_for(tasks[0], 10)
+
+
+@simulated
+async def test_background_task_does_not_send_so_far_ahead_that_its_messages_expire(mesh):
+    tasks = []
+    handled = []
+
+    async def visit(send, page):
+        if not page:
+            tasks.append(asyncio.create_task(send_many(send, 40, 32 * KIB)))
+        handled.append(await asyncio.sleep(1))
+
+    send = await start_members(mesh, "ttl", "a", visit)
+    await send(b"")
+    await until(lambda: len(handled) == 41, "all messages are handled")
+
+
+@pytest.mark.parametrize("nodes", ["aa", "ab"])
+@simulated
+async def test_handler_waits_at_the_limit_for_a_slow_member_of_its_queue_group(mesh, nodes):
+    handled = []
+
+    async def visit(send, page):
+        if page:
+            handled.append(await asyncio.sleep(0 if handled else 40))
+        else:
+            await send_many(send, 80)
+
+    send = await start_members(mesh, "queue of agents", nodes, visit)
+    await send(b"")
+    await asyncio.sleep(40)
+    await until(lambda: len(handled) == 80, "all messages are handled")
 
 
 @pytest.mark.parametrize("way", ["id", "queue", "topic"])

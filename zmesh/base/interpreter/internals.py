@@ -90,6 +90,23 @@ def gathered_futures(future: object) -> Iterable[object]:
     return getattr(future, "_children", ())
 
 
+def awaited_futures(waiting: object) -> Iterator[object]:
+    """Yield a task or future, and everything that it awaits or gathers, directly or through other tasks."""
+    yield waiting
+    awaited = awaited_future(waiting)
+    for each in [awaited] if awaited else gathered_futures(waiting):
+        yield from awaited_futures(each)
+
+
+def task_group_exit(task: object) -> object:
+    """Return the future on which the end of a task's ``TaskGroup`` is waiting, or None."""
+    for callback, _ in getattr(task, "_callbacks", None) or ():
+        group = getattr(callback, "__self__", None)
+        if isinstance(group, asyncio.TaskGroup):
+            return getattr(group, "_on_completed_fut", None)
+    return None
+
+
 def mark_as_awaited(future: asyncio.Future[Any]) -> None:
     """Do what ``await`` does before it yields a future to its task. The task refuses a future without this mark."""
     future._asyncio_future_blocking = True

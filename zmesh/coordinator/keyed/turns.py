@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 import msgspec
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.interpreter.internals import awaited_future, gathered_futures
+from zmesh.base.interpreter.internals import awaited_futures
 from zmesh.base.model import AgentMessage
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import RequestTimeout
@@ -265,10 +265,7 @@ def _awaits(waiting: object, task: object) -> bool:
     An agent may also start a task that asks the agent itself, and not wait for it. That is no cycle. ``asyncio`` has
     no public way to distinguish the two, so where its attributes say nothing, the request keeps its time.
     """
-    if waiting is task:
-        return True
-    awaited = awaited_future(waiting)
-    return any(_awaits(each, task) for each in ([awaited] if awaited else gathered_futures(waiting)))
+    return task in awaited_futures(waiting)
 
 
 def explain_deadlock(cycle: Cycle, *, is_awaited: bool) -> str:

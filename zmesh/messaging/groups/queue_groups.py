@@ -13,6 +13,7 @@ from zmesh.base.model import MessagePriority
 from zmesh.messaging.groups.queues.deferred import DeferredMessages
 from zmesh.messaging.groups.queues.sender import QueuedMessage, QueueSender
 from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.routes.router import Router
@@ -32,6 +33,7 @@ class Queues:
         plane: DataPlane,
         registry: Registry,
         router: Router,
+        cycles: CycleLimiter,
         append: Callable[[Route, bytes], Awaitable[int]],
     ) -> None:
         self._runtime = plane.runtime
@@ -41,7 +43,7 @@ class Queues:
         # This returns the queue groups that get a topic's messages, as (name or pattern, queue name) pairs.
         self.of = registry.table.index.queues_of
         self.sender = QueueSender(plane, registry, router, append)
-        self.deferred = DeferredMessages(plane, registry, router, self.sender)
+        self.deferred = DeferredMessages(plane, registry, router, cycles, self.sender)
         plane.runtime.on_close.append(self._close)
 
     def has_member_on(self, queue: tuple[str, str], node_id: str, incarnation: int) -> bool:

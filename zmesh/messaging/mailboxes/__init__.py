@@ -8,6 +8,7 @@ makes its senders wait or drops messages, as the agent's ``Overflow`` says.
 - ``mailbox``: ``Mailbox``, which calls the handler, and the node's running handlers.
 - ``backlog``: the queue of waiting messages, and its limits.
 - ``cycles``: the limit for handlers that send to themselves, which are exempt from backpressure.
+- ``deadlocks``: whether the handlers that wait at that limit can ever continue.
 - ``prefetch``: the waiting messages that a handler's thread may take in a row.
 - ``reader``: iteration over an agent that has no handler.
 - ``batches``: ``Batch``, and the ``CreditWindow`` that gets its credit back.

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from msgspec import Struct, field
 
 from zmesh.errors import MailboxFull
-from zmesh.messaging.mailboxes.mailbox import STUCK_S, Mailbox, Mailboxes
+from zmesh.messaging.mailboxes.deadlocks import Receivers, WaitGraph
+from zmesh.messaging.mailboxes.mailbox import Mailbox, Mailboxes
 from zmesh.messaging.runtime import NodeRuntime
 
 # This much may wait in one cycle. With large flow control windows, the limit is ``MIN_CYCLE_WINDOWS`` of them instead.
@@ -28,7 +29,7 @@ T = TypeVar("T")
 class _FullCycle(Struct):
     """The senders that wait because their cycle has reached the limit."""
 
-    tasks: dict[asyncio.Task[Any] | None, None] = field(default_factory=dict)
+    senders: int = 0
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     is_deadlocked: bool = False
 
@@ -37,18 +38,18 @@ class CycleLimiter:
     """Replaces backpressure for handlers that send to their own agent, capability, queue group or topic.
 
     Such a handler must not wait for room in a mailbox, because it may be the one that has to make that room. Its
-    messages may therefore exceed the usual limits, up to ``limit_bytes``. At that limit, the handler waits as long as
-    other handlers reduce the backlog. If none does, its call raises ``MailboxFull``.
+    messages may therefore exceed the usual limits, up to ``limit_bytes``. At that limit, a call waits, unless
+    that is a deadlock. It then raises ``MailboxFull``.
     """
 
     def __init__(self, runtime: NodeRuntime, mailboxes: Mailboxes) -> None:
         self._clock = runtime.clock
-        self._handlers = mailboxes.handlers
+        self.graph = WaitGraph(runtime.node_id, mailboxes)
         self.limit_bytes = max(MAX_CYCLE_BYTES, MIN_CYCLE_WINDOWS * runtime.window_bytes)
         self._full: dict[tuple[int, str], _FullCycle] = {}
 
     async def admit(
-        self, mailbox: Mailbox, destination: str, backlog_bytes: Callable[[], int], *, is_only_receiver: bool
+        self, mailbox: Mailbox, destination: str, backlog_bytes: Callable[[], int], receivers: Receivers
     ) -> None:
         """Wait until a handler of ``mailbox`` may add a message to a cycle. Raises ``MailboxFull`` in a deadlock.
 
@@ -60,43 +61,35 @@ class CycleLimiter:
                 return
             self._full[key] = _FullCycle()
         cycle = self._full[key]
-        task = asyncio.current_task()
-        cycle.tasks[task] = None
+        cycle.senders += 1
         try:
-            async with cycle.lock:
-                if not cycle.is_deadlocked:
-                    cycle.is_deadlocked = not await self._wait(mailbox, cycle, backlog_bytes, is_only_receiver)
-                size = backlog_bytes()
-                if size >= self.limit_bytes:
-                    raise cycle_error(mailbox, destination, f"{self.limit_bytes >> 20} MiB are already waiting")
-                if size < self.limit_bytes // 2:
-                    cycle.is_deadlocked = False
+            with self.graph.waiting(mailbox.agent_id, receivers):
+                async with cycle.lock:
+                    if not cycle.is_deadlocked:
+                        cycle.is_deadlocked = not await self._wait(mailbox, backlog_bytes)
+            size = backlog_bytes()
+            if cycle.is_deadlocked and size >= self.limit_bytes:
+                raise cycle_error(mailbox, destination, f"{self.limit_bytes >> 20} MiB are already waiting")
+            if size < self.limit_bytes // 2:
+                cycle.is_deadlocked = False
         finally:
-            del cycle.tasks[task]
-            if not cycle.tasks and not cycle.is_deadlocked:
+            cycle.senders -= 1
+            if not cycle.senders and not cycle.is_deadlocked:
                 del self._full[key]
 
-    async def _wait(
-        self, mailbox: Mailbox, cycle: _FullCycle, backlog_bytes: Callable[[], int], is_only_receiver: bool
-    ) -> bool:
-        """Wait until the backlog is below the limit. Returns False if it has stopped shrinking."""
+    async def _wait(self, mailbox: Mailbox, backlog_bytes: Callable[[], int]) -> bool:
+        """Wait until the backlog is below the limit, or the agent is closed. Returns False in a deadlock."""
         size = backlog_bytes()
         progress_at = self._clock()
-        while size >= self.limit_bytes:
+        while size >= self.limit_bytes and not mailbox.closed:
             await asyncio.sleep(POLL_S)
             previous_size = size
             size = backlog_bytes()
             if size < previous_size:
                 progress_at = self._clock()
-            elif self._clock() - progress_at >= STUCK_S or (is_only_receiver and self._is_blocked(mailbox, cycle)):
+            elif self.graph.is_deadlocked(mailbox.agent_id, self._clock() - progress_at):
                 return False
         return True
-
-    def _is_blocked(self, mailbox: Mailbox, cycle: _FullCycle) -> bool:
-        """Whether every handler waits in the cycle. A waiting child task proves nothing, as it may not be awaited."""
-        if mailbox.is_about_to_start or not 0 < mailbox.running <= len(cycle.tasks):
-            return False
-        return self._handlers.count_in(cycle.tasks) >= mailbox.running
 
 
 def cycle_error(mailbox: Mailbox, destination: str, problem: str) -> MailboxFull:

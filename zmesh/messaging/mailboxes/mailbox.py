@@ -1019,9 +1019,9 @@ class RunningHandlers:
             self._index_all()
         return self._by_message.get((origin, number))
 
-    def count_in(self, tasks: Container[object]) -> int:
-        """Count the suspended handlers that run in one of these tasks."""
-        return sum(work.task in tasks for work in (*self.unindexed, *self._running))
+    def tasks(self) -> list[asyncio.Task[None]]:
+        """Return the tasks of the suspended handlers."""
+        return [work.task for work in (*self.unindexed, *self._running) if work.task is not None]
 
     def open_among(self, origin: Origin, numbers: range) -> set[int]:
         """Return the record numbers in ``numbers`` whose messages are still queued or being handled.
@@ -1233,10 +1233,6 @@ class Mailboxes(dict[int, Mailbox]):
         if owner is None or owner.node is not self.handlers.starter.node:
             return None
         return self.get(owner.agent_id)
-
-    def is_stuck(self, agent_id: int) -> bool:
-        """Whether an agent is reported as stuck, because messages wait and none of its handlers returns."""
-        return agent_id in self._stuck_agents
 
     def _sweep(self, now: float) -> float:
         if now < self._sweep_at:

@@ -208,6 +208,26 @@ class BusyNotice(Struct, array_like=True, frozen=True, gc=False, tag=16):
     """Says that the sender's handlers make progress, but keep its event loop from sending acknowledgements."""
 
 
+class AgentLocation(Struct, array_like=True, frozen=True, gc=False):
+    """An agent, and the node that it runs on."""
+
+    node_id: Annotated[str, Meta(max_length=MAX_DESCRIPTION_LENGTH)]
+    agent_id: _AgentId
+
+
+class WaitQuery(Struct, array_like=True, frozen=True, gc=False, tag=17):
+    """Asks whether all handlers of an agent wait at the limit of a cycle."""
+
+    agent_id: _AgentId
+
+
+class WaitReport(Struct, array_like=True, frozen=True, tag=18):
+    """Answers a ``WaitQuery`` with the agents that those handlers wait for. The list is empty if any can continue."""
+
+    agent_id: _AgentId
+    awaited: list[AgentLocation]
+
+
 def decode_retained_record(data: bytes) -> RetainedRecord:
     """Raises only ``ProtocolViolation``."""
     try:
@@ -234,6 +254,8 @@ UnicastMessage = (
     | BacklogQuery
     | BacklogReport
     | BusyNotice
+    | WaitQuery
+    | WaitReport
 )
 
 _decoder = LateDecoder(UnicastMessage)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 
 from zmesh.base.model import Capability
@@ -9,18 +10,19 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter, cycle_error, wait_unless
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import Label, Route
+from zmesh.messaging.protocol.topic_codec import AgentLocation
 from zmesh.messaging.routes.router import Destination, Router
 
 
 class CyclicSender:
     """Puts messages into mailboxes that are already full, within the limits of ``CycleLimiter`` and of link credit."""
 
-    def __init__(self, plane: DataPlane, router: Router) -> None:
+    def __init__(self, plane: DataPlane, router: Router, limiter: CycleLimiter) -> None:
         self._plane = plane
         self._local = plane.local
         self._mailboxes = plane.mailboxes
         self._router = router
-        self._limiter = CycleLimiter(plane.runtime, plane.mailboxes)
+        self._limiter = limiter
 
     def own_candidate(self, to: Capability) -> Destination | None:
         """Return the agent whose handler is the caller, if it can be chosen for this capability."""
@@ -31,11 +33,18 @@ class CyclicSender:
                     return candidate
         return None
 
+    async def would_block_agent(self, sender: Mailbox) -> bool:
+        """Whether the agent could handle no message while the caller waits."""
+        if sender.has_spare_slot:
+            return False
+        await asyncio.sleep(0)  # A handler gets its task when it first suspends.
+        return self._limiter.graph.is_caller_awaited()
+
     async def send_locally(self, sender: Mailbox, route: Route, payload: bytes, label: Label | None = None) -> int:
         """Append a message for an agent of this node, and return its number. Raises ``MailboxFull``."""
         receiver = self._mailboxes[route.to_agent]
         backlog_bytes = partial(self._unfinished_bytes, receiver)
-        await self._limiter.admit(sender, f"agent {route.to_agent}", backlog_bytes, is_only_receiver=receiver is sender)
+        await self._limiter.admit(sender, f"agent {route.to_agent}", backlog_bytes, partial(_receivers_of, route))
         self._local.check_open()
         if label is not None:
             return self._local.append_labelled(route, payload, label)
@@ -50,16 +59,19 @@ class CyclicSender:
         """Append a message for another agent of the sender's capability. Raises ``MailboxFull`` or ``PeerLost``."""
         if route.outbox is self._local:
             return await self.send_locally(sender, route, payload)
-        return await self._plane.requests.unless_dead(route.outbox, self._send_to_peer(sender, to, route, payload))
+        with self._limiter.graph.waiting(sender.agent_id, partial(_receivers_of, route)):
+            return await self._plane.requests.unless_dead(route.outbox, self._send_to_peer(sender, to, route, payload))
 
     async def _send_to_peer(self, sender: Mailbox, to: Capability, route: Route, payload: bytes) -> int:
         outbox = route.outbox
+        clock = self._plane.runtime.clock
+        began_at = clock()
 
         def may_be_awaited() -> bool:
             return bool(sender.backlog.held)
 
         def is_deadlocked() -> bool:
-            return may_be_awaited() and self._mailboxes.is_stuck(sender.agent_id)
+            return self._limiter.graph.is_deadlocked(sender.agent_id, clock() - began_at)
 
         if not may_be_awaited():
             entering = self._plane.dispatcher.full_mailboxes.enter(outbox, route.to_agent, route.priority)
@@ -69,3 +81,7 @@ class CyclicSender:
             problem = f"the buffers of node {outbox.origin.node_id} are full"
             raise cycle_error(sender, f"the capability {to.name!r}", problem)
         return number
+
+
+def _receivers_of(route: Route) -> list[AgentLocation]:
+    return [AgentLocation(route.outbox.origin.node_id, route.to_agent)]

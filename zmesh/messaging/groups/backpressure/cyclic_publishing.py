@@ -12,6 +12,7 @@ from zmesh.messaging.groups.topics import PublishedTopic
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.cycles import CHECK_INTERVAL_S, MESSAGE_OVERHEAD_BYTES, CycleLimiter, wait_unless
 from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.protocol.topic_codec import AgentLocation
 
 
 class CyclicPublishers:
@@ -22,11 +23,11 @@ class CyclicPublishers:
     they get their credit back meanwhile. All other publishers keep their backpressure.
     """
 
-    def __init__(self, plane: DataPlane, members: LocalMembers) -> None:
+    def __init__(self, plane: DataPlane, members: LocalMembers, limiter: CycleLimiter) -> None:
         self._runtime = plane.runtime
         self._mailboxes = plane.mailboxes
         self._members = members
-        self._limiter = CycleLimiter(plane.runtime, plane.mailboxes)
+        self._limiter = limiter
 
     async def wait_for_room(self, topic: PublishedTopic, size: int, priority: int) -> None:
         """Wait until the caller, which need not be a handler, may publish ``size`` bytes. Raises ``MailboxFull``."""
@@ -62,9 +63,10 @@ class CyclicPublishers:
             sender,
             "the broadcast" if group is None else f"the topic {group!r}",
             partial(self._backlog_bytes, sender, consumer, topic),
-            is_only_receiver=_own_backlog_bytes(sender, consumer, topic) >= self._limiter.limit_bytes,
+            partial(self._receivers, sender, consumer, topic),
         )
         topic.check_open()
+        self._keep_subscribed(consumer)
         while topic.is_waiting_for_peers:
             self._keep_subscribed(consumer)
             if consumer.held_bytes < self._limiter.limit_bytes:
@@ -75,9 +77,19 @@ class CyclicPublishers:
 
     def _backlog_bytes(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> int:
         """Return the largest backlog among the subscribers for which the handler does not wait."""
-        self._keep_subscribed(consumer)
+        if self._limiter.graph.is_blocked(sender.agent_id):
+            self._keep_subscribed(consumer)
+        elif topic.budget > 0 and self._members.slow_consumers.may_skip(consumer, topic, topic.topic):
+            # Continue like any other publisher, because a stalled agent is skipped only once it fills the window.
+            return 0
         others = self._members.slow_consumers.largest_backlog_from(topic) + topic.undelivered_bytes
         return max(_own_backlog_bytes(sender, consumer, topic), others, topic.throttled_backlog_bytes)
+
+    def _receivers(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> list[AgentLocation]:
+        """Only the agent's own backlog can cause a deadlock, because other subscribers are skipped if they stall."""
+        if _own_backlog_bytes(sender, consumer, topic) < self._limiter.limit_bytes:
+            return []
+        return [AgentLocation(self._runtime.node_id, sender.agent_id)]
 
     def _keep_subscribed(self, consumer: Consumer) -> None:
         """Keep an agent from being skipped as stalled during the limited time that its handler waits here."""

@@ -297,14 +297,18 @@ class SlowConsumers:
         first_source, _ = late[0]
         reason = self._explain(consumer, first_source.origin.group, now)
         self._runtime.incidents.begin(IncidentKind.LAGGING_AGENT, source=f"agent {consumer.agent_id}", reason=reason)
-        delays_others = any(source.serves_other_nodes or self._receivers(credit.topic) > 1 for source, credit in late)
-        if delays_others or not consumer.may_stall_publishers:
+        if any(self.may_skip(consumer, source, credit.topic) for source, credit in late):
             self._stop_waiting(consumer)
         elif consumer.held_bytes < MAX_STALLED_WINDOWS * self._runtime.window_bytes:
             # A publisher on another node stops waiting by itself.
             for source, credit in late:
                 if source.origin.node_id == self._runtime.node_id:
                     credit.waive()
+
+    def may_skip(self, consumer: Consumer, source: GroupSource, topic: bytes) -> bool:
+        """Whether an agent is marked as slow if it stalls this source."""
+        delays_others = source.serves_other_nodes or self._receivers(topic) > 1
+        return delays_others or not consumer.may_stall_publishers
 
     def _explain(self, consumer: Consumer, group: str | None, now: float) -> str:
         name = "the broadcast" if group is None else f"group {group!r}"

@@ -21,6 +21,7 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
 from zmesh.messaging.mailboxes.mailbox import Mailbox
+from zmesh.messaging.protocol.topic_codec import AgentLocation
 from zmesh.messaging.routes.router import Router
 from zmesh.registry.registry import Registry
 
@@ -58,13 +59,15 @@ class DeferredMessages:
     members are unreachable, because they may return within the resume window.
     """
 
-    def __init__(self, plane: DataPlane, registry: Registry, router: Router, sender: QueueSender) -> None:
+    def __init__(
+        self, plane: DataPlane, registry: Registry, router: Router, cycles: CycleLimiter, sender: QueueSender
+    ) -> None:
         self._runtime = plane.runtime
         self._links = plane.links
         self._registry = registry
         self._router = router
         self._sender = sender
-        self._cycles = CycleLimiter(plane.runtime, plane.mailboxes)
+        self._cycles = cycles
         self._deferred: dict[QueueAndPriority, DeferredQueue] = {}
 
     def are_ahead_of(self, message: QueuedMessage) -> bool:
@@ -96,9 +99,12 @@ class DeferredMessages:
             mailbox,
             f"the queue group {name!r} of {topic!r}",
             partial(self._backlog_bytes, key),
-            is_only_receiver=len(self._registry.table.index.all_members(message.queue)) == 1,
+            partial(self._members_of, message.queue),
         )
         self._append_deferred(message)
+
+    def _members_of(self, queue: tuple[str, str]) -> list[AgentLocation]:
+        return [AgentLocation(node_id, agent_id) for agent_id, node_id, _ in self._registry.members(queue)]
 
     def is_unreachable(self, queue: tuple[str, str]) -> bool:
         """Whether a queue group has members, but only on nodes that are presumed dead."""

@@ -1,0 +1,45 @@
+"""Finds out what the agents of other nodes wait for, so that a deadlock can be told from a slow agent."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from zmesh.messaging.groups.unicast import UnicastChannel
+from zmesh.messaging.mailboxes.deadlocks import WaitGraph
+from zmesh.messaging.protocol.topic_codec import AgentLocation, WaitQuery, WaitReport
+from zmesh.messaging.runtime import NodeRuntime
+
+# All reports are dropped at this interval, and requested again if they are still needed.
+REPORT_LIFETIME_S: Final = 5.0
+
+
+class WaitQueries:
+    """Connects the ``WaitGraph`` of this node to those of its peers."""
+
+    def __init__(self, runtime: NodeRuntime, unicast: UnicastChannel, graph: WaitGraph) -> None:
+        self._clock = runtime.clock
+        self._unicast = unicast
+        self._graph = graph
+        self._reports: dict[AgentLocation, list[AgentLocation]] = {}
+        self._expires_at = 0.0
+        unicast.register(WaitQuery, self._answer)
+        unicast.register(WaitReport, self._receive_report)
+
+    def awaited_by(self, agent: AgentLocation) -> list[AgentLocation]:
+        """Return what an agent's node has reported. Without a recent report, ask for one, and return nothing."""
+        if self._clock() >= self._expires_at:
+            self._reports.clear()
+            self._expires_at = self._clock() + REPORT_LIFETIME_S
+        if agent not in self._reports:
+            self._reports[agent] = []
+            if agent.node_id in self._unicast.supporting_throttles:
+                self._unicast.send_control(agent.node_id, WaitQuery(agent.agent_id))
+        return self._reports[agent]
+
+    def _answer(self, node_id: str, query: WaitQuery, _body: bytes | None) -> None:
+        self._unicast.send_control(node_id, WaitReport(query.agent_id, self._graph.awaited_by(query.agent_id)))
+
+    def _receive_report(self, node_id: str, report: WaitReport, _body: bytes | None) -> None:
+        agent = AgentLocation(node_id, report.agent_id)
+        if agent in self._reports:
+            self._reports[agent] = report.awaited

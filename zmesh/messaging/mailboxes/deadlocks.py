@@ -1,0 +1,122 @@
+"""Detects deadlocks among the handlers that wait at the limit of a cycle."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Protocol
+
+from msgspec import Struct
+
+from zmesh.base.interpreter.internals import awaited_futures, task_group_exit
+from zmesh.base.process.threads import SERVED
+from zmesh.messaging.mailboxes.mailbox import STUCK_S, Mailboxes
+from zmesh.messaging.protocol.topic_codec import AgentLocation
+
+# This returns the agents that can make room for a waiting call. It returns none if the wait ends in any case.
+Receivers = Callable[[], list[AgentLocation]]
+
+
+class PeerWaits(Protocol):
+    """The part of ``WaitQueries`` that the graph uses."""
+
+    def awaited_by(self, agent: AgentLocation) -> list[AgentLocation]: ...
+
+
+class _WaitingCall(Struct, eq=False):
+    # This is the calling task, or the future of the plain function in whose thread the call was made.
+    caller: object
+    receivers: Receivers
+
+
+class WaitGraph:
+    """A wait-for graph of agents.
+
+    An agent is *blocked* if each of its handlers is known to await a call that waits for room. It is deadlocked if all
+    agents that it waits for, directly or not, are blocked too. Time alone proves nothing: the call may come from a
+    background task, while the handlers are only slow.
+    """
+
+    def __init__(self, node_id: str, mailboxes: Mailboxes) -> None:
+        self.peers: PeerWaits | None = None
+        self._node_id = node_id
+        self._mailboxes = mailboxes
+        self._calls: dict[int, dict[_WaitingCall, None]] = {}
+
+    @contextmanager
+    def waiting(self, agent_id: int, receivers: Receivers) -> Iterator[None]:
+        """Record that the current task, which belongs to this agent, waits for the receivers."""
+        call = _WaitingCall(_current_caller(), receivers)
+        calls = self._calls.setdefault(agent_id, {})
+        calls[call] = None
+        try:
+            yield
+        finally:
+            del calls[call]
+            if not calls:
+                del self._calls[agent_id]
+
+    def is_caller_awaited(self) -> bool:
+        """Whether a suspended handler is known to wait for the current task."""
+        return bool(self._blocking([_WaitingCall(_current_caller(), list)]))
+
+    def is_blocked(self, agent_id: int) -> bool:
+        return bool(self._calls_that_block(agent_id))
+
+    def awaited_by(self, agent_id: int) -> list[AgentLocation]:
+        """Return the agents that a local agent waits for, or nothing if it may continue without them."""
+        awaited = [call.receivers() for call in self._calls_that_block(agent_id)]
+        if not all(awaited):
+            return []
+        return list(dict.fromkeys(agent for agents in awaited for agent in agents))
+
+    def is_deadlocked(self, agent_id: int, stalled_s: float) -> bool:
+        """Whether a local agent can never continue. Its call has seen no progress for ``stalled_s``."""
+        own = AgentLocation(self._node_id, agent_id)
+        if stalled_s < STUCK_S:
+            # Between two agents, credit may still be on its way.
+            return self.awaited_by(agent_id) == [own]
+        reached = {own: None}
+        unvisited = [own]
+        are_all_blocked = True
+        while unvisited:
+            awaited = self._edges_from(unvisited.pop())
+            if not awaited:
+                are_all_blocked = False
+            unvisited += [agent for agent in awaited if agent not in reached]
+            reached |= dict.fromkeys(awaited)
+        return are_all_blocked
+
+    def _edges_from(self, agent: AgentLocation) -> list[AgentLocation]:
+        if agent.node_id == self._node_id:
+            return self.awaited_by(agent.agent_id)
+        return [] if self.peers is None else self.peers.awaited_by(agent)
+
+    def _calls_that_block(self, agent_id: int) -> list[_WaitingCall]:
+        """Return one call for each handler of a blocked agent, and none for any other agent."""
+        mailbox = self._mailboxes.get(agent_id)
+        calls = self._calls.get(agent_id, {})
+        if mailbox is None or mailbox.is_about_to_start or not 0 < mailbox.running <= len(calls):
+            return []
+        blocking = self._blocking(calls)
+        return blocking if len(blocking) >= mailbox.running else []
+
+    def _blocking(self, calls: Iterable[_WaitingCall]) -> list[_WaitingCall]:
+        """For each handler that is known to await any of the calls, return one of those."""
+        by_future = {future: call for call in calls for future in (call.caller, task_group_exit(call.caller))}
+        blocking = []
+        for task in self._mailboxes.handlers.tasks():
+            for future in awaited_futures(task):
+                if future in by_future:
+                    blocking.append(by_future[future])
+                    break
+        return blocking
+
+
+def _current_caller() -> object:
+    served = SERVED.get()
+    if served is None:
+        return asyncio.current_task()
+    _, future = served
+    return future
