@@ -30,6 +30,8 @@ from zmesh.node_interface import is_serving_here
 CLOSE_S: Final = 10.0  # for a graceful shutdown at ``close``: twice what a node waits for acknowledgements
 EXIT_S: Final = 2.0  # the same when the program ends
 HURRY_S: Final = 2.0  # after either, for announcing the departure alone
+# A node that is still delivering events gets this much longer. It has limits of its own, unless its loop is blocked.
+LINGER_S: Final = 20.0
 CANCELLED_S: Final = 1.0  # for cancelled calls to end, before the node leaves without them
 OWN_THREAD: Final = (
     "a blocking call would deadlock the node that runs in this thread: use 'await network.remote(function)(...)' "
@@ -85,6 +87,11 @@ class NodeThread(LoopPortal):
             loop, task = main
             with contextlib.suppress(RuntimeError):  # the loop is closed
                 loop.call_soon_threadsafe(task.cancel)
+
+    @property
+    def is_delivering_last_events(self) -> bool:
+        node = self.network._node
+        return node is not None and node.agent_manager.groups.is_delivering_last_events
 
     def disown(self) -> None:
         """In a forked child: never touch the parent's loop."""
@@ -189,15 +196,24 @@ async def _run(portal: LoopPortal, work: Callable[..., Any], args: tuple[Any, ..
 
 
 def leave(nodes: Iterable[NodeThread], timeout_s: float) -> None:
-    """Have the nodes leave, and wait for that for no more than ``timeout_s`` and ``HURRY_S``."""
+    """Have the nodes leave. After ``timeout_s``, wait only for unconfirmed events, and then for ``HURRY_S``."""
     nodes = [node for node in nodes if node.thread.is_alive()]
-    for limit_s, hurries in ((timeout_s, False), (HURRY_S, True)):
-        until = time.monotonic() + limit_s
-        for node in nodes:
-            if hurries or not node.is_ended:
-                node.stop()
-        for node in nodes:
-            node.thread.join(max(0.0, until - time.monotonic()))
+    for node in nodes:
+        if not node.is_ended:
+            node.stop()
+    _join(nodes, timeout_s)
+    until = time.monotonic() + LINGER_S
+    while time.monotonic() < until and any(node.is_delivering_last_events for node in nodes):
+        _join(nodes, HURRY_S)
+    for node in nodes:
+        node.stop()
+    _join(nodes, HURRY_S)
+
+
+def _join(nodes: Iterable[NodeThread], timeout_s: float) -> None:
+    until = time.monotonic() + timeout_s
+    for node in nodes:
+        node.thread.join(max(0.0, until - time.monotonic()))
 
 
 # -- the end of the program --------------------------------------------------------------------------------------------

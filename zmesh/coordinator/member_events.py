@@ -156,7 +156,8 @@ class MemberEventHandler:
                 self._links.peer_returned(record.node_id)
         if event.kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
             self._agent_manager.groups.set_wide(notice.is_wide)
-            self._agent_manager.groups.peer_away(record.node_id)
+            may_return = event.kind is MemberEventKind.DIED and not event.has_ended
+            self._agent_manager.groups.peer_away(record.node_id, may_return=may_return)
             self._agent_manager.forget_senders(record.node_id)
         if event.kind is MemberEventKind.DIED:
             self._end_requests(record.node_id)

@@ -547,8 +547,8 @@ class Node:
         # Stop the handlers while shared state is still running, so that their last writes reach other nodes.
         await self.plane.mailboxes.stop_handlers(leaving)
         await self.durable.hand_over(drain_s)
-        await self.agent_manager.queues.deferred.hand_over(drain_s)
-        await self.agent_manager.groups.leave_mesh(drain_s)
+        # After SIGTERM, a supervisor could kill the process before an outage ends.
+        await self.agent_manager.groups.leave_mesh(drain_s, lingers=not is_terminating())
         if self._retained is not None:
             await self._retained.leave(drain_s)
         if self._state_host is not None:

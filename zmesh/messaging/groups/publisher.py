@@ -198,6 +198,13 @@ class Publisher:
         opened_before = self._runtime.clock() - SUBSCRIBE_TIMEOUT_S
         return any(link is None or not link.connection.has_failed_to_connect(opened_before) for link in links)
 
+    def unconfirmed(self) -> Iterator[tuple[str, str, range]]:
+        """Yield each subscriber that has not confirmed all messages of a topic, their id prefix and their numbers."""
+        for topic in self._behind:
+            for node_id, subscriber in topic.machine.subscribers.items():
+                if subscriber.position < topic.machine.next_record:
+                    yield node_id, topic.receipt_prefix, range(subscriber.position, topic.machine.next_record)
+
     @property
     def is_inviting(self) -> bool:
         """Whether a node that was invited a moment ago has yet to catch up."""

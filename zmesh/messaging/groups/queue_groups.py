@@ -5,6 +5,7 @@ The registry lists the queue groups that each agent has joined. See docs/design/
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
@@ -103,6 +104,10 @@ class Queues:
                 # There is no receiver, because the publisher is the queue group's only member.
                 self.sender.end(message)
         return queued
+
+    def unconfirmed(self) -> Counter[str]:
+        """Count, for each peer, the messages that it has not acknowledged, or that are deferred for its members."""
+        return self.sender.unacknowledged() + self.deferred.count_by_node()
 
     def _close(self) -> None:
         self.deferred.close()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Sequence
 from contextlib import suppress
 from contextvars import copy_context
@@ -105,6 +105,13 @@ class DeferredMessages:
 
     def _members_of(self, queue: tuple[str, str]) -> list[AgentLocation]:
         return [AgentLocation(node_id, agent_id) for agent_id, node_id, _ in self._registry.members(queue)]
+
+    def count_by_node(self) -> Counter[str]:
+        """Count, for each node, the messages that are deferred for the queue groups of its agents."""
+        counts: Counter[str] = Counter()
+        for (queue, _), deferred in self._deferred.items():
+            counts.update({member.node_id: len(deferred.messages) for member in self._members_of(queue)})
+        return counts
 
     def is_unreachable(self, queue: tuple[str, str]) -> bool:
         """Whether a queue group has members, but only on nodes that are presumed dead."""
@@ -209,6 +216,9 @@ class DeferredMessages:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 for key, deferred in list(self._deferred.items()):
+                    queue, _ = key
+                    if self.is_unreachable(queue):
+                        continue
                     while deferred.messages:
                         deferred.messages[0].tried = local_members
                         self._sender.take_slot()

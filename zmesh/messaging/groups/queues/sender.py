@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from math import inf
@@ -51,6 +51,7 @@ class QueueSender:
         append: Callable[[Route, bytes], Awaitable[int]],
     ) -> None:
         self._runtime = plane.runtime
+        self._links = plane.links
         self._registry = registry
         self._router = router
         self._requests = plane.requests
@@ -59,6 +60,8 @@ class QueueSender:
         # These messages were sent, and are not known to be handled yet. They are keyed by outbox and record number.
         self._sent: dict[Outbox, dict[int, QueuedMessage]] = {}
         self._runs: dict[Outbox, deque[QueuedRun]] = {}  # Further messages are tracked as runs, oldest first.
+        # These messages were unacknowledged when their node was declared dead. They still arrive if it returns.
+        self._stranded: dict[Outbox, list[QueuedMessage]] = {}
         # For one iteration of the event loop, a topic's plain message is the model for the runs that follow it. Its
         # envelope lacks the payload, and its destination is set only if there is no other member to choose.
         self.models: dict[str | None, QueuedMessage] = {}
@@ -341,9 +344,31 @@ class QueueSender:
         for message in self._sent.pop(outbox, {}).values():
             self._redeliver_soon(message, type(error)(*error.args))
 
+    @property
+    def is_sending(self) -> bool:
+        """Whether any reachable member has yet to receive a message."""
+        links = (self._links.get(each) for each in self.unacknowledged() if not self._registry.table.is_gone(each))
+        return any(link is not None and link.is_reachable for link in links)
+
+    def unacknowledged(self) -> Counter[str]:
+        counts: Counter[str] = Counter()
+        for outbox in self._sent | self._runs | self._stranded:
+            counts.update(outbox.origin.node_id for _ in self._unacknowledged_in(outbox))
+        return counts
+
+    def _unacknowledged_in(self, outbox: Outbox) -> list[QueuedMessage]:
+        """Return the messages that a node has not acknowledged, and that no other node has been sent instead."""
+        if outbox.closed is not None:
+            return []
+        stranded = {each.number: each for each in self._stranded.get(outbox, ()) if each.outbox is outbox}
+        messages = stranded | self._split_runs(outbox)
+        return [message for number, message in messages.items() if not outbox.is_acknowledged(number)]
+
     def node_died(self, node_id: str) -> None:
         """Redeliver the unconfirmed messages sent to a dead node. If the node returns, they may be handled twice."""
+        self._stranded = {outbox: left for outbox in self._stranded if (left := self._unacknowledged_in(outbox))}
         for outbox in [outbox for outbox in self._sent | self._runs if outbox.origin.node_id == node_id]:
+            self._stranded[outbox] = self._unacknowledged_in(outbox)
             self.failed(outbox, PeerLost(f"node {node_id} stopped responding and is presumed dead"))
 
     def _redeliver_soon(self, message: QueuedMessage, error: NetworkError) -> None:

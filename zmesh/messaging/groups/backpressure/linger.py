@@ -1,0 +1,88 @@
+"""``Linger``: lets a leaving node wait for subscribers that a short outage has cut off."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Collection
+from math import inf
+from typing import Final
+
+from zmesh.messaging.groups.backpressure.throttles import MAX_OUTAGE_S
+from zmesh.messaging.groups.publisher import Publisher
+from zmesh.messaging.groups.queue_groups import Queues
+from zmesh.messaging.links.data_plane import DataPlane
+from zmesh.messaging.protocol.loss_log import LossCause
+
+logger = logging.getLogger("zmesh.publish")
+
+# No event marks the end of the wait. Polling is acceptable, because it happens only at shutdown.
+POLL_S: Final = 0.02
+
+
+class Linger:
+    """Keeps the last events of a script from being lost, like the option ``LINGER`` of a ZeroMQ socket.
+
+    A leaving node waits while a peer that was cut off has not confirmed its events, until ``MAX_OUTAGE_S`` after the
+    outage was noticed. It does not wait for a peer that has left, or whose process is known to have ended.
+    """
+
+    def __init__(self, plane: DataPlane, publisher: Publisher, queues: Queues, away: Collection[str]) -> None:
+        self._runtime = plane.runtime
+        self._links = plane.links
+        self._publisher = publisher
+        self._queues = queues
+        self._away = away
+        # An entry stays when its peer returns, because the peer has yet to request what it has missed.
+        self._wait_until: dict[str, float] = {}
+        # All waits of one shutdown end at this time, however often a peer comes and goes.
+        self._deadline = inf
+
+    def begin_outage(self, node_id: str) -> None:
+        self._wait_until[node_id] = self._runtime.clock() + MAX_OUTAGE_S
+
+    def forget_peer(self, node_id: str) -> None:
+        self._wait_until.pop(node_id, None)
+
+    async def wait(self) -> None:
+        clock = self._runtime.clock
+        self._deadline = min(self._deadline, clock() + MAX_OUTAGE_S)
+        while clock() < self._deadline and any(map(self._is_awaited, self._unconfirmed())):  # noqa: ASYNC110  # See above.
+            await asyncio.sleep(POLL_S)
+
+    def report_losses(self) -> None:
+        """Warn of the events that peers lack because of an outage. Queue groups and links count their own losses."""
+        lost = {node_id: count for node_id, count in self._unconfirmed().items() if self._is_cut_off(node_id)}
+        for node_id, count in lost.items():
+            logger.warning(
+                "up to %d published events are lost, because this node has left the mesh while node %s was "
+                "unreachable: publish with durable=True to keep them",
+                count,
+                node_id,
+            )
+        detail = "this node left the mesh while the subscriber was unreachable"
+        for node_id, prefix, numbers in self._publisher.unconfirmed():
+            if node_id in lost:
+                self._runtime.losses.record(
+                    LossCause.PEER_LOST, prefix, numbers.start, len(numbers), detail=detail, to_node=node_id
+                )
+
+    def _unconfirmed(self) -> Counter[str]:
+        counts = self._queues.unconfirmed()
+        for node_id, _, numbers in self._publisher.unconfirmed():
+            counts[node_id] += len(numbers)
+        return counts
+
+    def _is_awaited(self, node_id: str) -> bool:
+        if self._runtime.clock() < self._wait_until.get(node_id, -inf):
+            return True
+        # A peer's connection can break before the peer is declared dead.
+        link = self._links.get(node_id)
+        return node_id not in self._away and link is not None and link.connection.is_reconnecting
+
+    def _is_cut_off(self, node_id: str) -> bool:
+        if node_id in self._away:
+            return node_id in self._wait_until
+        # A peer that has returned during the wait may not have had the time to catch up.
+        return self._is_awaited(node_id) or self._wait_until.get(node_id, -inf) > self._deadline - MAX_OUTAGE_S
