@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Final, Protocol
 from weakref import WeakSet
@@ -73,7 +73,7 @@ class NodeReference:
         return own if own is not None and own.agent_id in node.plane.mailboxes else self.agent
 
     def note_serving(self) -> None:
-        """Let ``is_serving_here`` find the ``serving_agents`` from this thread."""
+        """Add this network to the ``serving_references`` of this thread."""
         vars(_in_thread).setdefault("serving", WeakSet()).add(self)
 
     def close(self) -> None:
@@ -83,8 +83,13 @@ class NodeReference:
             service.close()
 
 
+def serving_references() -> Iterable[NodeReference]:
+    """Return the networks that have served a function or a subscriber in this thread."""
+    return getattr(_in_thread, "serving", ())
+
+
 def is_serving_here() -> bool:
     """Whether a node whose event loop runs in this thread now serves functions."""
     loop = asyncio.get_running_loop()
-    serving = getattr(_in_thread, "serving", ())
+    serving = serving_references()
     return any(server.threads.loop is loop for reference in serving for server in reference.serving_agents)

@@ -1049,6 +1049,7 @@ async def serve_subscriber(
     from zmesh.functions.subscribers import SubscriberServer
 
     node = network._node_on_loop
+    network._reference.note_serving()
     server = SubscriberServer(function, name, middleware, node, network, handover)
     return node.definitions.note(function, await server.start(concurrency, agent_id, health))
 

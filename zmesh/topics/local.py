@@ -12,13 +12,15 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import astuple
 
+from zmesh.base.config import NetworkConfig
 from zmesh.base.model import Encoding, MessagePriority, MissedMessages
-from zmesh.errors import NO_JOURNAL, JournalError, NotJoined
+from zmesh.base.wildcards import matches
+from zmesh.errors import NO_JOURNAL, JournalError, NotJoined, UsageError
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.durable.groups.table import LOOP_PREFIX
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.outbox import ReceivedMessage
-from zmesh.node_interface import SERVING, NodeParts, NodeReference
+from zmesh.node_interface import SERVING, NodeParts, NodeReference, serving_references
 from zmesh.security.policy.rules import Act
 from zmesh.topics.backend import (
     ACKNOWLEDGEMENT_BATCHES,
@@ -93,6 +95,9 @@ class LocalTopics:
                 await _retained_of(node).writer.clear(batch.topic, event.key, agent.agent_id)
         elif batch.options.durable and node.config.client:
             raise _no_journal()
+        elif batch.options.reader and batch.options.reader in node.plane.mailboxes:
+            with node.plane.mailboxes.acting_for(batch.options.reader):
+                await publish(node, agent, batch, _PACKED, MessagePriority.NORMAL)
         else:
             await publish(node, agent, batch, _PACKED, MessagePriority.NORMAL)
 
@@ -183,6 +188,22 @@ async def publish(
         if options.retain:
             _retained_of(node).writer.unpin(topic)
     return cast("Receipt", receipt)
+
+
+def topics_of_current_subscriber(topic: str, config: NetworkConfig) -> LocalTopics | None:
+    """If the caller is a served subscriber of this topic, in the mesh of ``config``, return its node's backend."""
+    for reference in serving_references():
+        try:
+            node = reference.node()
+        except (NotJoined, UsageError):
+            continue
+        mailbox = node.plane.mailboxes.of_current_handler()
+        is_same_mesh = config.home == node.config.home and config.mesh in (None, node.config.mesh)
+        if mailbox is not None and mailbox.subscriber and is_same_mesh:
+            record = node.registry.agents_of(node.plane.runtime.node_id).get(mailbox.agent_id)
+            if record is not None and matches(record.metadata.get("topic", ""), topic):
+                return LocalTopics(reference)
+    return None
 
 
 def queue_member_id(node: NodeParts, options: SubscribeOptions) -> int | None:

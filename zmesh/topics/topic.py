@@ -7,6 +7,7 @@ import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from itertools import chain, repeat
 from math import inf
@@ -14,9 +15,10 @@ from typing import Any, Final, Generic, Self, TypeVar
 from zlib import crc32
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from zmesh.base.public import exported_from
-from zmesh.base.wildcards import is_pattern
+from zmesh.base.wildcards import is_pattern, matches
 from zmesh.errors import JournalError, NetworkError, RequestTimeout, UsageError
 from zmesh.messaging.validation import check_seconds, checked_group, checked_group_name, checked_key
 from zmesh.serialization import graph
@@ -43,6 +45,17 @@ T = TypeVar("T")
 ACKNOWLEDGE_TIMEOUT_S: Final = 5.0
 # A subscription that needs longer than this for a batch reports its progress to the node, at this interval.
 PROGRESS_INTERVAL_S: Final = 0.5
+
+
+class _Reading(Struct, frozen=True):
+    """The topic or pattern of a subscription, and its agent."""
+
+    topic: str
+    agent_id: int
+
+
+# This is the subscription from which a task or thread has last received events. Its child tasks inherit it.
+_READING: Final[ContextVar[_Reading | None]] = ContextVar("zmesh_reading", default=None)
 
 
 @exported_from("zmesh")
@@ -144,6 +157,9 @@ class Topic(Generic[T]):
         options = RETAIN if retain else PLAIN
         if durable or sealed or ttl_s is not None or self._header != "":
             options = self._options(value, retain, durable, sealed, ttl_s)
+        reading = _READING.get()
+        if reading is not None and not durable and matches(reading.topic, self.name):
+            options = replace(options, reader=reading.agent_id)
         await self._backend.publish(self.name, self._pack(value), key, options)
 
     async def clear_retained(self, *, key: str = "") -> None:
@@ -301,6 +317,8 @@ class Subscription(Generic[T]):
         """Unsubscribe, without acknowledging the last durable event. A loop in another task ends."""
         self._is_closed = True
         self._events.clear()
+        if _READING.get() == _Reading(self._options.topic, self._agent_id):
+            _READING.set(None)
         if self._stream is not None:
             await self._stream.aclose()
 
@@ -418,6 +436,8 @@ class Subscription(Generic[T]):
             if self._starts > 1:
                 self._has_gap = True
                 self._warn("has resumed after its node restarted or changed: events published meanwhile may be missing")
+        if batch.events and not self._options.newest:
+            _READING.set(_Reading(self._options.topic, self._agent_id))
         if batch.missed:
             self.missed += batch.missed
             self._has_gap = True

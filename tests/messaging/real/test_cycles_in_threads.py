@@ -1,4 +1,4 @@
-"""A plain subscriber runs in a thread, from which it may publish to itself without a deadlock."""
+"""A subscriber may publish to itself without a deadlock, also from its thread or through a client."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 import zmesh
 from tests.messaging.simulated.test_cycles import KIB, Crawler
-from tests.support.real_meshes import Mesh, in_loop, until
+from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
 
 
 @pytest.mark.parametrize("queue", ["crawlers", None])
@@ -43,3 +43,34 @@ async def test_endless_cycle_of_a_plain_subscriber_raises(tmp_path):
         await network.serve(crawl)
         await network.topic("pages", bytes).publish(bytes(900 * KIB))
         await until(lambda: errors, "a call has failed")
+
+
+@in_loop
+async def test_crawler_that_publishes_through_an_async_client_visits_every_page_once(tmp_path):
+    crawler = Crawler(pages=400)
+
+    @zmesh.subscriber("pages.*", queue="crawlers")
+    async def crawl(page: bytes) -> None:
+        await crawler.visit(client.topic("pages.new", bytes).publish, page)
+
+    async with Mesh(tmp_path) as mesh, zmesh.AsyncClient(config(tmp_path, None)) as client:
+        network = await mesh.node("a", window_bytes=64 * KIB)
+        await network.serve(crawl)
+        await network.topic("pages.first", bytes).publish(crawler.page(0))
+        await crawler.check()
+
+
+@in_loop
+async def test_subscriber_can_pass_its_events_to_the_same_topic_of_another_mesh(tmp_path):
+    @zmesh.subscriber("pages")
+    async def bridge(page: bytes) -> None:
+        await client.topic("pages", bytes).publish(page)
+
+    async with Mesh(tmp_path / "a") as mesh, Mesh(tmp_path / "b") as other_mesh:
+        network = await mesh.node("a")
+        other = await other_mesh.node("b")
+        client = zmesh.AsyncClient(config(tmp_path / "b", None, bootstrap=other.info().addresses))
+        async with client, other.topic("pages", bytes).subscribe() as events:
+            await network.serve(bridge)
+            await network.topic("pages", bytes).publish(b"page")
+            assert (await events.receive(PATIENCE_S)).value == b"page"

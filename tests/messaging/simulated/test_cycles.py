@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
 
 import pytest
 
 import zmesh
 from tests.support.meshes import simulated
-from tests.support.real_meshes import until
+from tests.support.real_meshes import node_of, until
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -73,6 +74,22 @@ def subscriber_with(**options):
     return start
 
 
+def loop_with(**options):
+    async def start(network, visit, _concurrency=1):
+        topic = network.topic("pages", bytes)
+        events = await topic.subscribe(**options)
+
+        async def crawl():
+            with suppress(zmesh.NotJoined):
+                async for event in events:
+                    await visit(topic.publish, event.value)
+
+        node_of(network).plane.runtime.tasks.spawn(crawl())
+        return topic.publish
+
+    return start
+
+
 def by_key(page):
     return zmesh.Capability("crawl", choice=zmesh.Choice.RENDEZVOUS, key=page[:4].hex())
 
@@ -86,6 +103,8 @@ WAYS = {
     "queue of agents": agent_with(lambda _, agent, page: agent.publish("links", page)),
     "queue": subscriber_with(queue="crawlers"),
     "topic": subscriber_with(),
+    "loop": loop_with(),
+    "loop in a queue": loop_with(queue="crawlers"),
     "group": agent_with(lambda _, agent, page: agent.publish("news", page)),
     "broadcast": agent_with(lambda node, _, page: node.send_message(zmesh.AgentMessage(0, None, page))),
 }
@@ -114,6 +133,9 @@ async def start_members(mesh, way, nodes, visit, concurrency=1):
         ("queue", "a"),
         ("queue", "aab"),
         ("topic", "a"),
+        ("loop", "a"),
+        ("loop in a queue", "a"),
+        ("loop in a queue", "aab"),
         ("group", "aa"),
         ("group", "ab"),
         ("broadcast", "a"),
@@ -321,6 +343,23 @@ async def test_subscribers_on_two_nodes_do_not_wait_for_each_other(mesh, way):
     await send(b"")
     await asyncio.sleep(1.5)
     assert len(handled) == 2 * (1 + 2 * 200)
+
+
+@simulated
+async def test_loop_that_stops_reading_can_publish_beyond_the_limit(mesh):
+    topic = (await mesh.node("a")).topic("pages", bytes)
+    async with topic.subscribe() as events, asyncio.timeout(15):
+        await topic.publish(b"")
+        await events.receive()
+        await send_many(topic.publish, 100)
+
+
+@simulated
+async def test_task_that_has_subscribed_but_does_not_read_keeps_its_backpressure(mesh):
+    topic = (await mesh.node("a")).topic("pages", bytes)
+    async with topic.subscribe(queue="crawlers"):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(send_many(topic.publish, 40), 2)
 
 
 @simulated

@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
+from zmesh.base.lazy import load_small
 from zmesh.client.async_channels import AttachedChannel, Dispatcher
 from zmesh.client.blocking import BlockingClient
 from zmesh.client.sender import BlockingSender
 from zmesh.client.topics.publishing import Burst, Bursts, ClientPublisher, subscribe_request
 from zmesh.client.topics.subscribing import ReattachingStream
+from zmesh.node.clients.local_nodes import LocalNodes
 from zmesh.node.clients.messages import Request, decode
 from zmesh.topics.backend import EventBatch, PublishOptions, SubscribeOptions
 from zmesh.topics.reader import AsyncBatchStream
@@ -23,6 +25,15 @@ class AsyncClientTopics(ClientPublisher):
         super().__init__(dispatcher, Bursts())
         self._dispatcher = dispatcher
         self._burst_client: BlockingClient | None = None
+
+    async def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> None:
+        """A subscriber publishes to its own topic through the node that serves it, as only that node sees the cycle."""
+        if LocalNodes.exist and not (options.durable or self._dispatcher.is_closed):
+            local = load_small("zmesh.topics.local").topics_of_current_subscriber(topic, self._dispatcher.config)
+            if local is not None:
+                await local.publish(topic, payload, key, options)
+                return
+        await super().publish(topic, payload, key, options)
 
     def _start_burst(self, topic: str, options: PublishOptions) -> None:
         if isinstance(self._dispatcher.channel, AttachedChannel):

@@ -15,7 +15,7 @@ from zmesh.messaging.groups.queues.deferred import DeferredMessages
 from zmesh.messaging.groups.queues.sender import QueuedMessage, QueueSender
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.cycles import CycleLimiter
-from zmesh.messaging.mailboxes.handlers import OVERDRAWN
+from zmesh.messaging.mailboxes.handlers import OWNER
 from zmesh.messaging.outbox import Route
 from zmesh.messaging.routes.router import Router
 from zmesh.messaging.validation import SendOptions
@@ -68,7 +68,7 @@ class Queues:
         envelope = b"%b\0%c%b%b" % (group.encode(), len(encoded), encoded, payload)
         queued = []
         trace = tracing.event_headers(options.classes) if options.classes or tracing.is_on else None
-        mailbox = None if OVERDRAWN.get() is None else self._mailboxes.of_current_handler()
+        mailbox = None if OWNER.get() is None else self._mailboxes.of_current_handler()
         for queue in self.of(group):
             message = QueuedMessage(self._requests, queue, group, from_agent, envelope, options, trace)
             if mailbox is not None and self.deferred.must_defer(mailbox, message):

@@ -13,6 +13,7 @@ import logging
 import sys
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Coroutine, Iterator
+from contextlib import contextmanager
 from contextvars import copy_context
 from functools import partial
 from itertools import takewhile
@@ -1233,6 +1234,15 @@ class Mailboxes(dict[int, Mailbox]):
         if owner is None or owner.node is not self.handlers.starter.node:
             return None
         return self.get(owner.agent_id)
+
+    @contextmanager
+    def acting_for(self, agent_id: int) -> Iterator[None]:
+        """Treat the caller as a handler of this agent, because it is the loop that reads the agent's messages."""
+        token = OWNER.set(HandlerOwner(self.handlers.starter.node, agent_id))
+        try:
+            yield
+        finally:
+            OWNER.reset(token)
 
     def _sweep(self, now: float) -> float:
         if now < self._sweep_at:

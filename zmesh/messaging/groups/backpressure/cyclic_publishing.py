@@ -66,7 +66,8 @@ class CyclicPublishers:
             partial(self._receivers, sender, consumer, topic),
         )
         topic.check_open()
-        self._keep_subscribed(consumer)
+        if _own_backlog_bytes(sender, consumer, topic) < self._limiter.limit_bytes:
+            self._keep_subscribed(consumer)
         while topic.is_waiting_for_peers:
             self._keep_subscribed(consumer)
             if consumer.held_bytes < self._limiter.limit_bytes:
