@@ -275,9 +275,11 @@ class Publisher:
         """Add a durable message of ``size`` bytes to the traffic statistics of the group's topic."""
         self.topic(group).meter.add(self._runtime.clock(), 1, size, [TopicRecordGroup(from_agent, [])])
 
-    def peer_away(self, node_id: str) -> None:
+    def peer_away(self, node_id: str, *, may_return: bool) -> None:
         """Stop waiting for a peer that is dead or has left. The peer must already be in ``self._away``."""
         self.announcement.peer_away(node_id)
+        if not may_return:
+            self._throttles.forget_peer(node_id)
         for topic in self._behind:
             topic.machine.release()
             topic.update_room()

@@ -323,3 +323,67 @@ async def test_the_only_subscriber_misses_nothing_of_its_own_node(mesh):
     reader.seconds = 0
     await finished(reader)
     assert reader.got == list(range(400))
+
+
+async def reader_with_known_pace(mesh, form, places="ab"):
+    a, b = await nodes(mesh, places)
+    reader = await form(Reader(20), b)
+    await Writer(a, 3, pause_s=1).done
+    await mesh.until(lambda: len(reader.got) == 3, 61)
+    reader.got.clear()
+    return a, reader
+
+
+@pytest.mark.parametrize("form", [Reader.as_function, Reader.as_loop])
+@pytest.mark.parametrize("places", ["ab", "aa"])
+@directed
+async def test_a_subscriber_that_has_finished_slow_events_may_take_up_to_twice_as_long(mesh, form, places):
+    a, reader = await reader_with_known_pace(mesh, form, places)
+    reader.seconds = 36
+    writer = Writer(a, 200)
+    await asyncio.sleep(100)
+    assert writer.sent * ROW_BYTES < 5 * WINDOW
+    reader.seconds = 0
+    await mesh.until(lambda: reader.got == list(range(200)), 40)
+    assert warnings(mesh) == []
+
+
+@pytest.mark.parametrize(("fast_rows", "within_s"), [(0, 47), (40, 6)])
+@directed
+async def test_a_subscriber_that_hangs_is_given_up_according_to_its_recent_pace(mesh, fast_rows, within_s):
+    a, reader = await reader_with_known_pace(mesh, Reader.as_function)
+    reader.seconds = 0.01
+    await Writer(a, fast_rows, pause_s=0.1).done
+    await asyncio.sleep(30)
+    reader.seconds = 1000
+    await asyncio.wait_for(Writer(a, 200).done, within_s)
+
+
+@directed
+async def test_a_subscriber_with_slow_events_does_not_hold_back_a_faster_one(mesh):
+    a, _ = await reader_with_known_pace(mesh, Reader.as_function)
+    await Reader(0).as_agent(a)
+    await asyncio.wait_for(Writer(a, 200).done, 6)
+
+
+@directed
+async def test_an_outage_in_the_second_second_of_an_import_loses_nothing(mesh):
+    a, b = await nodes(mesh, "ab", 4 * WINDOW)
+    reader = await Reader(0.2).as_function(b)
+    Writer(a, 1500)
+    await asyncio.sleep(1)
+    with mesh.partition("b"):
+        await asyncio.sleep(8)
+    reader.seconds = 0
+    await finished(reader)
+    assert reader.got == list(range(1500))
+
+
+@directed
+async def test_a_throttle_ends_once_its_process_is_known_to_be_killed(mesh):
+    a, b = await nodes(mesh, "ab")
+    await Reader().as_agent(b)
+    writer = Writer(a, 200)
+    await asyncio.sleep(5)
+    mesh.kill("b")
+    await asyncio.wait_for(writer.done, 3)

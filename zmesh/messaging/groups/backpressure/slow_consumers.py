@@ -28,6 +28,10 @@ MAX_GAPS: Final = 1000
 # An agent never misses a message of its own node if it is the only receiver. While it is stalled, publishers continue
 # until its backlog has this many windows.
 MAX_STALLED_WINDOWS: Final = 16
+# An agent that has needed long for a message may need this many times as long for another, before it counts as stalled.
+PACE_TOLERANCE: Final = 2
+# This limits that time, because one long pause, such as at a breakpoint, looks like a slow message.
+MAX_MESSAGE_S: Final = 300.0
 REMEDIES: Final = "give it a queue= of its own if it needs every event, or newest=True if it needs only the latest"
 
 
@@ -91,8 +95,9 @@ class ConsumerCredit(Struct, eq=False):
 class Consumer:
     """Tracks how many bytes of published messages one agent has received but not handled yet."""
 
-    def __init__(self, agent_id: int) -> None:
+    def __init__(self, agent_id: int, window_bytes: int) -> None:
         self.agent_id = agent_id
+        self._window_bytes = window_bytes
         self.credits_held: dict[GroupSource, ConsumerCredit] = {}
         self.may_stall_publishers = True
         self.held_bytes = 0
@@ -101,8 +106,16 @@ class Consumer:
         self.released_bytes = self.checked_bytes = 0
         # The agent last released credit, or began to have a backlog, at this time.
         self.progress_at = 0.0
-        # The agent last finished a message at this time. A loop over a topic releases credit only once per batch.
+        # The agent last finished a message at this time, or was within its usual time for one. A loop over a topic
+        # releases credit only once per batch.
         self.worked_at = -inf
+        # The agent last finished a message, or began to have a backlog, at this time.
+        self.message_began_at = 0.0
+        # The slowest message took this long. That is forgotten after a window of fast messages.
+        self._slowest_s = 0.0
+        self._forget_slowest_at_bytes = 0
+        # This many measurements in a row have shown a pace at which the backlog takes longer than publishers wait.
+        self.slow_measurements = 0
         # A message waits about this long. To measure that, the end of the backlog is marked, until it is reached.
         self.delay_s = 0.0
         self._marked_at = 0.0
@@ -117,11 +130,27 @@ class Consumer:
         # These missed messages have not been reported to the agent yet. Each value is (first sequence number, count).
         self.gaps: dict[Origin, tuple[int, int]] = {}
 
+    def record_work(self, now: float) -> None:
+        """Record that the agent, which had a backlog, has finished a message."""
+        took_s = now - self.message_began_at
+        self.message_began_at = self.worked_at = now
+        if took_s >= BEHIND_S:
+            self._slowest_s = max(self._slowest_s, took_s)
+            self._forget_slowest_at_bytes = self.checked_bytes + self._window_bytes
+        elif self.checked_bytes >= self._forget_slowest_at_bytes:
+            self._slowest_s = 0.0
+
     def measure(self, now: float) -> None:
         """Update the times. Doing that periodically saves reading the clock for each message."""
         if self.released_bytes != self.checked_bytes:
+            backlog_s = (now - self.progress_at) * self.held_bytes / (self.released_bytes - self.checked_bytes)
+            self.slow_measurements = self.slow_measurements + 1 if backlog_s > LAG_LIMIT_S else 0
+            self.record_work(now)
             self.checked_bytes = self.released_bytes
-            self.progress_at = self.worked_at = now
+            self.progress_at = now
+        elif now + LAG_LIMIT_S < self.message_began_at + min(PACE_TOLERANCE * self._slowest_s, MAX_MESSAGE_S):
+            # A throttle outlasts the last sign of work by ``LAG_LIMIT_S``.
+            self.worked_at = now
         if self.released_bytes < self._marked_bytes:
             self.delay_s = max(self.delay_s, now - self._marked_at)
         else:
@@ -182,7 +211,7 @@ class SlowConsumers:
         """
         consumer = self._consumers.get(agent_id)
         if consumer is None:
-            consumer = self._consumers[agent_id] = Consumer(agent_id)
+            consumer = self._consumers[agent_id] = Consumer(agent_id, self._runtime.window_bytes)
         if not consumer.lagged_bytes:
             return consumer.credits_held.get(source) or ConsumerCredit(consumer, source, topic)
         if consumer.gaps or consumer.held_bytes >= self._room_bytes:
@@ -201,7 +230,7 @@ class SlowConsumers:
         if consumer not in self.holding:
             self.holding[consumer] = None
             self._runtime.timers.wake(TimerGroup.TOPICS)
-            consumer.progress_at = self._runtime.clock()
+            consumer.progress_at = consumer.message_began_at = self._runtime.clock()
         credit.size += size
         consumer.held_bytes += size
         if source is None:
@@ -235,7 +264,8 @@ class SlowConsumers:
 
         By default, a publisher keeps waiting for an agent that is its only receiver.
         """
-        self._consumers.setdefault(agent_id, Consumer(agent_id)).may_stall_publishers = False
+        consumer = self._consumers.setdefault(agent_id, Consumer(agent_id, self._runtime.window_bytes))
+        consumer.may_stall_publishers = False
 
     def get(self, agent_id: int) -> Consumer | None:
         return self._consumers.get(agent_id)
@@ -246,8 +276,9 @@ class SlowConsumers:
 
     def record_work(self, agent_id: int) -> None:
         """Record that a reader has finished one of the messages that it has taken from the agent's mailbox."""
-        if agent_id in self._consumers:
-            self._consumers[agent_id].worked_at = self._runtime.clock()
+        consumer = self._consumers.get(agent_id)
+        if consumer is not None and consumer in self.holding:
+            consumer.record_work(self._runtime.clock())
 
     def describe(self, agent_id: int) -> str:
         """Name an agent for a warning, by its function or loop if it is the subscriber of a typed topic."""

@@ -29,6 +29,8 @@ from zmesh.messaging.runtime import NodeRuntime
 MAX_BACKLOG_WINDOWS: Final = 8
 # While the backlog is too large, publishers may send this share of what the agent has handled, and so keep moving.
 ALLOWANCE_SHARE: Final = 0.5
+# A single measurement of a slow pace may only show that the agent has stopped.
+MIN_SLOW_MEASUREMENTS: Final = 2
 
 
 class _Target(Struct, frozen=True):
@@ -107,7 +109,9 @@ class ThrottleRequests:
             targets = self._by_subscription(consumer, [*(source.origin for source in credits_held), *consumer.gaps])
             wanted_bytes = MAX_BACKLOG_WINDOWS * window_bytes // 2
         else:
-            blocked = [source.origin for source, credit in credits_held.items() if source.is_blocked(credit, now)]
+            # An agent that is clearly too slow asks ahead of time, because only a throttle protects it in an outage.
+            at = now + BEHIND_S if consumer.slow_measurements >= MIN_SLOW_MEASUREMENTS else now
+            blocked = [source.origin for source, credit in credits_held.items() if source.is_blocked(credit, at)]
             targets = [_Target(origin.node_id, origin.group) for origin in blocked]
             if consumer.gaps:
                 targets += self._by_subscription(consumer, list(consumer.gaps))

@@ -124,6 +124,13 @@ class Throttles:
         others = [backlog for other, backlog in slow.backlogs.items() if other not in slow.busy_until]
         return not slow.awaited and 0 not in others
 
+    def forget_peer(self, node_id: str) -> None:
+        """End the throttles of a node that cannot return."""
+        for group, slow in self.groups.items():
+            for requester, agent_id in list(slow.throttles):
+                if requester == node_id:
+                    self._end(group, node_id, agent_id)
+
     def tick(self, now: float) -> float:
         """End expired throttles, and repeat the surveys. Returns when to call this again."""
         for group, slow in list(self.groups.items()):
