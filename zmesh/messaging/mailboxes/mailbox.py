@@ -1020,7 +1020,7 @@ class RunningHandlers:
             self._index_all()
         return self._by_message.get((origin, number))
 
-    def tasks(self) -> list[asyncio.Task[None]]:
+    def tasks(self) -> list[asyncio.Task[Any] | DeferredReply]:
         """Return the tasks of the suspended handlers."""
         return [work.task for work in (*self.unindexed, *self._running) if work.task is not None]
 

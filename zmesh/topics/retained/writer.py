@@ -216,14 +216,15 @@ class RetainedWriter:
 
     def _limit_pending(self) -> None:
         """While the store is unavailable, the limits of the memory also apply to the values that wait for it."""
+        is_large = sum(len(message.payload) for message in self._pending.values()) > PAGE_BYTES
         for register, message in list(self._pending.items()):
             if not message.payload or self._is_in_memory(register):
                 continue
-            if register in self._ttls:
+            if register not in self._ttls:
+                self._remove_pending(register)
+            elif is_large:
                 # An expired value must still supersede the stored one.
                 self._pending[register] = replace(message, payload=b"")
-            else:
-                self._remove_pending(register)
         tombstones = [register for register, message in self._pending.items() if not message.payload]
         for register in tombstones[:-MAX_PENDING_TOMBSTONES]:
             self._remove_pending(register)

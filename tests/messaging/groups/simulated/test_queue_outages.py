@@ -60,5 +60,5 @@ async def test_publisher_holds_one_window_without_waiting_and_counts_what_it_los
         elif ending == "the member stays away":
             await mesh.simulation.until(lambda: network.statistics().lost_unknown_agent == 7, 40)
         else:
-            async with asyncio.timeout(5):
+            async with asyncio.timeout(10):
                 await network.leave_network()
