@@ -43,6 +43,10 @@ async def running(
     Setting ``stop`` during startup cancels the startup, and nothing is served. Raises ``ConfigurationError`` if the
     startup fails.
     """
+    # The import is deferred, so that ``zmesh-node --help`` does not load the library.
+    from zmesh.node.network import node_of
+
+    node_of(network).is_supervised = True
     async with contextlib.AsyncExitStack() as stack:
         with starting():
             agents = await stop.unless_set(_start(network, application, stack, stop, watchdog))

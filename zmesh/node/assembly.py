@@ -141,6 +141,8 @@ class Node:
         escape_logs()
         self.config = config
         self.is_leaving = False
+        # ``zmesh-node`` and its workers set this, because they handle the stop signals themselves.
+        self.is_supervised = False
         self.home = home
         self._report_to_user = report
         self._incidents = IncidentLog(self._report)
@@ -548,7 +550,8 @@ class Node:
         await self.plane.mailboxes.stop_handlers(leaving)
         await self.durable.hand_over(drain_s)
         # After SIGTERM, a supervisor could kill the process before an outage ends.
-        await self.agent_manager.groups.leave_mesh(drain_s, lingers=not is_terminating())
+        may_be_killed = self.is_supervised or is_terminating()
+        await self.agent_manager.groups.leave_mesh(drain_s, lingers=not may_be_killed)
         if self._retained is not None:
             await self._retained.leave(drain_s)
         if self._state_host is not None:

@@ -7,6 +7,9 @@ import pytest
 from tests.messaging.groups.simulated.test_throttles import Reader, Writer
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
+from zmesh.tools import node_lifecycle
+from zmesh.tools.framework.terminal import StopRequest
+from zmesh.tools.node_agents import Application
 
 pytestmark = pytest.mark.parametrize("queue", [None, "savers"])
 WARNING = "published events are lost"
@@ -79,3 +82,18 @@ async def test_a_subscriber_that_lacks_nothing_or_has_ended_causes_no_wait(mesh,
         await asyncio.sleep(4)
     await asyncio.wait_for(a.leave(), 3)
     assert WARNING not in caplog.text
+
+
+@directed
+async def test_a_supervised_node_reports_its_loss_within_the_ten_seconds_that_docker_allows(mesh, queue, caplog):
+    a, _, _ = await script_and_subscriber(mesh, queue)
+
+    async def serve():
+        async with node_lifecycle.running(a.network, Application(), StopRequest(())):
+            await asyncio.sleep(1)
+
+    await a.call(serve)
+    mesh.power_off("b")
+    await Writer(a, 3).done
+    await asyncio.wait_for(a.leave(), 9)
+    assert f"up to 3 {WARNING}" in caplog.text
