@@ -157,7 +157,7 @@ async def test_burst_of_locks_keeps_its_order_and_has_few_leases_at_once(mesh):
 
     async def take(number):
         async with node.coordinator.lock(str(number)) as lock:
-            lease_counts.append(len(store.held_leases._held))
+            lease_counts.append(len(store.held_leases))
             return lock.fencing_token
 
     await node.call(take, 0)

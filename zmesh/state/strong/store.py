@@ -513,6 +513,9 @@ class HeldLeases:
         # Two quick ones in a row end a slowness: long leases are seldom renewed, so five would take long.
         self.renewal_s = 0.0
 
+    def __len__(self) -> int:
+        return len(self._held)
+
     def hold(self, lease: HeldLease, lost: Callable[[], None]) -> None:
         """Start to renew a lease."""
         self._held[lease.lease_id] = lease, lost
