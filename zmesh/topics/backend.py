@@ -30,7 +30,7 @@ class PublishOptions(Struct, frozen=True, omit_defaults=True):
     classes: str = ""
     """The header that lists the classes of the topic's type. A node of version 0.6 ignores it."""
     reader: int = 0
-    """The agent of the subscription whose loop publishes to its own topic. A node before version 0.9 ignores it."""
+    """The agent of the loop or subscriber that publishes to its own topic. A node before version 0.9 ignores it."""
 
 
 PLAIN: Final = PublishOptions()

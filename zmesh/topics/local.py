@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from msgspec.structs import astuple
 
-from zmesh.base.config import NetworkConfig
 from zmesh.base.model import Encoding, MessagePriority, MissedMessages
 from zmesh.base.wildcards import matches
 from zmesh.errors import NO_JOURNAL, JournalError, NotJoined, UsageError
@@ -190,19 +189,18 @@ async def publish(
     return cast("Receipt", receipt)
 
 
-def topics_of_current_subscriber(topic: str, config: NetworkConfig) -> LocalTopics | None:
-    """If the caller is a served subscriber of this topic, in the mesh of ``config``, return its node's backend."""
+def current_subscriber_of(topic: str) -> int | None:
+    """If the caller is a served subscriber of this topic, return the id of its agent."""
     for reference in serving_references():
         try:
             node = reference.node()
         except (NotJoined, UsageError):
             continue
         mailbox = node.plane.mailboxes.of_current_handler()
-        is_same_mesh = config.home == node.config.home and config.mesh in (None, node.config.mesh)
-        if mailbox is not None and mailbox.subscriber and is_same_mesh:
+        if mailbox is not None and mailbox.subscriber:
             record = node.registry.agents_of(node.plane.runtime.node_id).get(mailbox.agent_id)
             if record is not None and matches(record.metadata.get("topic", ""), topic):
-                return LocalTopics(reference)
+                return mailbox.agent_id
     return None
 
 

@@ -7,6 +7,7 @@ import pytest
 import zmesh
 from tests.messaging.simulated.test_cycles import KIB, Crawler
 from tests.support.real_meshes import PATIENCE_S, Mesh, config, in_loop, until
+from zmesh.node.clients.server import accepting_clients
 
 
 @pytest.mark.parametrize("queue", ["crawlers", None])
@@ -53,11 +54,12 @@ async def test_crawler_that_publishes_through_an_async_client_visits_every_page_
     async def crawl(page: bytes) -> None:
         await crawler.visit(client.topic("pages.new", bytes).publish, page)
 
-    async with Mesh(tmp_path) as mesh, zmesh.AsyncClient(config(tmp_path, None)) as client:
-        network = await mesh.node("a", window_bytes=64 * KIB)
-        await network.serve(crawl)
-        await network.topic("pages.first", bytes).publish(crawler.page(0))
-        await crawler.check()
+    async with Mesh(tmp_path) as mesh:
+        network = await mesh.node("a", window_bytes=64 * KIB, unix_sockets=True)
+        async with accepting_clients(network), zmesh.AsyncClient(config(tmp_path, None, unix_sockets=True)) as client:
+            await network.serve(crawl)
+            await network.topic("pages.first", bytes).publish(crawler.page(0))
+            await crawler.check()
 
 
 @in_loop

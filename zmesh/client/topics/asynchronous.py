@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
+from msgspec.structs import replace
+
 from zmesh.base.lazy import load_small
 from zmesh.client.async_channels import AttachedChannel, Dispatcher
 from zmesh.client.blocking import BlockingClient
@@ -27,12 +29,11 @@ class AsyncClientTopics(ClientPublisher):
         self._burst_client: BlockingClient | None = None
 
     async def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> None:
-        """A subscriber publishes to its own topic through the node that serves it, as only that node sees the cycle."""
-        if LocalNodes.exist and not (options.durable or self._dispatcher.is_closed):
-            local = load_small("zmesh.topics.local").topics_of_current_subscriber(topic, self._dispatcher.config)
-            if local is not None:
-                await local.publish(topic, payload, key, options)
-                return
+        """Name a subscriber that publishes to its own topic, so that its node can see the cycle."""
+        if LocalNodes.exist and not options.durable:
+            subscriber = load_small("zmesh.topics.local").current_subscriber_of(topic)
+            if subscriber is not None:
+                options = replace(options, reader=subscriber)
         await super().publish(topic, payload, key, options)
 
     def _start_burst(self, topic: str, options: PublishOptions) -> None:
