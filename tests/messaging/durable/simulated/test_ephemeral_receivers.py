@@ -517,3 +517,31 @@ async def test_runs_of_a_script_and_graceful_deploys_in_any_order_deliver_each_m
     await asyncio.gather(run_script(), deploy())
     await mesh.until(lambda: not in_outbox(script), 60)
     assert (numbers_in(got), await letters(script)) == (list(range(12)), [])
+
+
+@pytest.mark.parametrize("sends_more", [False, True])
+@directed
+async def test_script_that_ends_before_it_has_discovered_the_new_container_still_delivers(mesh, sends_more):
+    await mesh.node("hub", voter=True)
+    script = await mesh.node("script", voter=False)
+    got = []
+    old = await ephemeral(mesh, "old")
+    await old.agent(7, handler=collect(got, 2))
+    await send(script, range(4))
+    await mesh.until(lambda: got, 5)
+    await script.leave()
+    await old.leave()
+    await (await ephemeral(mesh, "new")).agent(7, handler=collect(got))
+    await asyncio.sleep(3)
+
+    expected = [0, 1, 2, 3]
+    with mesh.partition("script"):
+        await script.start()
+        if sends_more:
+            await send(script, [4])
+            expected.append(4)
+        leaving = asyncio.ensure_future(script.leave())
+        await asyncio.sleep(0.05)
+    await leaving
+    await asyncio.sleep(1)
+    assert numbers_in(got) == expected

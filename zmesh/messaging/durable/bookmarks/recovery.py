@@ -57,6 +57,7 @@ class KeptRecovery:
 
     async def finish(self, timeout_s: float) -> None:
         """Before this node leaves, let the kept messages end if they do so soon. New ones may wait behind them."""
+        await self._discover_receivers(timeout_s)
         self._kept.find_stranded(self._runtime.clock())
         self.start_due()
         await self._kept.wait_for_outcomes()
@@ -64,6 +65,13 @@ class KeptRecovery:
         if awaited:
             await asyncio.wait(awaited, timeout=timeout_s)
             await self._kept.wait_for_outcomes()
+
+    async def _discover_receivers(self, timeout_s: float) -> None:
+        """A short script can end before it knows where its receivers are, and could do so at every run."""
+        deadline = self._runtime.clock() + timeout_s
+        for agent_id in self._kept.pending_agents():
+            if not self._peers.is_complete():
+                await self._peers.wait_for_agent(agent_id, deadline - self._runtime.clock())
 
     def close(self) -> None:
         for task in self._running.values():

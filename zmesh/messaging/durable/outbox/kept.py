@@ -157,7 +157,7 @@ class KeptMessages:
         self.awaits_acks = True
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_ACKS_S):
-                while self._expects_outcomes():
+                while any(map(self._is_on_ephemeral_node, self.pending_agents())):
                     self._ack_arrived.clear()
                     await self._ack_arrived.wait()
 
@@ -167,10 +167,11 @@ class KeptMessages:
             home is not None and self._locator.is_up(home) and self._locator.keeps_copies(self._runtime.node_id, home)
         )
 
-    def _expects_outcomes(self) -> bool:
+    def pending_agents(self) -> list[int]:
+        """The agents for which this node has unacknowledged or kept messages."""
         unacked = (agent_id for agent_id in self._machine.agents if not self._machine.is_all_acked(agent_id))
         kept = (agent_id for agent_id, _ in self._spans.kept)
-        return any(map(self._is_on_ephemeral_node, chain(unacked, kept)))
+        return [*unacked, *kept]
 
     def store_progress(self) -> None:
         """Shorten the rows of partly handled spans, and name each sequence's holder in its last kept row.
