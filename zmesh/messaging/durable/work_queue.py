@@ -138,6 +138,9 @@ class WorkQueue:
         if now < self._poll_at:
             return
         self._poll_at = now + POLL_S
+        self.ask_for_progress()
+
+    def ask_for_progress(self) -> None:
         questions: dict[str, list[SequencePosition]] = {}
         for to_agent, priority, last in list(self._assigned.sequences()):
             node_id = self._locator.home_of(to_agent)

@@ -519,9 +519,10 @@ async def test_runs_of_a_script_and_graceful_deploys_in_any_order_deliver_each_m
     assert (numbers_in(got), await letters(script)) == (list(range(12)), [])
 
 
+@pytest.mark.parametrize("name", ["old", "new"])
 @pytest.mark.parametrize("sends_more", [False, True])
 @directed
-async def test_script_that_ends_before_it_has_discovered_the_new_container_still_delivers(mesh, sends_more):
+async def test_script_that_ends_before_it_has_discovered_the_new_container_still_delivers(mesh, sends_more, name):
     await mesh.node("hub", voter=True)
     script = await mesh.node("script", voter=False)
     got = []
@@ -531,7 +532,15 @@ async def test_script_that_ends_before_it_has_discovered_the_new_container_still
     await mesh.until(lambda: got, 5)
     await script.leave()
     await old.leave()
-    await (await ephemeral(mesh, "new")).agent(7, handler=collect(got))
+    if name == "old":
+        mesh.kill("old")
+        old.host.restore_disk({})
+        old.restarts_ephemeral = True
+        await old.start()
+        successor = old
+    else:
+        successor = await ephemeral(mesh, name)
+    await successor.agent(7, handler=collect(got))
     await asyncio.sleep(3)
 
     expected = [0, 1, 2, 3]

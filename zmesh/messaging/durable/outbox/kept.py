@@ -155,6 +155,9 @@ class KeptMessages:
     async def wait_for_outcomes(self) -> None:
         """Wait up to ``LAST_ACKS_S`` for the messages to running ephemeral nodes to end."""
         self.awaits_acks = True
+        if self._unobserved:
+            # A new machine may have taken a holder's name, and only its answer shows that it lacks the messages.
+            self._work.ask_for_progress()
         with suppress(TimeoutError):
             async with asyncio.timeout(LAST_ACKS_S):
                 while any(map(self._is_on_ephemeral_node, self.pending_agents())):
