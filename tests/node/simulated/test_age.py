@@ -35,6 +35,7 @@ RESIDUES = {
         "Groups Publisher PublishedTopic TopicPublisher TopicMeter LocalMembers ConflatingPublisher ObserverFeeds"
         " ShardUse Shard KeyDelta InboxDispatcher DurableReceipts TrackedRange Items OrderedKeys"
         " ServedSlot.keys RunningKey ActorState AgentKey StrongValue LoopThread Origin AckWaiters TicketQueue"
+        " ItemTtls _RunningTtl"
     ),
     "recent nodes": (
         "LinkTable EndedSessions InboundSession Reassembly ReceiveSession CatchUp GroupDirectory MeshInventory"
@@ -196,6 +197,21 @@ async def test_new_names_leave_only_the_stated_residues(mesh):
     limits = {"recent writes": 50_000, "recent names": 25_000, "former writers": 8000, "durable pairs": 600}
     growth.check(entries=1, stored_bytes=300, memory_bytes=limits)
     assert growth.idle_messages < 1.2 * unused["messages"]
+
+
+@aging
+async def test_ttls_are_forgotten_two_minutes_after_their_values_have_expired(mesh):
+    nodes = [await mesh.node(name) for name in "ab"]
+    for number in range(10):
+        await nodes[0].call(nodes[0].network.state.put, f"cache/{number}", b"", ttl_s=2)
+
+    def counts():
+        return [len(node_of(node.network).state_host.weak.ttls) for node in nodes]
+
+    await asyncio.sleep(1)
+    assert counts() == [10, 10]
+    await asyncio.sleep(130)
+    assert counts() == [0, 0]
 
 
 @pytest.mark.slow
