@@ -177,7 +177,8 @@ class MemberEventHandler:
     def _connect(self, record: NodeRecord, notice: PeerNotice) -> None:
         node_id = record.node_id
         incarnation = record.incarnation
-        self._links.set_peer(node_id, incarnation, _address(notice, record.data_port, record.tls_port))
+        address = _address(notice, record.data_port, record.tls_port)
+        self._links.set_peer(node_id, incarnation, address, shares_acks=record.is_revision_9)
         self._links.renew(node_id)
         self._agent_manager.groups.set_size(notice.members)
         self._agent_manager.groups.connect(record, _address(notice, record.publish_port), is_wide=notice.is_wide)

@@ -10,7 +10,7 @@ Modules:
 
 - ``agent``: the public ``Agent``, and ``AgentManager``, which owns the agents of a node. Start reading here.
 - ``outbox``: the send buffer, routes, and the message objects that handlers receive.
-- ``pacing``: whether a message is sent at once, or with the next batch.
+- ``pacing``: whether a message is sent at once, with the next batch, or coalesced with a dense stream.
 - ``pending_requests``: requests that await a reply, and deadline propagation.
 - ``job_work``: the flag of requests that a job is waiting for, which a full store admits.
 - ``runtime``: ``NodeRuntime``, the clocks, limits and counters that all messaging code shares.

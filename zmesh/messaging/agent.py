@@ -69,7 +69,6 @@ from zmesh.messaging.mailboxes.cycles import CycleLimiter
 from zmesh.messaging.mailboxes.handlers import Answer, Handler, is_streamed, joined_items
 from zmesh.messaging.mailboxes.mailbox import DEFAULT_LIMIT, Mailbox
 from zmesh.messaging.outbox import LABEL_OVERHEAD_BYTES, Label, Outbox, ReceivedMessage, Route, message_route
-from zmesh.messaging.pacing import SendPacer
 from zmesh.messaging.pending_requests import DEADLINE
 from zmesh.messaging.protocol.frames import Kind
 from zmesh.messaging.protocol.loss_log import LossCause
@@ -716,7 +715,7 @@ class AgentManager:
         self.queues = Queues(plane, registry, self.router, cycles, self._append)
         self.groups = Groups(plane, signer, self.queues, cycles, self.announce, own_record, peers)
         self.denials = Denials(runtime, registry, self.groups.memberships)
-        self.pacer = SendPacer(plane, self.groups.publisher)
+        self.pacer = plane.links.pacer
         self.health = HealthMonitor(self._announce_health, runtime.tasks)
         self._agents: dict[int, Agent] = {}
         self.recipients = Recipients(
@@ -1061,6 +1060,7 @@ class AgentManager:
                     options = replace(options, ttl_ms=max(1, int((expires_at - self._runtime.clock()) * 1000)))
                 continue
             if to.choice in COUNTED:
+                outbox.want_ack()
                 router.sent(destination, outbox, number, 1)
             return Receipt(outbox, number)
 

@@ -305,6 +305,8 @@ LABEL_OVERHEAD_BYTES: Final = 12  # in a frame: the timestamp, and the header of
 TRACE_OVERHEAD_BYTES: Final = 64  # the names of the headers, and the record group that they need
 GROUP_OVERHEAD_BYTES: Final = 37  # the longest header of a record group
 MAX_INTERLEAVED_RUN: Final = 4  # messages in a row on one route; more are cheaper in a record group of their own
+# Nobody waits for records of these kinds, so ``SendPacer`` may hold them back for a moment.
+COALESCED_KINDS: Final = frozenset((Kind.MESSAGE, Kind.QUEUED))
 # Looked up once: they are on the hot path.
 MESSAGE = Kind.MESSAGE
 INTERLEAVED = Kind.INTERLEAVED
@@ -575,10 +577,10 @@ class Outbox(SendQueue):
             self.append_reply(failure, correlation, encode_failure(MessageTooLarge.__name__, text))
         return size > max_bytes
 
-    def open_record_group(self, route: Route) -> list[bytes]:
+    def open_record_group(self, route: Route) -> list[bytes]:  # noqa: C901  # Splitting this hot path would add calls.
         """End the open record group, start one for ``route``, and return the list to append payloads to.
 
-        Schedules a flush in the next tick of the loop.
+        Schedules a flush.
         """
         if self.preamble is not None and route.kind is not Kind.STATE:
             self.send_preamble()
@@ -605,7 +607,10 @@ class Outbox(SendQueue):
         payloads = route.payloads = self._add_record_group(route).payloads
         self._open_route = route
         if not self._flush_scheduled:
-            self.schedule_flush()
+            if route.kind in COALESCED_KINDS and route.priority < HIGH:
+                self.flush_later()
+            else:
+                self.schedule_flush()
         return payloads
 
     def _interleave(self, route: Route) -> list[bytes] | None:
@@ -771,6 +776,14 @@ class Outbox(SendQueue):
         return LossCause.PEER_LOST if self.closed is not None and not self.is_acknowledged(number) else ""
 
     # -- what a link and the local outbox do differently ---------------------------------------------------------------
+
+    @abstractmethod
+    def flush_later(self) -> None:
+        """Like ``schedule_flush``, for messages that may wait for further ones."""
+
+    @abstractmethod
+    def want_ack(self) -> None:
+        """Keep the other side from postponing its acknowledgement of the next frame."""
 
     @abstractmethod
     def send_control(self, control: ControlMessage) -> None:

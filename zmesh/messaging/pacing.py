@@ -1,19 +1,17 @@
-"""``SendPacer`` decides whether a message is sent at once, or with a batch in the next tick of the event loop."""
+"""``SendPacer`` decides whether a message is sent at once, in the next tick of the event loop, or a moment later."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 from math import inf
-from typing import Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
-from zmesh.base.limits import FRAME_BYTES
+from zmesh.base.interpreter.internals import awaited_future
 from zmesh.base.process.forks import senders
 from zmesh.base.process.loop import LoopThread, ThreadTimer
-from zmesh.messaging.groups.groups import PAUSE_TICKS
-from zmesh.messaging.groups.publisher import Publisher
-from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
+from zmesh.messaging.runtime import NodeRuntime
 
 T = TypeVar("T")
 
@@ -40,10 +38,67 @@ MAX_WAIT_S: Final = 0.25  # This limits a send's wait for a new connection, or f
 # this long. Otherwise, sending to many new peers could take ``MAX_WAIT_S`` per peer.
 CONNECT_INTERVAL_S: Final = 1.0
 POLL_S: Final = 0.001
+# A task that lets the node work yields to the event loop this many times. Reading a peer's request and sending the
+# reply takes several iterations of the loop.
+PAUSE_TICKS: Final = 4
+
+# The messages of a dense stream wait this long for others to share their frame. uvloop has no shorter timers.
+COALESCE_S: Final = 0.001
+# A frame is *dense* if its first message follows the previous frame within this time.
+DENSE_GAP_S: Final = 0.0003
+# A stream ends with a pause of this length.
+STREAM_END_S: Final = 0.05
+# Waiting was useful if this many further messages have joined the frame.
+MIN_COALESCED: Final = 2
+# Each dense frame adds a point to its queue's score, and a wait costs this many points. Two agents that take turns
+# also send dense frames, but no wait is useful to them. So at most one of this many of their messages waits.
+WAIT_POINTS: Final = 256
+# A useful wait returns its points with a bonus, up to a limit, so that a few irregular moments do not end coalescing.
+BONUS_POINTS: Final = 64
+MAX_POINTS: Final = 8 * WAIT_POINTS
+
+
+class QueuePace:
+    """What the pacer knows about one queue. Only the pacer changes these fields."""
+
+    __slots__ = ("flushed_at", "is_coalescing", "is_scheduled", "points")
+
+    def __init__(self) -> None:
+        self.points = 0
+        self.flushed_at = -inf
+        # The pacer is going to flush the queue. While ``is_coalescing`` is also true, that waits for a timer.
+        self.is_scheduled = False
+        self.is_coalescing = False
+
+
+class PacedQueue(Protocol):
+    """A queue whose flushes the pacer times: a link, or all published topics of a node together."""
+
+    pace: QueuePace
+
+    def flush(self) -> None:
+        """Send the pending messages."""
+
+    def schedule_flush(self) -> None:
+        """Call ``flush`` in the next tick of the event loop."""
+
+    def may_coalesce(self) -> bool:
+        """Whether messages are pending, and may wait for further ones."""
+
+    def count_appended(self) -> int:
+        """Return the number of all messages that were ever appended."""
+
+
+class PacedLinks(Protocol):
+    """The part of ``LinkTable`` that the pacer uses. That class documents these methods."""
+
+    def flush(self) -> None: ...
+    def is_connecting(self, opened_since: float, used_since: float) -> bool: ...
+    def is_transmitting(self) -> bool: ...
 
 
 class SendPacer:
-    """Sends occasional messages immediately, and batches the messages of a tight loop.
+    """Sends occasional messages immediately, batches those of a tight loop, and coalesces a dense stream.
 
     A batch is sent only when the event loop runs, so batching would delay the messages of a program that blocks the
     loop. The pacer therefore uses a token bucket. Idle time between sends earns tokens, and each token allows one
@@ -52,6 +107,11 @@ class SendPacer:
     A timer thread ends the batching period. An asyncio timer would not fire in a blocked loop, and reading the clock
     for every message would be too slow.
 
+    A batch normally leaves in the next tick of the loop. But a dense, steady stream has only one message per tick, and
+    a frame costs both nodes far more than a message. Such a stream is *coalesced* into one frame per ``COALESCE_S``.
+    Queues call ``flush_later`` for ordinary messages only. For anything that somebody waits for, such as a request, an
+    urgent message or a receipt, they flush by themselves, which also sends the coalesced messages.
+
     Senders use the pacer like this::
 
         is_due = get_ident() != pacer.batching_thread and pacer.take_token()
@@ -59,12 +119,12 @@ class SendPacer:
         return await pacer.flush(receipt) if is_due else receipt
     """
 
-    def __init__(self, plane: DataPlane, publisher: Publisher) -> None:
-        runtime = plane.runtime
+    def __init__(self, runtime: NodeRuntime, links: PacedLinks) -> None:
+        # ``flush`` calls these first, to send the messages of queues that are not links.
+        self.on_flush: list[Callable[[], None]] = []
         self._loop = runtime.loop
         self._clock = runtime.clock
-        self._links = plane.links
-        self._publisher = publisher
+        self._links = links
         self._thread = LoopThread(runtime.loop)
         # This is the event loop's thread id during a batching period, and 0 otherwise. A sender can thus check both "am
         # I in the right thread?" and "is batching on?" with one comparison. In the simulator, batching is always on,
@@ -102,23 +162,21 @@ class SendPacer:
 
     async def flush(self, result: T) -> T:
         """Send everything that is queued, and return ``result``. Yields to the event loop if sending requires that."""
-        links = self._links.by_node.values()
         began = self._active_at
-        self._publisher.flush()
-        for link in links:
-            if link.record_groups or link.repairs:
-                link.flush()
+        for flush in self.on_flush:
+            flush()
+        self._links.flush()
         now = self._clock()
         held_s = now - self._held_since
         is_blocking = held_s >= YIELD_AFTER_S and self._pause_s >= BLOCKING_S
         is_handler = OVERDRAWN.get() is not None
-        if is_blocking or not is_handler:
+        if (is_blocking or not is_handler) and self._links.is_connecting(now - MAX_WAIT_S, began):
             await self._wait_for_connections(now, began)
         if (is_blocking and not is_handler) or held_s >= LATE_YIELD_AFTER_S:
             until = now + min(MAX_WAIT_S, self._pause_s * DRAIN_SHARE)
             for _ in range(PAUSE_TICKS):
                 await asyncio.sleep(0)
-            await self._wait_while(lambda: any(link.sending.in_flight_bytes > FRAME_BYTES for link in links), until)
+            await self._wait_while(self._links.is_transmitting, until)
         self._active_at = self._clock()
         if self._held_since == inf:
             self._held_since = self._active_at
@@ -127,11 +185,9 @@ class SendPacer:
 
     async def _wait_for_connections(self, now: float, began: float) -> None:
         """Wait briefly for the new connections that the current send needs."""
-        new = [link for link in self._links.awake() if link.awaits_connection(now - MAX_WAIT_S, used_since=began)]
-        if new:
-            if now > self._connect_by + CONNECT_INTERVAL_S:
-                self._connect_by = now + MAX_WAIT_S
-            await self._wait_while(lambda: not all(link.is_reachable or link.closed for link in new), self._connect_by)
+        if now > self._connect_by + CONNECT_INTERVAL_S:
+            self._connect_by = now + MAX_WAIT_S
+        await self._wait_while(lambda: self._links.is_connecting(now - MAX_WAIT_S, began), self._connect_by)
 
     async def _wait_while(self, condition: Callable[[], bool], until: float) -> None:
         while self._clock() + POLL_S < until and condition():  # noqa: ASYNC110  # The waits are rare and short.
@@ -153,3 +209,48 @@ class SendPacer:
     def _end_batching(self) -> None:
         self._active_at = self._clock()
         self.batching_thread = 0
+
+    # -- dense streams -------------------------------------------------------------------------------------------------
+
+    def flush_later(self, queue: PacedQueue) -> None:
+        """Flush a queue in the next tick, or later in a dense stream. Its ``pace.is_scheduled`` must be false."""
+        pace = queue.pace
+        now = self._clock()
+        gap_s = now - pace.flushed_at
+        if gap_s < DENSE_GAP_S:
+            pace.is_scheduled = True
+            sender = asyncio.current_task(self._loop) if pace.points >= WAIT_POINTS else None
+            self._loop.call_soon(self._end_dense_tick, queue, sender)
+            return
+        if pace.points:
+            pace.points = pace.points - 1 if gap_s < STREAM_END_S else 0
+        pace.flushed_at = now
+        queue.schedule_flush()
+
+    def _end_dense_tick(self, queue: PacedQueue, sender: asyncio.Task[Any] | None) -> None:
+        pace = queue.pace
+        if pace.points < WAIT_POINTS:
+            pace.points += 1
+        elif queue.may_coalesce() and not _has_only_yielded(sender):
+            pace.points -= WAIT_POINTS
+            pace.is_coalescing = True
+            self._loop.call_later(COALESCE_S, self._end_coalescing, queue, queue.count_appended())
+            return
+        self._flush_queue(queue)
+
+    def _end_coalescing(self, queue: PacedQueue, appended_before: int) -> None:
+        pace = queue.pace
+        if queue.count_appended() - appended_before >= MIN_COALESCED:
+            pace.points = min(MAX_POINTS, pace.points + WAIT_POINTS + BONUS_POINTS)
+        pace.is_coalescing = False
+        self._flush_queue(queue)
+
+    def _flush_queue(self, queue: PacedQueue) -> None:
+        queue.pace.is_scheduled = False
+        queue.flush()
+        queue.pace.flushed_at = self._clock()
+
+
+def _has_only_yielded(task: asyncio.Task[Any] | None) -> bool:
+    """Whether a task is in ``asyncio.sleep(0)``. Programs use that to let messages leave before they block the loop."""
+    return task is not None and not task.done() and awaited_future(task) is None

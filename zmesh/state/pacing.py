@@ -9,9 +9,8 @@ from contextvars import ContextVar
 from typing import Final
 
 from zmesh.base.process.loop import LoopThread
-from zmesh.messaging.groups.groups import PAUSE_TICKS
 from zmesh.messaging.mailboxes.handlers import OVERDRAWN
-from zmesh.messaging.pacing import LATE_YIELD_AFTER_S, MAX_WAIT_S
+from zmesh.messaging.pacing import LATE_YIELD_AFTER_S, MAX_WAIT_S, PAUSE_TICKS
 from zmesh.state.weak.committer import Committer
 
 # A task yields between two iterations of its loop after this time.

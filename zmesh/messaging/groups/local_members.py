@@ -522,6 +522,11 @@ class LocalMembers:
         """Return the number of local agents that receive ``topic``."""
         return len(self._mailboxes if topic == BROADCAST_TOPIC else self.members_of(topic))
 
+    def has_receiver(self, topic: bytes, sender: int) -> bool:
+        """Whether a local agent other than ``sender`` receives ``topic``."""
+        agents = self._mailboxes if topic == BROADCAST_TOPIC else self.members_of(topic)
+        return len(agents) > (1 if sender in agents else 0)
+
     def _receivers_of(self, topic: bytes) -> Sequence[int]:
         return list(self._mailboxes) if topic == BROADCAST_TOPIC else self.members_of(topic)
 

@@ -29,6 +29,7 @@ from zmesh.messaging.groups.local_members import (
     topic_of,
 )
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
+from zmesh.messaging.groups.position_requests import PositionRequests
 from zmesh.messaging.groups.retention import NEARLY_FULL, report_retained_topics
 from zmesh.messaging.groups.topics import PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
@@ -142,6 +143,7 @@ class Publisher:
         self._policy = runtime.access.enforced
         self._lag_check_at = 0.0
         self._throttles = Throttles(runtime, unicast, self, away)
+        positions = PositionRequests(runtime, links)
         channels = (
             self._publish_socket,
             members,
@@ -150,7 +152,8 @@ class Publisher:
             self._large,
             conflating_publisher,
             self.observers,
-            TopicFlusher(runtime, links),
+            TopicFlusher(runtime, links, positions),
+            positions,
             self.history,
             self._throttles,
         )

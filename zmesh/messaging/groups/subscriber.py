@@ -43,6 +43,7 @@ from zmesh.messaging.outbox import (
     Origin,
     from_origin,
 )
+from zmesh.messaging.protocol.arrivals import FrameArrivals, LastArrival, TopicGap
 from zmesh.messaging.protocol.frames import (
     RETAINED,
     RetainedPage,
@@ -52,8 +53,10 @@ from zmesh.messaging.protocol.frames import (
     decode_topic_frame,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
+from zmesh.messaging.protocol.session import SHARED_ACK_S
 from zmesh.messaging.protocol.topic_codec import LargeRepair, TopicStart
 from zmesh.messaging.protocol.topics import (
+    PROMPT_POSITIONS_S,
     Deliver,
     Lost,
     Overtaken,
@@ -75,6 +78,8 @@ logger = logging.getLogger("zmesh.publish")
 # Below this size, copying a frame is faster than creating a memoryview.
 COPIED_BYTES: Final = 2048
 REPORT_DELAY_S: Final = 0.002
+# Frames up to this size share their acknowledgements: see ``SHARED_ACK_S``.
+SMALL_FRAME_BYTES: Final = 8 * 1024
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
 # This node tracks at most this many topics per peer. A well-behaved peer publishes to at most half as many.
 MAX_TOPICS_PER_PEER: Final = 20_000
@@ -86,6 +91,39 @@ IDLE_FEED_S: Final = 2.0
 # The log gives one of these two reasons for a gap, unless it knows a more specific one.
 TOO_SLOW: Final = "this node fell behind, because a subscriber reads too slowly"
 OUTAGE: Final = "the publisher could not reach this node for a while, and no longer has them"
+
+
+class ReportQueue:
+    """Collects the feeds that owe their publishers a report, and passes them to ``report`` after ``delay_s``."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, delay_s: float, report: Callable[[Iterable[TopicFeed]], None]
+    ) -> None:
+        self.feeds: dict[TopicFeed, None] = {}
+        self._loop = loop
+        self._delay_s = delay_s
+        self._report = report
+        self._timer: asyncio.TimerHandle | None = None
+        self._is_closed = False
+
+    def add(self, feed: TopicFeed) -> None:
+        self.feeds[feed] = None
+        if self._timer is None and not self._is_closed:
+            self._timer = self._loop.call_later(self._delay_s, self._expire)
+
+    def _expire(self) -> None:
+        self._timer = None
+        self.report_now()
+
+    def report_now(self) -> None:
+        feeds = self.feeds
+        self.feeds = {}
+        self._report(feeds)
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._timer is not None:
+            self._timer.cancel()
 
 
 class Subscriptions:
@@ -128,16 +166,13 @@ class Subscriptions:
         self.peers: dict[str, PeerSubscription] = {}
         # Only these peers have yet to connect or to confirm something, so ``tick`` skips all others.
         self.pending_peers: dict[PeerSubscription, None] = {}
-        # These subscriptions need to send an acknowledgement to their publisher.
-        self.unreported: dict[TopicFeed, None] = {}
-        self._report_timer: asyncio.TimerHandle | None = None
-        self._is_closed = False
+        self._prompt_reports = ReportQueue(runtime.loop, REPORT_DELAY_S, self._report_all)
+        self._shared_reports = ReportQueue(runtime.loop, SHARED_ACK_S, self._report_all)
         unicast.register(LargeRepair, self._receive_large)
 
     def close(self) -> None:
-        self._is_closed = True
-        if self._report_timer is not None:
-            self._report_timer.cancel()
+        self._prompt_reports.close()
+        self._shared_reports.close()
         for peer in self.peers.values():
             peer.close()
         self.peers.clear()
@@ -199,7 +234,7 @@ class Subscriptions:
             incarnation,
             address,
             self.receive,
-            self.report_later,
+            self._prompt_reports.add,
             self._tick_soon,
             supports_conflation,
             supports_observers,
@@ -279,7 +314,6 @@ class Subscriptions:
             self._conflating_subscribers.forget_peer(node_id)
             for feed in peer.feeds.values():
                 self.replays.end(feed.replays.values())
-                self.unreported.pop(feed, None)
                 if (feed.subscriber.expected or 0) > 1:
                     self._links.ended_sessions.receiving_ended(feed.origin, feed.subscriber.expected or 0)
 
@@ -425,7 +459,9 @@ class Subscriptions:
 
     # -- frames and control messages -----------------------------------------------------------------------------------
 
-    def receive(self, peer: PeerSubscription, data: bytes, body: bytes | None = None) -> None:  # noqa: C901  # Splitting this hot path would add calls.
+    def receive(  # noqa: C901  # Splitting this hot path would add calls.
+        self, peer: PeerSubscription, path: LastArrival, data: bytes, body: bytes | None = None
+    ) -> None:
         """Process a frame from a peer's PUB socket or link. A large frame's payload arrives separately, as ``body``."""
         end = data.find(b"\0") + 1
         feed = peer.feeds.get(data[:end])
@@ -449,6 +485,8 @@ class Subscriptions:
             statistics.dropped_stale += 1
             return
         now = self._runtime.clock()
+        path.published_at_ms = frame.timestamp
+        path.arrived_at = now
         record_group = record_groups[0]
         if self._newcomers.postpone(now, feed.origin, record_groups):
             # The sending agent is not in the registry yet, so the policy cannot be checked. Drop the frame: the
@@ -470,7 +508,12 @@ class Subscriptions:
             busy_notices.due_at = now + NOTICE_INTERVAL_S
         elif now >= busy_notices.due_at:
             busy_notices.send(now)
-        self.report_later(feed)
+        is_streaming = peer.prompt_until <= now < peer.last_frame_at + SHARED_ACK_S
+        peer.last_frame_at = now
+        if is_streaming and size <= SMALL_FRAME_BYTES and peer.node_id in self._links.sharing_acks:
+            self._shared_reports.add(feed)
+        else:
+            self._prompt_reports.add(feed)
         subscriber = feed.subscriber
         if subscriber.take_next(now, frame.first, count, size):
             self._deliver(feed, published)
@@ -487,7 +530,7 @@ class Subscriptions:
         peer = self.peers.get(node_id)
         if peer is not None and body is not None:
             if control.head:
-                self.receive(peer, control.head, body)
+                self.receive(peer, peer.arrivals.link, control.head, body)
             else:
                 self.receive_repairs(node_id, [body])
 
@@ -499,7 +542,7 @@ class Subscriptions:
                 if data[:1] == RETAINED:
                     self._receive_retained(peer, data)
                 else:
-                    self.receive(peer, data)
+                    self.receive(peer, peer.arrivals.link, data)
 
     def _receive_retained(self, peer: PeerSubscription, data: bytes) -> None:
         end = data.find(b"\0") + 1
@@ -552,6 +595,10 @@ class Subscriptions:
                 self.decline_broadcasts(node_id, control.incarnation)
         else:
             feed.subscriber.receive_position(now, control.position)
+            was_sharing = peer.prompt_until <= now
+            peer.prompt_until = now + PROMPT_POSITIONS_S
+            if was_sharing:
+                self._shared_reports.report_now()
         self._report(feed, now)
 
     def _subscribe_by_pattern(self, peer: PeerSubscription, topic: bytes) -> TopicFeed | None:
@@ -658,20 +705,17 @@ class Subscriptions:
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
-    def report_later(self, feed: TopicFeed) -> None:
-        """Schedule an acknowledgement, which tells the publisher how far this node has got in a topic."""
-        self.unreported[feed] = None
-        if self._report_timer is None and not self._is_closed:
-            self._report_timer = self._runtime.loop.call_later(REPORT_DELAY_S, self._report_all)
+    @property
+    def unreported(self) -> list[TopicFeed]:
+        """The feeds that have yet to send an acknowledgement, or are missing messages."""
+        return [feed for feed in self._prompt_reports.feeds | self._shared_reports.feeds if feed.is_subscribed]
 
-    def _report_all(self) -> None:
-        self._report_timer = None
+    def _report_all(self, feeds: Iterable[TopicFeed]) -> None:
+        """Send acknowledgements, which tell the publishers how far this node has got in their topics."""
         self._busy_notices.due_at = inf
-        unreported = self.unreported
-        self.unreported = {}
         now = self._runtime.clock()
         link = None
-        for feed in unreported:
+        for feed in feeds:
             if not feed.is_subscribed:
                 # Send no acknowledgement, because the publisher would treat it as a new subscription.
                 continue
@@ -684,9 +728,23 @@ class Subscriptions:
                 self._report(feed, now)
 
     def _report(self, feed: TopicFeed, now: float) -> None:
-        self._apply(feed, feed.subscriber.handle_timeout(now))
-        if feed.subscriber.next_deadline() is not None:
-            self.report_later(feed)
+        subscriber = feed.subscriber
+        if subscriber.expected is not None and subscriber.expected < subscriber.known_end and feed.is_subscribed:
+            self._wait_for_frames_in_transit(feed, subscriber.expected, now)
+        self._apply(feed, subscriber.handle_timeout(now))
+        due = subscriber.next_deadline()
+        if due is None:
+            return
+        if due < now + SHARED_ACK_S:
+            self._prompt_reports.add(feed)
+        else:
+            self._shared_reports.add(feed)
+
+    def _wait_for_frames_in_transit(self, feed: TopicFeed, missing: int, now: float) -> None:
+        arrivals = self.peers[feed.node_id].arrivals
+        if feed.gap is None or feed.gap.position != missing:
+            feed.gap = arrivals.new_gap(now, missing, self._links.link_to_node(feed.node_id).controls_sent_at_ms)
+        feed.subscriber.postpone_repair(arrivals.in_transit_until(feed.gap))
 
     def tick(self, now: float) -> float:
         """Retry pending connections and unanswered requests. Returns the time at which to call this again."""
@@ -738,7 +796,7 @@ class PeerSubscription:
         node_id: str,
         incarnation: int,
         address: PeerAddress | None,
-        received: Callable[[PeerSubscription, bytes], None],
+        received: Callable[[PeerSubscription, LastArrival, bytes], None],
         report_later: Callable[[TopicFeed], None],
         tick_soon: Callable[[PeerSubscription], None],
         supports_conflation: bool,
@@ -756,6 +814,10 @@ class PeerSubscription:
         self.address: PeerAddress | None = None
         self.feeds: dict[bytes, TopicFeed] = {}
         self.is_away = False
+        self.arrivals = FrameArrivals()
+        self.last_frame_at = -inf
+        # Until this time, the peer's frames share no acknowledgements, because the peer has asked for one.
+        self.prompt_until = -inf
         # While this task asks where late subscriptions begin, the peer's confirmations wait in ``postponed``.
         self.catching_up: asyncio.Task[None] | None = None
         self.postponed: dict[bytes, TopicControl] = {}
@@ -793,8 +855,9 @@ class PeerSubscription:
     def _connect(self) -> None:
         if self.address is None:
             return
+        received = partial(self._received, self, self.arrivals.socket)
         try:
-            self._subscription = self._runtime.transports.new_subscription(self.address, partial(self._received, self))
+            self._subscription = self._runtime.transports.new_subscription(self.address, received)
         except OSError as error:
             # The process has run out of file descriptors. ``tick`` will try again.
             self._runtime.cannot_connect(self.node_id, error)
@@ -959,6 +1022,7 @@ class TopicFeed:
         "_full_since",
         "_report_later",
         "answered",
+        "gap",
         "incarnation",
         "is_confirmed",
         "is_subscribed",
@@ -986,6 +1050,8 @@ class TopicFeed:
         # This is true if the publisher can drop superseded messages for subscribers that use ``newest=True``.
         self.supports_conflation = supports_conflation
         self.is_subscribed = True
+        # This describes the latest gap, which may have been closed since.
+        self.gap: TopicGap | None = None
         self.node_id = node_id
         self.incarnation = incarnation
         self.topic = topic

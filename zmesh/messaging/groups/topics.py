@@ -1,7 +1,7 @@
 """The sending side of groups and broadcasts: numbers the messages, and batches them into frames.
 
-``PublishedTopic.append`` numbers a message. Once per iteration of the event loop, ``TopicFlusher`` sends each topic's
-new messages as one frame.
+``PublishedTopic.append`` numbers a message. When ``SendPacer`` says so, ``TopicFlusher`` sends each topic's new
+messages as one frame.
 
 A frame normally goes to the PUB socket, which copies it to all subscribers. Very large frames go over each subscriber's
 link instead, and so do batches of many topics. An urgent frame takes both paths, because either path may be congested.
@@ -45,12 +45,14 @@ from zmesh.messaging.groups.local_members import (
     opened_records,
 )
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
+from zmesh.messaging.groups.position_requests import PositionRequests
 from zmesh.messaging.groups.retention import OnRetained
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import BYTES, AckWaiters, Origin, ReceivedMessage, SendQueue, retained_messages
+from zmesh.messaging.pacing import QueuePace
 from zmesh.messaging.protocol.frames import (
     SEALED,
     BroadcastOptions,
@@ -180,21 +182,39 @@ class FlushBatch:
 
 
 class TopicFlusher:
-    """Flushes all topics that have new messages, once per event loop iteration."""
+    """Flushes all topics that have new messages, at most once per event loop iteration."""
 
-    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
+    def __init__(self, runtime: NodeRuntime, links: LinkTable, positions: PositionRequests) -> None:
+        self.pace = QueuePace()
+        self._positions = positions
         self._runtime = runtime
         self._links = links
         self._unsent: dict[PublishedTopic, None] = {}
         # ``send_now`` has flushed these topics. They are kept apart, so that its next call need not visit them again.
         self._undelivered: dict[PublishedTopic, None] = {}
         self._is_scheduled = False
+        links.pacer.on_flush.append(self.send_now)
 
     def add(self, topic: PublishedTopic) -> None:
+        """Schedule the flush of a topic that has begun a record group."""
+        self._unsent[topic] = None
+        if self._is_scheduled:
+            return
+        if not self.pace.is_scheduled:
+            self._links.pacer.flush_later(self)
+        elif self.pace.is_coalescing and not topic.may_coalesce():
+            self.schedule_flush()
+
+    def schedule_flush(self) -> None:
         if not self._is_scheduled:
             self._is_scheduled = True
-            self._runtime.loop.call_soon(self._flush)
-        self._unsent[topic] = None
+            self._runtime.loop.call_soon(self.flush)
+
+    def may_coalesce(self) -> bool:
+        return bool(self._unsent) and all(map(PublishedTopic.may_coalesce, self._unsent))
+
+    def count_appended(self) -> int:
+        return self._runtime.statistics.messages_published + sum(topic.unsent_count for topic in self._unsent)
 
     def send_now(self) -> None:
         """Send pending messages to other nodes now. Local agents get them in the next event loop iteration."""
@@ -202,7 +222,8 @@ class TopicFlusher:
             self._undelivered[topic] = None
             topic.send_pending()
 
-    def _flush(self) -> None:
+    def flush(self) -> None:
+        """Send pending messages, and deliver them to local agents. Only a callback of the event loop may call this."""
         self._is_scheduled = False
         due = self._undelivered | self._send_together()
         self._undelivered = {}
@@ -217,6 +238,7 @@ class TopicFlusher:
             batch = FlushBatch(self._runtime, self._links)
             due = {topic: None for topic in due if not topic.flush_into(batch)}
             batch.send()
+            self._positions.frames_published(batch.now, MANY_TOPICS)
             self._runtime.timers.wake(TimerGroup.TOPICS)
         return due
 
@@ -235,6 +257,7 @@ class TopicParts(Struct, frozen=True):
     conflating_publisher: ConflatingPublisher
     observers: ObserverFeeds
     flusher: TopicFlusher
+    positions: PositionRequests
     history: FrameHistory
     throttles: Throttles
     # These topics may have unacknowledged messages. Each value is the next time to check for slow subscribers.
@@ -403,9 +426,8 @@ class PublishedTopic(SendQueue):
             record_group = TracedTopicRecordGroup(from_agent, payloads, keys, trace)
         else:
             record_group = TopicRecordGroup(from_agent, payloads, keys)
-        if not self._record_groups:
-            self._parts.flusher.add(self)
         self._record_groups.append(record_group)
+        self._parts.flusher.add(self)
         return record_group
 
     def send_alone(
@@ -450,6 +472,15 @@ class PublishedTopic(SendQueue):
         message_id = f"{self.receipt_prefix}{self._next:x}"
         options = BroadcastOptions(message_id, self._runtime.wall_ms(), MessageType.BROADCAST + SEALED, priority, 0)
         return self.send_alone(from_agent, sealed, "", options, trace, priority, encoding)
+
+    def may_coalesce(self) -> bool:
+        """Whether the pending frame may wait for more messages. Local agents get each message in the next tick."""
+        sender = self._record_groups[0].from_agent if len(self._record_groups) == 1 else -1
+        return self._priority < HIGH and not self._parts.members.has_receiver(self.topic, sender)
+
+    @property
+    def unsent_count(self) -> int:
+        return self._next - self.machine.next_record
 
     def flush_into(self, batch: FlushBatch) -> bool:
         """Try to add this topic's pending frame to ``batch``. This is a fast path for small frames.
@@ -539,10 +570,14 @@ class PublishedTopic(SendQueue):
         self.undelivered_bytes += frame.size
         self._held_here_bytes += frame.size
         self._refill()
+        if self._parts.flusher.pace.is_scheduled:
+            self._parts.flusher.schedule_flush()
 
     def _refill(self) -> None:
         credit = self._credit()
         self.budget_base = self.budget = credit if credit < self.frame_bytes else self.frame_bytes
+        if self._receipts.waiting:
+            self.request_positions()
         # Wake any waiting tasks. ``_ticket`` is 0 if no sender has ever waited, which saves checking ``waiters``.
         if self._receipts.waiting or (self._ticket and self.waiters):
             self.update_room()
@@ -584,6 +619,7 @@ class PublishedTopic(SendQueue):
         self.frame_bytes = self._burst_bytes if self.budget <= 0 and count >= BURST_MESSAGES else FRAME_BYTES
         now = runtime.clock()
         direct = machine.published(now, count, data)
+        parts.positions.frames_published(now)
         if parts.throttles.groups:
             parts.throttles.charge(group, size)
         if group is not None:
@@ -876,7 +912,12 @@ class PublishedTopic(SendQueue):
         return self._parts.throttles.largest_backlog(self.origin.group)
 
     def credit_wanted(self) -> None:
-        """Do nothing. A topic does not request credit, because its subscribers' acknowledgements restore the credit."""
+        if self.machine.room_bytes <= 0:
+            self.request_positions()
+
+    def request_positions(self) -> None:
+        """Keep the subscribers from postponing their acknowledgements of the frames that were sent."""
+        self._parts.positions.request(self.topic, self.machine)
 
     @property
     def acked(self) -> int:
@@ -891,6 +932,10 @@ class PublishedTopic(SendQueue):
         if self.is_acknowledged(number):
             return
         self.check_open()
+        if self.is_sent(number):
+            self.request_positions()
+        else:
+            self._parts.flusher.schedule_flush()
         await self._receipts.wait(number)
 
     def is_sent(self, number: int) -> bool:

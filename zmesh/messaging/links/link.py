@@ -29,6 +29,7 @@ from zmesh.messaging.links.receipts import EndedSessions, check_refused
 from zmesh.messaging.links.reserve import UrgentReserve
 from zmesh.messaging.losses import messages_among
 from zmesh.messaging.outbox import PRIORITIES, AckWaiters, Origin, Outbox, WaitingSender
+from zmesh.messaging.pacing import QueuePace, SendPacer
 from zmesh.messaging.protocol.frames import (
     FLAG_ACK_NOW,
     FLAG_PROBE,
@@ -52,6 +53,7 @@ from zmesh.messaging.protocol.loss_log import LossCause
 from zmesh.messaging.protocol.session import (
     ACK_DELAY_S,
     LONG_ACK_DELAY_S,
+    SHARED_ACK_S,
     Reassembly,
     ReceiveSession,
     ReplaceSession,
@@ -86,6 +88,8 @@ MAX_FRAME_CONTROLS: Final = 64
 # Records of these kinds are acknowledged after a longer delay, because no sender waits for the acknowledgement. The
 # delay usually lets the acknowledgement piggyback on the next outgoing frame.
 LONG_ACK_KINDS: Final = frozenset((Kind.REQUEST, Kind.REPLY, Kind.STATE))
+# Small frames with records of these kinds share an acknowledgement: see ``SHARED_ACK_S``.
+SHARED_ACK_KINDS: Final = frozenset((Kind.MESSAGE, Kind.INTERLEAVED))
 # These enum members are looked up once, because the hot path uses them.
 REPLY = Kind.REPLY
 FAILURE = Kind.FAILURE
@@ -102,6 +106,8 @@ class LinkOwner(Protocol):
     ended_sessions: EndedSessions
     idle_link_s: float
     by_node: dict[str, Link]
+    pacer: SendPacer
+    sharing_acks: dict[str, None]
     on_connected: list[Callable[[str], None]]
 
     def link_connected(self, node_id: str) -> None: ...
@@ -145,10 +151,12 @@ class Link(FrameOutbox):
         "answers",
         "connection",
         "controls",
+        "controls_sent_at_ms",
         "inbound",
         "is_resting",
         "is_waking",
         "node_id",
+        "pace",
         "query_records",
         "remote_incarnation",
         "repairs",
@@ -211,7 +219,10 @@ class Link(FrameOutbox):
         self.query_records = 0  # ``NodeRpc`` counts the requests that it sends here, and their replies.
         self.inbound = inbound if inbound is not None else InboundSession(0, table, node_id)
         self.controls: list[TopicControl] = []
+        # The peer sent its latest control messages at this time, by its own clock.
+        self.controls_sent_at_ms = 0
         self.repairs: list[bytes] = []
+        self.pace = QueuePace()
         self.transport = runtime.transports.new_transport(
             partial(table.link_connected, node_id), partial(table.link_disconnected, node_id)
         )
@@ -268,6 +279,16 @@ class Link(FrameOutbox):
             self.commit_frame(count, len(data), (data,))
 
     flush_soonest = flush
+
+    def flush_later(self) -> None:
+        if not self.pace.is_scheduled:
+            self._table.pacer.flush_later(self)
+
+    def may_coalesce(self) -> bool:
+        return bool(self.record_groups)
+
+    def count_appended(self) -> int:
+        return self.next_record - 1
 
     def _flush_bare(self) -> None:
         if self.repairs:
@@ -541,13 +562,14 @@ class Link(FrameOutbox):
             return True
         # Keep the handlers from scheduling a flush when they send. The call to ``settle`` below flushes anyway.
         self._flush_scheduled = True
+        coalesced_below = self.next_record if self.pace.is_coalescing else 0
         try:
             if is_plain:
                 self.inbound.receive_records(now, frame, size, attachment, self)
             else:
                 self._receive_contents(now, frame, size, attachment)
         finally:
-            is_settled = self.settle(now)
+            is_settled = self.settle(now, coalesced_below)
         # ``settle`` has now sent the handlers' replies. The bookkeeping comes last, to avoid delaying those replies.
         if not is_settled and frame.first + 1 == self.inbound.state.expected:
             self._lone_request = frame.first
@@ -590,6 +612,7 @@ class Link(FrameOutbox):
                 # whose header tells the peer to stop bundling.
                 self._send_bare(0)
         if frame.controls is not None or frame.repairs is not None:
+            self.controls_sent_at_ms = frame.timestamp
             self._dispatcher.deliver_topic_controls(self.node_id, frame.controls or [], frame.repairs or [])
 
     def _receive_ack(self, now: float, ack: int, limit: int, rewind: bool, peer_ms: int) -> None:
@@ -645,14 +668,18 @@ class Link(FrameOutbox):
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
-    def settle(self, now: float) -> bool:
+    def settle(self, now: float, coalesced_below: int = 0) -> bool:
         """Send the pending records. Also send an acknowledgement, if one is due.
+
+        Records below ``coalesced_below`` cause no frame. Otherwise, two nodes that stream to each other would answer
+        each frame with another.
 
         Returns False if an acknowledgement will be due later. The caller must then call this method again.
         """
         if self.closed is not None:
             return True
-        if self.record_groups or self.controls or self.repairs or self._ack_wanted:
+        has_due_records = self.record_groups and self.next_record > coalesced_below
+        if has_due_records or self.controls or self.repairs or self._ack_wanted:
             self.flush()
         self._flush_scheduled = False
         ack_at = self.inbound.state.ack_at
@@ -711,6 +738,7 @@ class Link(FrameOutbox):
         """Wait until the record has left this node. Raises ``PeerLost`` if the session ends first."""
         if number >= self.sent_below:
             self.check_open()
+            self.schedule_flush()
             await self._sent_waiters.wait(number)
 
     def is_acknowledged(self, number: int) -> bool:
@@ -724,6 +752,10 @@ class Link(FrameOutbox):
             self.schedule_flush()
             await self._ack_waiters.wait(number)
         check_refused(self, number)
+
+    def want_ack(self) -> None:
+        if self.node_id in self._table.sharing_acks:
+            self._ack_wanted = True
 
     def request_outcome(self, number: int) -> None:
         """Ask the peer to report when the record has been handled."""
@@ -867,6 +899,7 @@ class InboundSession:
         "_node_id",
         "_pinned_bundles",
         "_runtime",
+        "_shares_acks_until",
         "_table",
         "is_over",
         "number",
@@ -886,8 +919,10 @@ class InboundSession:
         self.state = ReceiveSession(runtime.window_bytes)
         self.reassembly = Reassembly(runtime.max_message_bytes)
         self._pinned_bundles: list[weakref.ref[object]] = []
+        # A frame of messages that arrives before this time continues a stream, and shares its acknowledgement.
+        self._shares_acks_until = -inf
 
-    def receive_records(
+    def receive_records(  # noqa: C901  # Splitting this hot path would add calls.
         self, now: float, frame: ReceivedFrame, size: int, attachment: bytes | memoryview | None, outbox: Outbox
     ) -> bool:
         """Deliver a frame's records. Returns False instead if the frame is a duplicate or out of order.
@@ -904,10 +939,15 @@ class InboundSession:
         elif attachment is not None or frame.bundle is not None:
             self._unbundle(frame, attachment or b"")
         ack_delay_s = ACK_DELAY_S
+        held_ack_delay_s = ACK_DELAY_S
         if len(record_groups) == 1:
             count = len(record_group.payloads) or 1
             if record_group.kind in LONG_ACK_KINDS:
                 ack_delay_s = LONG_ACK_DELAY_S
+            elif record_group.kind in SHARED_ACK_KINDS and self._node_id in self._table.sharing_acks:
+                if now < self._shares_acks_until:
+                    ack_delay_s = held_ack_delay_s = SHARED_ACK_S
+                self._shares_acks_until = now + SHARED_ACK_S
         else:
             count = sum([len(each.payloads) for each in record_groups])
         state = self.state
@@ -929,7 +969,7 @@ class InboundSession:
             return True
         else:
             held = credit_bytes * self._deliver(outbox, record_group, frame.first, frame.timestamp, credit_bytes, self)
-        state.consumed(now, size - held, ACK_DELAY_S if held else ack_delay_s)
+        state.consumed(now, size - held, held_ack_delay_s if held else ack_delay_s)
         return True
 
     def _deliver_record_groups(
@@ -1029,7 +1069,11 @@ class InboundSession:
 
     def release(self, size: int) -> None:
         """Return ``size`` bytes of credit to the peer. This is safe to call after the link was closed."""
-        self.state.consumed(self._runtime.clock(), size)
+        now = self._runtime.clock()
+        state = self.state
+        has_spare_credit = state.received_bytes - state.consumed_bytes < state.window // 2
+        is_shared = has_spare_credit and now < self._shares_acks_until
+        state.consumed(now, size, SHARED_ACK_S if is_shared else ACK_DELAY_S)
         link = self._table.by_node.get(self._node_id)
         if link is not None and link.inbound is self:
             self._table.settle_later(link)

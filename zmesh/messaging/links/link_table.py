@@ -11,7 +11,7 @@ from typing import Final
 from msgspec import Struct
 
 from zmesh.base.backoff import Backoff
-from zmesh.base.limits import INITIAL_CREDIT_BYTES, MAX_PART_BYTES
+from zmesh.base.limits import FRAME_BYTES, INITIAL_CREDIT_BYTES, MAX_PART_BYTES
 from zmesh.base.process.timers import TimerGroup
 from zmesh.errors import PeerLost, ProtocolViolation
 from zmesh.messaging.links.answers import ACK_TICK_S
@@ -19,6 +19,7 @@ from zmesh.messaging.links.dispatcher import RecordDispatcher
 from zmesh.messaging.links.link import NO_RECORD, InboundSession, Link
 from zmesh.messaging.links.peer_clocks import PeerClocks
 from zmesh.messaging.links.receipts import EndedSessions
+from zmesh.messaging.pacing import SendPacer
 from zmesh.messaging.protocol.frames import FLAG_RESET, AskOutcome, Frame, decode_frame
 from zmesh.messaging.protocol.session import SessionMatch, match_session
 from zmesh.messaging.runtime import NodeRuntime
@@ -58,6 +59,9 @@ class LinkTable:
         self.idle_link_s = idle_link_s
         self.ended_sessions = EndedSessions()
         self.by_node: dict[str, Link] = {}  # Only this class may change the dictionary.
+        self.pacer = SendPacer(runtime, self)
+        # These peers let several frames share an acknowledgement, and ask for it when they cannot wait.
+        self.sharing_acks: dict[str, None] = {}
         self._finder = AddressFinder(find, runtime.clock)
         self._peer_disconnected = peer_disconnected
         self._addresses: dict[str, PeerAddress] = {}
@@ -106,6 +110,23 @@ class LinkTable:
         """Get or create the link to a node. This works even before the node's incarnation and address are known."""
         return self.by_node.get(node_id) or self._new_link(node_id, self._incarnations.get(node_id, 0))
 
+    def flush(self) -> None:
+        """Send the pending records and published frames of all links."""
+        for link in self.by_node.values():
+            if link.record_groups or link.repairs:
+                link.flush()
+
+    def is_connecting(self, opened_since: float, used_since: float) -> bool:
+        """Whether messages are waiting for a new connection. ``Link.awaits_connection`` explains the arguments."""
+        for link in self._busy:
+            if link.connection.connecting_since is not None and link.awaits_connection(opened_since, used_since):
+                return True
+        return False
+
+    def is_transmitting(self) -> bool:
+        """Whether any link has more than a full frame in flight."""
+        return any(link.sending.in_flight_bytes > FRAME_BYTES for link in self.by_node.values())
+
     def send_preambles(self, node_ids: Iterable[str]) -> None:
         """Send the preambles of these links now, ahead of a frame that takes the PUB socket."""
         for node_id in node_ids:
@@ -147,9 +168,15 @@ class LinkTable:
         for callback in self.on_renewed:
             callback(node_id)
 
-    def set_peer(self, node_id: str, incarnation: int, address: PeerAddress | None) -> None:
+    def set_peer(
+        self, node_id: str, incarnation: int, address: PeerAddress | None, *, shares_acks: bool = False
+    ) -> None:
         """Record a peer's incarnation, and its address if that is known."""
         self._incarnations[node_id] = incarnation
+        if shares_acks:
+            self.sharing_acks[node_id] = None
+        else:
+            self.sharing_acks.pop(node_id, None)
         if address is None:
             self._addresses.pop(node_id, None)  # The peer has restarted or moved.
         else:
@@ -352,6 +379,7 @@ class LinkTable:
     def forget_address(self, node_id: str) -> None:
         self._addresses.pop(node_id, None)
         self._incarnations.pop(node_id, None)
+        self.sharing_acks.pop(node_id, None)
         self._clocks.forget(node_id)
 
     def forget_sessions(self, node_id: str, reason: str) -> None:

@@ -72,6 +72,11 @@ class LocalOutbox(Outbox):
             self._flush_scheduled = True
             self._call_soon(self._dispatch)
 
+    flush_later = schedule_flush
+
+    def want_ack(self) -> None:
+        """Do nothing: a record counts as acknowledged as soon as it is delivered."""
+
     def _dispatch(self) -> None:
         self._flush_scheduled = False
         if not self._runtime.timers.woken & TimerGroup.MESSAGES:

@@ -13,6 +13,7 @@ in the simulator. docs/spec/ specifies the formats.
 - ``balancing``: load balancing, circuit breakers, failover and hedging.
 - ``loss_log``: a bounded log of lost messages.
 - ``topics``: reliable publish/subscribe, and retained messages.
+- ``arrivals``: whether a missing frame of a topic may still be in transit.
 - ``topic_codec``: published messages that are sent over a link.
 - ``plumtree``, ``plumtree_codec``: epidemic broadcast trees, and their wire format.
 - ``durable``: the sender's and the receiver's side of durable messages.

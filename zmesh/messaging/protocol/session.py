@@ -86,6 +86,9 @@ ACK_DELAY_S: Final = 0.001  # long enough for a reply to carry the ack, short ag
 # For records whose sender does not wait for their ack. It covers a thread hand-off or an fsync before the reply, and is
 # short against the time after which a peer counts as late.
 LONG_ACK_DELAY_S: Final = 0.01
+# An acknowledgement costs as much as a small frame. So a frame of messages that follows another within this time shares
+# its acknowledgement with those of the next such period. Three periods stay below the time after which a peer is late.
+SHARED_ACK_S: Final = 0.04
 ACK_WINDOW_DIVISOR: Final = 8  # once an eighth of the window can be granted again, the ack is sent at once
 
 

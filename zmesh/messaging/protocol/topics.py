@@ -421,6 +421,8 @@ GAP_WAIT_S: Final = 0.05  # the data plane may overtake the publish socket, so o
 # between two requests for the same repair; it grows because each request makes a busy publisher send everything again
 REPAIR_WAIT: Final = Backoff(0.5, 2.0)
 POSITION_DELAY_S: Final = 0.002
+# After a TAIL, the frames of that publisher share no acknowledgements for this long.
+PROMPT_POSITIONS_S: Final = 1.0
 POSITION_WINDOW_DIVISOR: Final = 16  # the position is reported at once after this part of the window
 ROOM_WINDOWS: Final = 2  # a publisher that waits for this node never fills more than one and a half
 # received after a gap, and at most a window and a frame in all; further ones are dropped and requested again
@@ -528,7 +530,7 @@ class TopicSubscriber(Generic[T]):
 
         Returns True if it must be delivered. Otherwise nothing has changed.
         """
-        if first != self.expected or first < self.known_end or self.held_bytes or self._urgent_bytes:
+        if first != self.expected or first < self.known_end or self._urgent_bytes or (self.held_bytes and self.is_full):
             return False
         self.known_end = first + count
         self._advance(now, first + count, size)
@@ -589,6 +591,11 @@ class TopicSubscriber(Generic[T]):
             self._deliver_buffered(now, effects)
         return effects
 
+    def postpone_repair(self, until: float) -> None:
+        """Request no missing messages before this time."""
+        if self._repair_at is not None:
+            self._repair_at = max(self._repair_at, until)
+
     def has_overflowed(self, number: int) -> bool:
         """Whether a message is missing because the handlers had no room, and not because it never arrived."""
         return number < self._overflowed_below
@@ -618,7 +625,9 @@ class TopicSubscriber(Generic[T]):
 
     def take_position(self) -> int:
         """The position to report now, ahead of its time, if nothing else is due or held back. Otherwise 0."""
-        if self._repair_at is not None or self._position_at is None or self.held_bytes or self.expected is None:
+        if self._repair_at is not None or self._position_at is None or self.expected is None:
+            return 0
+        if self.held_bytes and self.is_full:
             return 0
         self._position_at = None
         self._unreported_bytes = 0

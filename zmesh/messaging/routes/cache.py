@@ -182,6 +182,9 @@ class CapabilityRoute:
         route = self._routes.get(destination)
         if route is None or route.outbox is not outbox or route.options != options or route.trace is not trace:
             route = message_route(outbox, self._from_agent, destination.agent_id, options, trace)
+        if self._is_counted:
+            # The next choice depends on how many messages are still unacknowledged.
+            outbox.want_ack()
         self._destination = destination
         self._route = route
         self._routes[destination] = route

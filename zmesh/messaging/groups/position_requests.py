@@ -1,0 +1,51 @@
+"""Asks subscribers for prompt acknowledgements while a publisher is waiting for them."""
+
+from __future__ import annotations
+
+from math import inf
+
+from zmesh.messaging.links.link_table import LinkTable
+from zmesh.messaging.protocol.frames import TopicControl, TopicControlKind
+from zmesh.messaging.protocol.session import SHARED_ACK_S
+from zmesh.messaging.protocol.topics import PROMPT_POSITIONS_S, TopicPublisher
+from zmesh.messaging.runtime import NodeRuntime
+
+
+class PositionRequests:
+    """Keeps shared acknowledgements from slowing down a publisher that waits for a receipt or for credit.
+
+    A subscriber acknowledges a stream of small frames only once per ``SHARED_ACK_S``. After a TAIL, it reports its
+    positions promptly for ``PROMPT_POSITIONS_S``, in all topics of that publisher. So even a publisher that awaits each
+    receipt asks only a few times per second.
+    """
+
+    def __init__(self, runtime: NodeRuntime, links: LinkTable) -> None:
+        self._runtime = runtime
+        self._links = links
+        self._published_at = -inf
+        self._is_streaming = False
+        # These subscribers have been asked, and are not asked again before ``_ask_again_at``.
+        self._asked: dict[str, None] = {}
+        self._ask_again_at = -inf
+
+    def frames_published(self, now: float, count: int = 1) -> None:
+        # The factor allows for frames that arrive closer together than they were sent.
+        self._is_streaming = count > 1 or now - self._published_at < 2 * SHARED_ACK_S
+        self._published_at = now
+
+    def request(self, topic: bytes, machine: TopicPublisher) -> None:
+        """Ask the subscribers of a topic for their positions, unless they report those promptly anyway."""
+        if not self._is_streaming:
+            return
+        now = self._runtime.clock()
+        if now >= self._ask_again_at:
+            self._asked.clear()
+            self._ask_again_at = now + PROMPT_POSITIONS_S / 2
+        for node_id, subscriber in machine.subscribers.items():
+            if node_id in self._asked or node_id not in self._links.sharing_acks:
+                continue
+            if subscriber.position < machine.next_record and not (subscriber.is_invited or subscriber.lagging):
+                self._asked[node_id] = None
+                # A higher number than the subscriber's own would make it request frames that are still in transit.
+                tail = TopicControl(TopicControlKind.TAIL, topic, self._runtime.incarnation, subscriber.position)
+                self._links.link_to_node(node_id).add_topic_control(tail)
