@@ -80,6 +80,8 @@ COPIED_BYTES: Final = 2048
 REPORT_DELAY_S: Final = 0.002
 # Frames up to this size share their acknowledgements: see ``SHARED_ACK_S``.
 SMALL_FRAME_BYTES: Final = 8 * 1024
+# The reports of this many topics are sent early. Hundreds at once would delay the publisher's next messages.
+MAX_SHARED_REPORTS: Final = 96
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path
 # This node tracks at most this many topics per peer. A well-behaved peer publishes to at most half as many.
 MAX_TOPICS_PER_PEER: Final = 20_000
@@ -104,6 +106,7 @@ class ReportQueue:
         self._delay_s = delay_s
         self._report = report
         self._timer: asyncio.TimerHandle | None = None
+        self._is_hurried = False
         self._is_closed = False
 
     def add(self, feed: TopicFeed) -> None:
@@ -111,11 +114,16 @@ class ReportQueue:
         if self._timer is None and not self._is_closed:
             self._timer = self._loop.call_later(self._delay_s, self._expire)
 
+    def hurry(self) -> None:
+        """Report the waiting feeds after only ``REPORT_DELAY_S``."""
+        if self._timer is not None and not self._is_closed and not self._is_hurried:
+            self._is_hurried = True
+            self._timer.cancel()
+            self._timer = self._loop.call_later(REPORT_DELAY_S, self._expire)
+
     def _expire(self) -> None:
         self._timer = None
-        self.report_now()
-
-    def report_now(self) -> None:
+        self._is_hurried = False
         feeds = self.feeds
         self.feeds = {}
         self._report(feeds)
@@ -512,6 +520,8 @@ class Subscriptions:
         peer.last_frame_at = now
         if is_streaming and size <= SMALL_FRAME_BYTES and peer.node_id in self._links.sharing_acks:
             self._shared_reports.add(feed)
+            if len(self._shared_reports.feeds) == MAX_SHARED_REPORTS:
+                self._shared_reports.hurry()
         else:
             self._prompt_reports.add(feed)
         subscriber = feed.subscriber
@@ -595,10 +605,8 @@ class Subscriptions:
                 self.decline_broadcasts(node_id, control.incarnation)
         else:
             feed.subscriber.receive_position(now, control.position)
-            was_sharing = peer.prompt_until <= now
             peer.prompt_until = now + PROMPT_POSITIONS_S
-            if was_sharing:
-                self._shared_reports.report_now()
+            self._shared_reports.hurry()
         self._report(feed, now)
 
     def _subscribe_by_pattern(self, peer: PeerSubscription, topic: bytes) -> TopicFeed | None:

@@ -52,7 +52,7 @@ from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import BYTES, AckWaiters, Origin, ReceivedMessage, SendQueue, retained_messages
-from zmesh.messaging.pacing import QueuePace
+from zmesh.messaging.pacing import WAIT_POINTS, QueuePace
 from zmesh.messaging.protocol.frames import (
     SEALED,
     BroadcastOptions,
@@ -234,13 +234,20 @@ class TopicFlusher:
         """Send the frames of many topics in one batch. Returns the topics that must still be flushed one by one."""
         due = self._unsent
         self._unsent = {}
-        if len(due) >= MANY_TOPICS:
+        if len(due) >= MANY_TOPICS or (self.pace.points >= WAIT_POINTS and _needs_fewer_packets_on_links(due)):
             batch = FlushBatch(self._runtime, self._links)
             due = {topic: None for topic in due if not topic.flush_into(batch)}
             batch.send()
             self._positions.frames_published(batch.now, MANY_TOPICS)
             self._runtime.timers.wake(TimerGroup.TOPICS)
         return due
+
+
+def _needs_fewer_packets_on_links(topics: Collection[PublishedTopic]) -> bool:
+    """The PUB socket takes one packet for each topic, and the links take one for each subscribing node."""
+    if len(topics) <= 1:
+        return False
+    return len({node_id for topic in topics for node_id in topic.machine.subscribers}) < len(topics)
 
 
 class TopicParts(Struct, frozen=True):

@@ -9,6 +9,7 @@ from math import inf
 from operator import attrgetter
 from typing import Final
 
+from zmesh.base.process.timers import TICK_S
 from zmesh.base.wildcards import is_pattern, matches
 from zmesh.messaging.groups.interests.listing import ListedGroups
 from zmesh.messaging.protocol.topics import HeldFrame
@@ -24,6 +25,8 @@ MAX_SEGMENT_BYTES: Final = 16 * 1024 * 1024
 # The marks of this many dropped frames are kept, and also the last mark of this many groups.
 MAX_MARKS: Final = 20_000
 MAX_MARKED_GROUPS: Final = 20_000
+# Marking and freeing a whole segment would delay messages by milliseconds, so each tick takes only this many frames.
+MARKS_PER_TICK: Final = 512
 
 _group_of = attrgetter("group")
 _time_of = attrgetter("at")
@@ -75,6 +78,8 @@ class FrameHistory:
         self._segment_s = SEGMENT_S * runtime.timeout_scale
         self._newer = _Segment()
         self._older = _Segment()
+        # These frames are dropped, but have no marks yet.
+        self._unmarked: list[HeldFrame] = []
         self._marks: deque[tuple[float, int, str]] = deque(maxlen=MAX_MARKS)
         self._last_marks: dict[str, tuple[float, int, str]] = {}
         self._newer_bytes = 0
@@ -104,7 +109,8 @@ class FrameHistory:
         if now >= self._rotate_at:
             self.is_full = False
             self._rotate(now)
-        return self._rotate_at
+        self._mark(MARKS_PER_TICK)
+        return now + TICK_S if self._unmarked else self._rotate_at
 
     @property
     def _rotate_at(self) -> float:
@@ -114,19 +120,28 @@ class FrameHistory:
 
     def drop_frames(self) -> None:
         """Drop all frames. A late subscriber counts them as lost."""
-        self._mark(self._older.frames + self._newer.frames)
+        self._unmarked += self._older.frames + self._newer.frames
+        self._mark()
         self._older = _Segment()
         self._newer = _Segment()
 
     def _rotate(self, now: float) -> None:
-        self._mark(self._older.frames)
+        self._mark()
+        self._unmarked = self._older.frames
+        if len(self._unmarked) <= MARKS_PER_TICK:
+            self._mark()
         self._older = self._newer
         self._newer = _Segment()
         self._newer_bytes = 0
         self._newer_since = now
         self._keep_until = None
 
-    def _mark(self, frames: list[HeldFrame]) -> None:
+    def _mark(self, limit: int | None = None) -> None:
+        """Replace the oldest dropped frames by marks, or all of them if there is no ``limit``."""
+        if not self._unmarked:
+            return
+        frames = self._unmarked[:limit]
+        del self._unmarked[:limit]
         # Each new mark frees an old one. A list of all the new marks would trigger garbage collections.
         self._marks.extend(map(_mark_of, frames))
         last = dict(zip(map(_group_of, frames), frames, strict=True))
@@ -142,6 +157,7 @@ class FrameHistory:
 
     def groups(self, pattern: str) -> list[str]:
         """Return the matching groups that have frames or marks."""
+        self._mark()
         tables = (self._last_marks, self._older.by_group(), self._newer.by_group())
         return list(dict.fromkeys(group for groups in tables for group in matching(pattern, groups)))
 
@@ -155,6 +171,7 @@ class FrameHistory:
         If more than ``MAX_MARKS`` frames were dropped since then, the number is too high, but is still that of a
         dropped message.
         """
+        self._mark()
         frames = self.frames_since(group, at)
         dropped_at, last_dropped, _ = self._last_marks.get(group, (-inf, 0, group))
         if dropped_at < at:
