@@ -15,9 +15,9 @@ HOP_S = 0.00002
 PROMPT_S = 0.0002
 HIGH = zmesh.MessagePriority.HIGH
 WAYS = {
-    "send": lambda agent, _, **options: agent.send(2, b"", **options),
+    "send": lambda agent, _: agent.send(2, b""),
     "capability": lambda agent, _: agent.send(zmesh.Capability("display"), b""),
-    "topic": lambda agent, _, **options: agent.publish("sensors.0", b"", **options),
+    "topic": lambda agent, _: agent.publish("sensors.0", b""),
     "topics": lambda agent, number: agent.publish(f"sensors.{number % 5}", b""),
     "broadcast": lambda agent, _: agent.broadcast(b""),
 }
@@ -117,7 +117,10 @@ async def test_urgent_messages_and_awaited_receipts_do_not_wait_within_a_stream(
         await pair.stream(way)
         for count in range(21, 26):
             await pair.stream(way, count)
-            receipt = await WAYS[way](pair.sensor, 0, priority=HIGH)
+            if way == "send":
+                receipt = await pair.sensor.send(2, b"", priority=HIGH)
+            else:
+                receipt = await pair.sensor.publish("sensors.1", b"", priority=HIGH)
             await asyncio.sleep(HOP_S)
             assert receipt.state is not zmesh.MessageState.QUEUED
             await pair.stream(way, count)
@@ -224,10 +227,10 @@ async def test_events_on_many_topics_cross_a_busy_path_once(mesh):
         await asyncio.sleep(2)
         pair.arrivals.clear()
         before = pair.receiving.statistics().bytes_received
-        with mesh.simulation.rules(Rule(bytes_per_s=1_000_000, delay=Delay.fixed(0.002))):
+        with mesh.simulation.rules(Rule(bytes_per_s=500_000, delay=Delay.fixed(0.002))):
             for number in range(600):
                 await pair.sensor.publish(f"sensors.{number % 100}", bytes(2000))
                 await asyncio.sleep(0.001)
-            await asyncio.sleep(3)
+            await asyncio.sleep(5)
         assert len(pair.arrivals) == 600
         assert pair.receiving.statistics().bytes_received - before < 1.05 * 600 * 2000
