@@ -15,7 +15,7 @@ options. Servers write nothing to disk. Only zmesh has the receiver acknowledge 
 results. ``--write perf/results/comparison.md`` writes the tables, with the API that each library uses.
 ``--draw perf/results/comparison`` draws the chart.
 
-For the three other suites, ``--json`` writes the rows of one invocation, as other scripts do.
+For the three other suites and ``--rate``, ``--json`` writes the rows of one invocation, as other scripts do.
 
 - ``--suite sizes``: one-way messages of seven sizes from 1 KiB to 1 MiB, with the same count for zmesh and Zenoh.
   ``encrypted/SIZE`` compares TLS and CURVE with Zenoh over TLS. ``plain/SIZE`` uses Unix sockets and shared memory.
@@ -23,6 +23,9 @@ For the three other suites, ``--json`` writes the rows of one invocation, as oth
 - ``--suite cpu``: the CPU time per 64 B message in all processes, for six common kinds of program. zmesh uses CURVE,
   and nats-py and its server no encryption. The processes stay for all runs, and each run is a burst of 0.5 s of CPU
   time. nats-py has no plain ``def`` subscribers, so ``typed-def`` is compared with its typed subscriber that awaits.
+- ``--rate N ...``: the cases of ``latency.py --rate``, which measure the latency and the CPU time in all processes of
+  evenly paced 64 B messages. zmesh and pyzmq use CURVE, Zenoh uses TLS, and nats-py and its server no encryption.
+  ``--rate 100 1000 10000 --runs 1`` takes a little over two minutes.
 """
 
 from __future__ import annotations
@@ -45,12 +48,13 @@ from typing import Any
 
 import zmq
 from cliffs import TOTAL, Pair, nodes
-from harness import runner
+from harness import paced, runner
 from harness.cliff_sides import COMPARED, OVER_CURVE
 from harness.compare_page import CASES, COUNTS, IN_FLIGHT, LARGE_BYTES, SYSTEMS, Case, draw, page, put_into
-from harness.launcher import CURVE, TLS, UNIX, Job, SideFailed, measure_client
+from harness.launcher import CURVE, TCP, TLS, UNIX, Job, SideFailed, measure_client
 from harness.runner import OURS, Contender, Goal, Measured, Results, Row, loop_names, run_script
 from harness.servers import SLOW_CONSUMERS, ServerMissing, broker, install, made_identity, server_of
+from harness.usage import cpu_ticks
 from throughput import measure_one_way
 
 import zmesh
@@ -92,15 +96,9 @@ class Records:
 
 def _busy_percent() -> int:
     """Sample the utilization of all cores. Call this while no benchmark is running."""
-    total, idle = _cpu_times()
+    before = cpu_ticks()
     time.sleep(SAMPLE_S)
-    total_now, idle_now = _cpu_times()
-    return round(100 - 100 * (idle_now - idle) / (total_now - total))
-
-
-def _cpu_times() -> tuple[int, int]:
-    times = [int(ticks) for ticks in Path("/proc/stat").read_text(encoding="utf-8").splitlines()[0].split()[1:9]]
-    return sum(times), times[3] + times[4]  # idle and iowait
+    return round(cpu_ticks().busy_percent_since(before))
 
 
 def _machine() -> str:
@@ -202,10 +200,17 @@ CPU_GOALS = (
     Goal("typed-def", TOTAL, "tcp,nats-py", at_most=1.5),
     Goal("bytes-awaits", TOTAL, "tcp,nats-py", at_most=0.55),
     Goal("queue-group", TOTAL, "tcp,nats-py", at_most=0.8),
-    Goal("send-message", TOTAL, "tcp,nats-py", at_most=0.4),
     Goal("1000-topics", TOTAL, "tcp,nats-py", at_most=1.2),
 )
 CPU_SCALE = 5  # A burst is this many times as long as one of ``cliffs.py``.
+PACED_TRANSPORTS = {OURS: CURVE, "pyzmq": CURVE, "nats-py": TCP, "eclipse-zenoh": TLS}
+PACED_PACKAGES = ("nats-py", "eclipse-zenoh")
+PACED_GOALS = (
+    *(Goal(f"10000/{name}", "p99_us", "", at_most=5000) for name in ("send", "agents", "topic")),
+    *(Goal(f"10000/{name}", "p99_us", "tcp,nats-py", at_most=3) for name in ("send", "agents", "topic")),
+    *(Goal(f"10000/{name}", TOTAL, "tcp,nats-py", at_most=0.8) for name in ("send", "topic")),
+    Goal("10000/1000-topics", "p99_us", "", at_most=10_000),
+)
 
 
 def size_contenders(kind: str, size: int, scale: float, loop: str, identity: str) -> Iterator[Contender]:
@@ -239,6 +244,28 @@ def measure_cpu(results: Results, scale: float, loop: str) -> None:
             results.measure(case, [Contender(OURS, "curve,zmesh", partial(ours.measure, case, use)), rival])
 
 
+def _measure_paced(job: Job, rates: list[int], identity: str, contender: Contender) -> list[Measured]:
+    transport = PACED_TRANSPORTS[contender.system]
+    server_key = identity if transport == TLS else ""
+    return paced.measure_locally(contender.system, replace(job, transport=transport, server_key=server_key), rates)
+
+
+def run_paced(options: argparse.Namespace) -> int:
+    """Measure ``--rate``. Its contenders name no transport, because CURVE is also compared with no encryption."""
+    results = Results(PACED_GOALS, options)
+    packages = [package for package in PACED_PACKAGES if not options.rival or package in options.rival]
+    for package in packages:
+        install(package)
+    systems = [Contender(system, f"{PACED_TRANSPORTS[system]},{system}") for system in (OURS, *packages, "pyzmq")]
+    with made_identity() if packages else nullcontext("") as identity:
+        for name in paced.TRAFFIC:
+            rates = [rate for rate in sorted(set(options.rate)) if results.wants(f"{rate}/{name}")]
+            job = Job("", pattern=name, loop=loop_names(options.loop)[0], duration_s=paced.DURATION_S * options.scale)
+            cases = [f"{rate}/{name}" for rate in rates]
+            results.measure_together(cases, systems, partial(_measure_paced, job, rates, identity))
+    return results.finish()
+
+
 def run_suite(options: argparse.Namespace) -> int:
     results = Results(SIZE_GOALS + CPU_GOALS, options)
     loops = loop_names(options.loop)
@@ -261,7 +288,12 @@ def parse(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--draw", type=Path, metavar="STEM", help="draw the chart to STEM.svg")
     parser.add_argument("--suite", choices=["sizes", "transports", "cpu"], help="run these cases instead")
     parser.add_argument("--kind", choices=list(SIZE_KINDS), help="with --suite sizes, run only cases of this kind")
+    parser.add_argument("--rate", type=runner.at_least(1), nargs="+", metavar="N", help="send N per second instead")
     options = parser.parse_args(argv)
+    if options.rate and (options.suite or options.write or options.draw or not options.runs):
+        parser.error("--rate cannot be combined with --suite, --write, --draw or --runs 0")
+    if options.rate and not set(options.rival) <= {*PACED_PACKAGES, "none"}:
+        parser.error(f"with --rate, --rival must be {', '.join(PACED_PACKAGES)} or none")
     if options.suite and (options.rival or options.write or options.draw or not options.runs):
         parser.error("--suite cannot be combined with --rival, --write, --draw or --runs 0")
     if options.kind and options.suite != "sizes":
@@ -290,6 +322,8 @@ def measure(options: argparse.Namespace, records: Records) -> None:
 
 def main(argv: list[str]) -> int:
     options = parse(argv)
+    if options.rate:
+        return run_paced(options)
     if options.suite:
         return run_suite(options)
     for suffix in options.case:

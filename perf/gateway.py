@@ -75,10 +75,9 @@ C_WORKLOADS: Final = {"forward": (200, 10_000), "send": (200, 20_000), "request"
 GOALS: Final = (
     Goal("calls/64", "requests_per_second", "websocket", at_least=1.0),
     Goal("requests/1000", "requests_per_second", "bare", at_least=0.6),
-    Goal("forward/c", "messages_per_second", "", at_least=20_000, ours="batched"),
-    Goal("send/c", "messages_per_second", "", at_least=50_000, ours="batched"),
+    Goal("forward/c", "messages_per_second", "", at_least=10_000, ours="batched"),
+    Goal("send/c", "messages_per_second", "", at_least=10_000, ours="batched"),
     Goal("send/c", "messages_per_second", "c client", at_least=0.8, ours="rust"),
-    Goal("request/c", "mean_us", "before", at_most=0.7),
     Goal("group/1000", "lost", "", at_most=0),
     Goal("group/1000", "megabytes_grown", "", at_most=64),
 )

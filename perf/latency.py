@@ -8,6 +8,9 @@ calls, and with ``add_reader`` on the same event loop as zmesh.
 request. It is compared with three pyzmq variants. ``futures`` matches each reply to its request, as zmesh does.
 ``window`` and ``blocking`` do less work: they only count the replies.
 
+``--rate N`` instead sends N evenly paced one-way messages per second, and counts each latency from when the message was
+due. Its cases are ``N/send``, ``N/agents`` (eight to eight), ``N/topic`` and ``N/1000-topics``.
+
 ``docs/guides/performance.md`` explains the output, and how to measure between two machines.
 """
 
@@ -18,9 +21,9 @@ from dataclasses import replace
 from functools import partial
 from itertools import product
 
-from harness import mesh, summary, two_machines
+from harness import mesh, paced, summary, two_machines
 from harness.launcher import CURVE, TLS, TRANSPORTS, UNIX, Job, forking, measure_client
-from harness.runner import Contender, Goal, benchmark_parser, loop_names, paired, run_script
+from harness.runner import OURS, Contender, Goal, Measured, at_least, benchmark_parser, loop_names, paired, run_script
 from harness.summary import Summary, Table, Workload
 from harness.two_machines import RemoteCase
 
@@ -45,6 +48,9 @@ GOALS = (
     Goal(ONE_AT_A_TIME, "p50_us", "add-reader,dealer-router,curve", at_most=1.25, ours=TLS),
     Goal(MANY_IN_FLIGHT, "requests_per_second", "dealer-router,curve,futures", at_least=2.5),
 )
+PACED_METRICS = ("p99_us", "p50_us", "cpu_us_total")
+PACED_NOTE = "A latency counts from when the message was due. CPU is the time per message in both processes."
+CLOCK_NOTE = "+/- is the most that the estimated offset of the clocks can shift the latencies."
 
 
 def _ours(job: Job, loops: list[str]) -> Iterator[Contender]:
@@ -76,14 +82,49 @@ def many_in_flight(scale: float, loops: list[str]) -> Iterator[Contender]:
         yield paired(measure_client, f"dealer-router,{transport},blocking", replace(job, transport=transport), *PYZMQ)
 
 
+def _paced_table(traffic: paced.Traffic, rate: int, *more_metrics: str) -> Table:
+    title = f"Latency at {rate:,} per second {traffic.title}"
+    return Table(title, (*PACED_METRICS, *more_metrics), lower_is_better=True)
+
+
+def _measure_paced(system: str, job: Job, rate: int) -> Measured:
+    (measured,) = paced.measure_locally(system, job, [rate])
+    return measured
+
+
+def paced_workloads(rate: int, scale: float, loops: list[str]) -> Iterator[Workload]:
+    """Yield the cases of ``--rate`` on one machine."""
+    for name, traffic in paced.TRAFFIC.items():
+        contenders = []
+        for transport, loop in product(PYZMQ_TRANSPORTS, [*loops, ""]):
+            system = OURS if loop else "pyzmq"
+            job = Job("", pattern=name, transport=transport, loop=loop, duration_s=paced.DURATION_S * scale)
+            measure = partial(_measure_paced, system, job, rate)
+            contenders.append(Contender(system, f"{transport},{loop or 'blocking'}", measure, loop, transport))
+        yield Workload(f"{rate}/{name}", PAYLOAD_BYTES, _paced_table(traffic, rate), contenders)
+
+
+def paced_remote_cases(rate: int) -> Iterator[RemoteCase]:
+    for name, traffic in paced.TRAFFIC.items():
+        table = _paced_table(traffic, rate, "clock_error_us")
+        measure = partial(two_machines.steady_rate, traffic, rate)
+        yield RemoteCase(f"{rate}/{name}", PAYLOAD_BYTES, table, measure, is_broadcast=traffic.uses_topics)
+
+
 def main(argv: list[str]) -> int:
     parser = benchmark_parser(__doc__, runs=1)
+    parser.add_argument("--rate", type=at_least(1), metavar="N", help="send N one-way messages per second instead")
     summary.add_options(parser)
     two_machines.add_options(parser)
     options = parser.parse_args(argv)
     if two_machines.is_requested(parser, options):
+        if options.rate:
+            return two_machines.run(options, list(paced_remote_cases(options.rate)), note=f"{PACED_NOTE} {CLOCK_NOTE}")
         return two_machines.run(options, REMOTE_CASES)
     loops = loop_names(options.loop)
+    if options.rate:
+        workloads = list(paced_workloads(options.rate, options.scale, loops))
+        return Summary((), options).run(workloads, f"{PACED_NOTE} {summary.ONE_MACHINE}")
     workloads = [
         Workload(ONE_AT_A_TIME, PAYLOAD_BYTES, ROUND_TRIP_TABLE, list(one_at_a_time(options.scale, loops))),
         Workload(MANY_IN_FLIGHT, PAYLOAD_BYTES, RATE_TABLE, list(many_in_flight(options.scale, loops))),

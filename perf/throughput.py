@@ -129,7 +129,9 @@ def policy_contenders(scale: float, loops: list[str]) -> Iterator[Contender]:
 
 def fan_out_case(subscribers: int) -> RemoteCase:
     table = Table(f"Broadcast to {subscribers} subscribers, counting every delivery", METRICS)
-    return RemoteCase(f"fan-out-{subscribers}/{FAN_OUT.size}", FAN_OUT.size, table, two_machines.fan_out)
+    return RemoteCase(
+        f"fan-out-{subscribers}/{FAN_OUT.size}", FAN_OUT.size, table, two_machines.fan_out, is_broadcast=True
+    )
 
 
 def workloads(fan_out: int | None, scale: float, loops: list[str]) -> Iterator[Workload]:

@@ -431,19 +431,19 @@ class Zenoh(Adapter):
                 "link": {"tls": dict.fromkeys(files, identity) if identity else {}},
             },
         }
-        self._session = self._zenoh.open(self._zenoh.Config.from_json5(json.dumps(config)))
+        self.session = self._zenoh.open(self._zenoh.Config.from_json5(json.dumps(config)))
 
     def close(self) -> None:
         """Let the process exit normally, because Zenoh removes its shared memory only then."""
-        self._session.close()
+        self.session.close()
 
     @functools.cached_property
     def _publisher(self) -> Any:
-        return self._session.declare_publisher("work", congestion_control=self._zenoh.CongestionControl.BLOCK)
+        return self.session.declare_publisher("work", congestion_control=self._zenoh.CongestionControl.BLOCK)
 
     @functools.cached_property
     def _querier(self) -> Any:
-        return self._session.declare_querier("requests", timeout=REQUEST_TIMEOUT_S)
+        return self.session.declare_querier("requests", timeout=REQUEST_TIMEOUT_S)
 
     async def send(self, payload: bytes, count: int) -> None:
         put = self._publisher.put
@@ -451,10 +451,10 @@ class Zenoh(Adapter):
             put(payload)
 
     async def listen(self, take: Take) -> None:
-        self._session.declare_subscriber("work", lambda sample: take(len(sample.payload)))
+        self.session.declare_subscriber("work", lambda sample: take(len(sample.payload)))
 
     async def echo(self) -> None:
-        self._session.declare_queryable("requests", lambda query: query.reply("requests", query.payload))
+        self.session.declare_queryable("requests", lambda query: query.reply("requests", query.payload))
 
     async def request(self, payload: bytes) -> None:
         if self.job.in_flight > 1:

@@ -89,6 +89,7 @@ TCP_BYTES = struct.Struct("128xQ64xQ")  # tcpi_bytes_received and tcpi_bytes_sen
 # subscriptions and pings.
 STRAY_SHARE, STRAY_BYTES = 0.01, 4096
 POLL_S = 0.01
+DESCRIPTORS = Path("/proc/self/fd")
 
 
 class WrongTransport(Exception):
@@ -108,8 +109,12 @@ async def timed(network: zmesh.AgentNetwork, transport: str, timeout_s: float = 
     """Wait until the node uses ``transport``, and then yield a stopwatch.
 
     Enter this only after a warm-up message has been acknowledged, because nodes connect only on demand. Raises
-    ``WrongTransport`` if the traffic inside the ``with`` block uses another transport.
+    ``WrongTransport`` if the traffic inside the ``with`` block uses another transport. Without /proc, nothing is
+    checked.
     """
+    if not os.access(DESCRIPTORS, os.R_OK):
+        yield Stopwatch()
+        return
     await _wait_for_transport(network, transport, timeout_s)
     before, connections = network.statistics(), _tcp_connections(network)
     yield Stopwatch()
@@ -162,7 +167,7 @@ def _tcp_connections(network: zmesh.AgentNetwork) -> dict[tuple[int, int], TcpCo
 
 
 def _tcp_sockets() -> Iterator[tuple[int, tuple[int, int], int]]:
-    for path in Path("/proc/self/fd").iterdir():
+    for path in DESCRIPTORS.iterdir():
         # Skip sockets that have closed, are not TCP, or are not connected.
         with suppress(OSError):
             if os.readlink(path).startswith("socket:"):

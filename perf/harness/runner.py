@@ -91,6 +91,14 @@ UNITS = {
 }
 RATIO_METRICS = ["jobs_per_second", "messages_per_second", "requests_per_second", "p50_us", "p99_us"]
 RATIO_METRICS += ["cpu_us_per_job", "cpu_us_total", "loop_cpu_us"]
+# These metrics have no column. If a run exceeds the limit, the warning follows the table.
+WARNINGS = {
+    "others_cpu_percent": (15, "the machine was busy: other programs used {:.0f}% of its CPU time"),
+    # A machine that is paused for 1% of the time can delay 1% of the messages, which decides the p99.
+    "stolen_cpu_percent": (1, "the virtual machine's host stole {:.1f}% of the CPU time"),
+    "unsent_messages": (0, "the sender could not keep up, and left {:,.0f} messages unsent"),
+    "disordered_messages": (0, "{:,.0f} messages arrived twice or out of order"),
+}
 
 Measured = Mapping[str, float]
 
@@ -203,6 +211,14 @@ class Results:
                 self.add(case, contender, measured[contender][index])
         for case in wanted:
             self.print_case(case)
+            self._warn(case)
+
+    def _warn(self, case: str) -> None:
+        for metric, (limit, warning) in WARNINGS.items():
+            rows = [row for row in self.figure_rows(case) if row.metric == metric and row.maximum > limit]
+            if rows:
+                systems = ", ".join(dict.fromkeys(row.system for row in rows))
+                print(f"  warning ({systems}): {warning.format(max(row.maximum for row in rows))}", flush=True)
 
     def finish(self) -> int:
         """Write the ``--json`` file if requested, and return the exit code."""
@@ -248,7 +264,7 @@ class Results:
         """Print a case's table, followed by its ratios and goals."""
         print(f"\n{case}: median [minimum - maximum] of {min(map(len, self._runs[case].values()))} runs")
         cells = {(row.system, row.variant, row.metric): _cell(row) for row in self.figure_rows(case)}
-        metrics = dict.fromkeys(metric for _, _, metric in cells)
+        metrics = dict.fromkeys(metric for _, _, metric in cells if metric not in WARNINGS)
         lines = [["system", "variant", *metrics]]
         for names in ((contender.system, contender.variant) for contender in self._runs[case]):
             lines.append([*names, *(cells.get((*names, metric), "") for metric in metrics)])

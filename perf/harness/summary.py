@@ -25,6 +25,8 @@ HEADINGS = {
     "megabytes_per_second": "MB/s",
     "p50_us": "median us",
     "p99_us": "p99 us",
+    "cpu_us_total": "CPU us",
+    "clock_error_us": "+/- us",
 }
 TERMINAL = Path("-")
 ONE_MACHINE = (
@@ -146,7 +148,8 @@ class Summary(Results):
         baselines = self._baselines(workload, _ours(workload)[0])
         print(f"\n{_title(table)}")
         if baselines:
-            self._print_line("", "", ["zmesh "], [f"  {_baseline_name(table, each)}" for each in baselines])
+            names = ["zmesh ", *[""] * (len(headings) - 1)]
+            self._print_line("", "", names, [f"  {_baseline_name(table, each)}" for each in baselines])
         self._print_line("payload", "transport", headings, [f"{headings[0]:>13} zmesh is"] * len(baselines))
 
     def _print_row(self, label: str, workload: Workload, ours: Contender) -> None:
@@ -189,7 +192,7 @@ class Summary(Results):
         single_run = "Each result is from a single run; for steadier results, use --runs 3 --scale 5."
         notes = [f"Each result is the median of {runs} runs." if runs > 1 else single_run]
         if any("p99_us" in each.table.metrics for each in self._workloads.values()):
-            notes.append("Times are in microseconds; 99% of the requests took at most the p99 time.")
+            notes.append("Times are in microseconds; 99% of them were at most the p99 time.")
         print("\n" + textwrap.fill(" ".join([*notes, explanation]), WIDTH))
         if self._is_noisy:
             print(f"* The runs differed by more than {NOISY_SPREAD:.0%}: stop other programs, or increase --runs.")

@@ -1,13 +1,15 @@
 """Measures between two machines of the user's own mesh: ``--serve`` runs on one, and ``--peer`` on the other.
 
-Both sides read the usual ``ZMESH_*`` settings. Only the measuring side reads a clock, so the clocks need not agree. A
-run lasts for a fixed time instead of a fixed count, because the speed of the network is unknown.
+Both sides read the usual ``ZMESH_*`` settings. The clocks need not agree: ``--rate`` estimates their offset, and
+otherwise only the measuring side reads one. A run lasts for a fixed time instead of a fixed count, because the speed of
+the network is unknown.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import json
 import os
 import signal
 import sys
@@ -22,6 +24,8 @@ import zmesh
 from harness import launcher
 from harness.launcher import CURVE, RUN_S, START_S, TLS, UNIX, Channel, Job, Process, SideFailed
 from harness.mesh import echo_payload
+from harness.paced import Traffic
+from harness.paced_ours import PACED, RemotePacedPair, open_sender, server_handler
 from harness.runner import OURS, Contender, Measured, loop_names
 from harness.summary import Summary, Table, Workload
 from harness.usage import latency_values, throughput_values
@@ -48,6 +52,7 @@ CONNECTIONS = {"unix": UNIX, "tls": TLS}
 class Target(NamedTuple):
     """The local agent that sends the benchmark's messages, and the ids of the remote agents that receive them."""
 
+    network: zmesh.AgentNetwork
     agent: zmesh.Agent
     node_id: str
     sink: int
@@ -61,6 +66,7 @@ class RemoteCase(NamedTuple):
     table: Table
     # The arguments are the target, the payload, and the duration in seconds.
     measure: Callable[[Target, bytes, float], Awaitable[Measured]]
+    is_broadcast: bool = False  # Broadcasts never use TLS.
 
 
 def add_options(parser: argparse.ArgumentParser) -> None:
@@ -75,7 +81,7 @@ def is_requested(parser: argparse.ArgumentParser, options: argparse.Namespace) -
     if not options.serve and options.peer is None:
         return False
     side = "--serve" if options.serve else "--peer"
-    unused = ["fan_out", "case", "runs", "scale", "json", "details", "chart"] if options.serve else []
+    unused = ["fan_out", "rate", "case", "runs", "scale", "json", "details", "chart"] if options.serve else []
     for name in unused:
         if getattr(options, name, None) != parser.get_default(name):
             parser.error(f"--{name.replace('_', '-')} cannot be combined with {side}")
@@ -86,14 +92,14 @@ def is_requested(parser: argparse.ArgumentParser, options: argparse.Namespace) -
     return True
 
 
-def run(options: argparse.Namespace, cases: Sequence[RemoteCase], subscribers: int = 0) -> int:
+def run(options: argparse.Namespace, cases: Sequence[RemoteCase], subscribers: int = 0, note: str = "") -> int:
     """Run the ``--serve`` or ``--peer`` side, and return the exit code. Raises ``SideFailed`` on a network error."""
     (loop,) = loop_names(options.loop)
     try:
         if options.serve:
             launcher.run_on_loop(loop, _serve(loop))
             return 0
-        return _measure(options, cases, loop, subscribers)
+        return _measure(options, cases, loop, subscribers, note)
     except zmesh.NetworkError as error:
         raise SideFailed(str(error)) from None
 
@@ -121,6 +127,7 @@ async def _serve(loop: str) -> None:
 
     async with zmesh.AgentNetwork() as network:
         await network.register_agent(capabilities=[FAN_OUT], handler=run_subscribers, concurrency=1)
+        await network.register_agent(capabilities=[PACED], handler=server_handler(network), concurrency=1)
         await network.register_agent(capabilities=[SINK], handler=count)
         await network.register_agent(capabilities=[ECHO], handler=echo_payload)
         info = network.info()
@@ -162,7 +169,7 @@ async def subscribe(channel: Channel, job: Job) -> None:
         await channel.until_ended()
 
 
-def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str, subscribers: int) -> int:
+def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str, subscribers: int, note: str) -> int:
     summary = Summary((), options)
     cases = [each for each in cases if summary.wants(each.case)]
     if not cases:
@@ -173,11 +180,9 @@ def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str
         try:
             target = runner.run(_connect(network, options.peer))
             peer = runner.run(_node_info(network, target))
-            transport = CONNECTIONS.get(peer.connection, CURVE)
             if subscribers:
                 # Keep a reference to ``_stream``. The server stops the subscribers when this reply stream closes.
                 target, _stream = runner.run(_start_subscribers(network, target, subscribers))
-                transport = UNIX if transport == UNIX else CURVE
 
             def measure(case: RemoteCase) -> Measured:
                 measured = runner.run(_run_once(case, target, DURATION_S * options.scale))
@@ -188,10 +193,13 @@ def _measure(options: argparse.Namespace, cases: Sequence[RemoteCase], loop: str
 
             workloads = []
             for case in cases:
+                transport = CONNECTIONS.get(peer.connection, CURVE)
+                if case.is_broadcast and transport == TLS:
+                    transport = CURVE
                 contender = Contender(OURS, f"{transport},acked,{loop}", partial(measure, case), loop, transport)
                 workloads.append(Workload(case.case, case.size, case.table, [contender]))
             path = f"through the relay {peer.relay}" if peer.relay else f"at {peer.address}"
-            return summary.run(workloads, f"Measured from this machine to {peer.node_id} {path}.")
+            return summary.run(workloads, f"Measured from this machine to {peer.node_id} {path}. {note}")
         finally:
             runner.run(network.leave_network())
 
@@ -216,7 +224,7 @@ async def _find(network: zmesh.AgentNetwork, name: str) -> Target:
         for echo in sorted(servers, key=lambda each: each.node_id):
             sinks = network.registry.agents(SINK, node_id=echo.node_id)
             if sinks and name in (echo.node_id, echo.node_id.partition("/")[0], echo.address):
-                return Target(agent, echo.node_id, sinks[0].agent_id, echo.agent_id)
+                return Target(network, agent, echo.node_id, sinks[0].agent_id, echo.agent_id)
         if time.monotonic() > deadline:
             break
         await asyncio.sleep(POLL_S)
@@ -230,11 +238,15 @@ async def _find(network: zmesh.AgentNetwork, name: str) -> Target:
     raise SideFailed(f"found no benchmark server on {name!r} within {DISCOVERY_S:g} s; {remedy}")
 
 
+def _server_agent(target: Target, capability: str) -> int:
+    agents = target.network.registry.agents(capability, node_id=target.node_id)
+    if not agents:
+        raise SideFailed(f"{target.node_id} does not offer {capability}: upgrade its zmesh, or allow it in the policy")
+    return agents[0].agent_id
+
+
 async def _start_subscribers(network: zmesh.AgentNetwork, target: Target, count: int) -> tuple[Target, zmesh.Stream]:
-    starters = network.registry.agents(FAN_OUT, node_id=target.node_id)
-    if not starters:
-        raise SideFailed(f"{target.node_id} does not offer {FAN_OUT}: upgrade its zmesh, or allow that in the policy")
-    stream = target.agent.stream(starters[0].agent_id, b"%d" % count, idle_timeout_s=MAX_FAN_OUT_S)
+    stream = target.agent.stream(_server_agent(target, FAN_OUT), b"%d" % count, idle_timeout_s=MAX_FAN_OUT_S)
     agent_ids = zmesh.unpack(await anext(stream), list[int])
     for agent_id in agent_ids:
         await network.registry.wait_for_agent(agent_id, timeout_s=START_S)
@@ -298,6 +310,15 @@ async def _deliveries(target: Target) -> int:
             return sum(int(reply.payload) for reply in replies)
         await asyncio.sleep(POLL_S / 10)
     raise SideFailed(f"the subscribers on {target.node_id} did not catch up within {RUN_S:g} s: run `zmesh doctor`")
+
+
+async def steady_rate(traffic: Traffic, rate: int, target: Target, _payload: bytes, duration_s: float) -> Measured:
+    """Measure the one-way latency of evenly paced messages."""
+    server = _server_agent(target, PACED)
+    reply = await target.agent.request(server, timeout_s=START_S)
+    send = await open_sender(target.network, traffic, json.loads(reply.payload))
+    (measured,) = await RemotePacedPair(traffic, send, target.agent, server).measure([rate], duration_s)
+    return measured
 
 
 async def round_trips(target: Target, payload: bytes, duration_s: float) -> Measured:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 
 class Stopwatch:
@@ -95,6 +96,30 @@ def cpu_s(pid: int) -> float:
     """Return the CPU time of all threads of a process."""
     # This is the clock id that clock_getcpuclockid(3) returns on Linux. Python does not offer that function.
     return time.clock_gettime(~pid << 3 | 2)
+
+
+class CpuTicks(NamedTuple):
+    """The clock ticks of all cores since the machine started."""
+
+    total: int = 0
+    busy: int = 0
+    stolen: int = 0  # A virtual machine had work, but its host ran something else.
+
+    def busy_percent_since(self, before: CpuTicks) -> float:
+        return 100 * (self.busy - before.busy) / max(1, self.total - before.total)
+
+    def stolen_percent_since(self, before: CpuTicks) -> float:
+        return 100 * (self.stolen - before.stolen) / max(1, self.total - before.total)
+
+
+def cpu_ticks(path: Path = Path("/proc/stat")) -> CpuTicks:
+    """Return the machine's ticks, which are always zero if it has no /proc."""
+    try:
+        user, nice, system, idle, iowait, irq, softirq, stolen = map(int, path.read_bytes().split()[1:9])
+    except OSError:
+        return CpuTicks()
+    busy = user + nice + system + irq + softirq
+    return CpuTicks(busy + idle + iowait + stolen, busy, stolen)
 
 
 def find_processes(is_wanted: Callable[[Path], bool]) -> list[int]:

@@ -45,6 +45,9 @@ def test_readme_lists_every_script_once() -> None:
     [
         (["--case", "nonsense"], "no case ends in 'nonsense'; there are: request-reply/1, request-reply/1000"),
         (["--runs", "0"], "0 is below 1"),
+        (["--rate", "0"], "0 is below 1"),
+        (["--rate", "5", "--case", "nonsense"], "there are: 5/send, 5/agents, 5/topic, 5/1000-topics"),
+        (["--serve", "--rate", "5"], "--rate cannot be combined with --serve"),
         (["--scale", "0"], "0 is not a number above 0"),
         (["--json", "/dev/null/rows"], "its directory cannot be made"),
         (["--chart", "chart.png"], "must end in .svg"),
@@ -99,6 +102,19 @@ def rows_of(tmp_path: Path) -> Any:
 
 def ratios_in(rows: list[dict[str, Any]], metric: str) -> set[str]:
     return {row["variant"] for row in rows if row["metric"] == f"{metric}_ratio" and row["value"] > 0}
+
+
+@pytest.mark.slow
+def test_latency_is_measured_at_a_steady_rate(rows_of: Any) -> None:
+    rows = rows_of("latency.py", "--rate", 500, "--case", "send", "--scale", 0.02, "--loop", "asyncio")
+    assert ratios_in(rows, "p99_us") == {"unix,asyncio / unix,blocking", "curve,asyncio / curve,blocking"}
+
+
+@pytest.mark.slow
+def test_systems_are_compared_at_several_steady_rates(rows_of: Any) -> None:
+    rows = rows_of("compare.py", "--rate", 100, 500, "--case", "topic", "--scale", 0.02, "--rival", "none")
+    assert {row["case"] for row in rows} == {"100/topic", "500/topic"}
+    assert ratios_in(rows, "cpu_us_total") == {"curve,zmesh / curve,pyzmq"}
 
 
 def test_a_script_measures_between_processes_over_tls_and_curve(rows_of: Any) -> None:

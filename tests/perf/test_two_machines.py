@@ -54,6 +54,11 @@ def test_one_server_answers_both_scripts(tmp_path: Path) -> None:
                 assert f"is better): {peer}, " in output  # the title of a chart
                 assert max(map(len, output.splitlines())) <= 100
                 rows += json.loads((tmp_path / "rows").read_text())
+            command = [sys.executable, str(PERF / "latency.py"), *options, "--rate", "500"]
+            subprocess.run([*command, "--case", "agents", "--case", "topic"], check=True, env=alpha, timeout=TIMEOUT_S)
+            paced = json.loads((tmp_path / "rows").read_text())
+            assert [row["value"] for row in paced if row["metric"] in ("lost", "disordered_messages")] == [0] * 4
+            assert [row["case"] for row in paced if row["metric"] == "clock_error_us"] == ["500/agents", "500/topic"]
             server.send_signal(signal.SIGINT)
             assert server.wait(TIMEOUT_S) == 128 + signal.SIGINT
         finally:
