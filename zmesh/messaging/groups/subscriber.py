@@ -53,7 +53,7 @@ from zmesh.messaging.protocol.frames import (
     decode_topic_frame,
 )
 from zmesh.messaging.protocol.loss_log import LossCause
-from zmesh.messaging.protocol.session import SHARED_ACK_S
+from zmesh.messaging.protocol.session import SHARED_ACK_S, SMALL_FRAME_BYTES
 from zmesh.messaging.protocol.topic_codec import LargeRepair, TopicStart
 from zmesh.messaging.protocol.topics import (
     PROMPT_POSITIONS_S,
@@ -78,8 +78,6 @@ logger = logging.getLogger("zmesh.publish")
 # Below this size, copying a frame is faster than creating a memoryview.
 COPIED_BYTES: Final = 2048
 REPORT_DELAY_S: Final = 0.002
-# Frames up to this size share their acknowledgements: see ``SHARED_ACK_S``.
-SMALL_FRAME_BYTES: Final = 8 * 1024
 # The reports of this many topics are sent early. Hundreds at once would delay the publisher's next messages.
 MAX_SHARED_REPORTS: Final = 96
 POSITION: Final = TopicControlKind.POSITION  # avoids an enum lookup on the hot path

@@ -54,6 +54,7 @@ from zmesh.messaging.protocol.session import (
     ACK_DELAY_S,
     LONG_ACK_DELAY_S,
     SHARED_ACK_S,
+    SMALL_FRAME_BYTES,
     Reassembly,
     ReceiveSession,
     ReplaceSession,
@@ -945,7 +946,7 @@ class InboundSession:
             if record_group.kind in LONG_ACK_KINDS:
                 ack_delay_s = LONG_ACK_DELAY_S
             elif record_group.kind in SHARED_ACK_KINDS and self._node_id in self._table.sharing_acks:
-                if now < self._shares_acks_until:
+                if now < self._shares_acks_until and size <= SMALL_FRAME_BYTES:
                     ack_delay_s = held_ack_delay_s = SHARED_ACK_S
                 self._shares_acks_until = now + SHARED_ACK_S
         else:

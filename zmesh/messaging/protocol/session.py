@@ -89,6 +89,8 @@ LONG_ACK_DELAY_S: Final = 0.01
 # An acknowledgement costs as much as a small frame. So a frame of messages that follows another within this time shares
 # its acknowledgement with those of the next such period. Three periods stay below the time after which a peer is late.
 SHARED_ACK_S: Final = 0.04
+# Only frames up to this size count as small. The senders on a congested link fill larger ones, and wait for each ack.
+SMALL_FRAME_BYTES: Final = 2048
 ACK_WINDOW_DIVISOR: Final = 8  # once an eighth of the window can be granted again, the ack is sent at once
 
 
