@@ -946,7 +946,7 @@ class InboundSession:
             if record_group.kind in LONG_ACK_KINDS:
                 ack_delay_s = LONG_ACK_DELAY_S
             elif record_group.kind in SHARED_ACK_KINDS and self._node_id in self._table.sharing_acks:
-                if now < self._shares_acks_until and size <= SMALL_FRAME_BYTES:
+                if now < self._shares_acks_until and size <= SMALL_FRAME_BYTES and record_group.priority < HIGH:
                     ack_delay_s = held_ack_delay_s = SHARED_ACK_S
                 self._shares_acks_until = now + SHARED_ACK_S
         else:

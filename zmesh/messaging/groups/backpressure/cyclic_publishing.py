@@ -5,14 +5,18 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from functools import partial
+from typing import Final
 
 from zmesh.messaging.groups.backpressure.slow_consumers import Consumer
 from zmesh.messaging.groups.local_members import HIGH, LocalMembers
 from zmesh.messaging.groups.topics import PublishedTopic
 from zmesh.messaging.links.data_plane import DataPlane
-from zmesh.messaging.mailboxes.cycles import CHECK_INTERVAL_S, MESSAGE_OVERHEAD_BYTES, CycleLimiter, wait_unless
+from zmesh.messaging.mailboxes.cycles import MESSAGE_OVERHEAD_BYTES, CycleLimiter, wait_unless
 from zmesh.messaging.mailboxes.mailbox import Mailbox
 from zmesh.messaging.protocol.topic_codec import AgentLocation
+
+# A waiting handler returns credit this often. Two nodes that wait for each other advance by one window each time.
+RETURN_CREDIT_S: Final = 0.05
 
 
 class CyclicPublishers:
@@ -73,7 +77,7 @@ class CyclicPublishers:
             if consumer.held_bytes < self._limiter.limit_bytes:
                 self._return_credit_to_peers(consumer, topic)
             with suppress(TimeoutError):
-                async with asyncio.timeout(CHECK_INTERVAL_S):
+                async with asyncio.timeout(RETURN_CREDIT_S):
                     await topic.acknowledged(topic.acked)
 
     def _backlog_bytes(self, sender: Mailbox, consumer: Consumer, topic: PublishedTopic) -> int:
