@@ -56,7 +56,7 @@ from zmesh.base.config import PLAIN_SETTINGS
 from zmesh.base.model import now_ms
 from zmesh.client.async_channels import AttachedChannel
 from zmesh.client.connection import Connection, TimeLimits
-from zmesh.client.topics.publishing import MAX_BATCH_BYTES, Burst, Bursts, ClientPublisher
+from zmesh.client.topics.publishing import MAX_BATCH_BYTES, BaseBurst, Burst, Bursts, ClientPublisher
 from zmesh.frontend.authorization import Caller, Frontend, TokenValidator
 from zmesh.frontend.token_expiry import ExpiryMonitor
 from zmesh.gateway.limits import Limits
@@ -206,7 +206,7 @@ class SimulatedClient(ClientPublisher):
     def _start_burst(self, topic: str, options: PublishOptions) -> None:
         self._bursts.by_topic[topic] = Burst(topic, options, MAX_BATCH_BYTES)
 
-    async def _wait(self, burst: Burst) -> Exception | None:
+    async def _wait(self, burst: BaseBurst[Any]) -> Exception | None:
         requests: list[Request] = []
 
         class Collector:

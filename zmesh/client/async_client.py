@@ -58,15 +58,17 @@ class AsyncClient(RemoteFactory, Messenger):
         return decode_functions(await self._dispatcher.perform(Request(Op.FUNCTIONS, name or "")))
 
     @overload
-    def topic(self, name: str, kind: type[T]) -> Topic[T]: ...
+    def topic(self, name: str, kind: type[T], *, batch: bool = ...) -> Topic[T]: ...
     @overload
-    def topic(self, name: str, kind: object = ...) -> Topic[Any]: ...
-    def topic(self, name: str, kind: object = Any) -> Topic[Any]:
+    def topic(self, name: str, kind: object = ..., *, batch: bool = ...) -> Topic[Any]: ...
+    def topic(self, name: str, kind: object = Any, *, batch: bool = False) -> Topic[Any]:
         """Return a topic to publish or subscribe to: ``await mesh.topic("sensors.hall", float).publish(21.5)``.
 
         Args:
             name: Tokens separated by dots. For subscribing, ``*`` matches one token, and a final ``>`` the rest.
             kind: The type of the values, which can be any type that a function can take.
+            batch: Send bursts together with this client's other topics that have this option, which is much faster
+                for many topics. A slow subscriber of one then delays all, and a later call may raise an event's error.
 
         Raises:
             UsageError: The name is invalid, or the type cannot be serialized.
@@ -75,7 +77,8 @@ class AsyncClient(RemoteFactory, Messenger):
             self._topics = load("zmesh.client.topics.asynchronous").AsyncClientTopics(self._dispatcher)
         from zmesh.topics.topic import Topic
 
-        return Topic(self._topics, name, kind)
+        backend = self._topics.with_shared_burst() if batch else self._topics
+        return Topic(backend, name, kind)
 
     @property
     def registry(self) -> AsyncRegistry:

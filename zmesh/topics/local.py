@@ -85,6 +85,23 @@ class LocalTopics:
             return self._reference.caller().publish(topic, payload, key=key, encoding=_PACKED)
         return self.publish_batch(PublishBatch(topic, [PackedEvent(payload, key)], options))
 
+    def append_to_frame(self, batch: PublishBatch) -> bool:
+        """Publish a client's plain events without waiting. If this returns False, the rest remains in ``batch``.
+
+        The events leave together, when the event loop next runs. ``Agent.publish`` would send the first ones in a frame
+        each, because it cannot know that more follow. An event that needs a check of the policy is among the rest.
+        """
+        agent = self._reference.agent
+        node = self._reference.node()
+        if batch.options != PLAIN or agent is None or SERVING.get() is not None or node.plane.runtime.tracing.is_on:
+            return False
+        publish_at_once = node.agent_manager.groups.publish_at_once
+        for index, event in enumerate(batch.events):
+            if event.key or publish_at_once(agent.agent_id, batch.topic, event.payload, _PACKED) is None:
+                del batch.events[:index]
+                return False
+        return True
+
     async def publish_batch(self, batch: PublishBatch) -> None:
         agent = self._reference.caller()
         node = self._reference.node()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -12,7 +13,7 @@ from zmesh.base.lazy import load_small
 from zmesh.client.async_channels import AttachedChannel, Dispatcher
 from zmesh.client.blocking import BlockingClient
 from zmesh.client.sender import BlockingSender
-from zmesh.client.topics.publishing import Burst, Bursts, ClientPublisher, subscribe_request
+from zmesh.client.topics.publishing import BaseBurst, Bursts, ClientPublisher, subscribe_request
 from zmesh.client.topics.subscribing import ReattachingStream
 from zmesh.node.clients.local_nodes import LocalNodes
 from zmesh.node.clients.messages import Request, decode
@@ -23,10 +24,17 @@ from zmesh.topics.reader import AsyncBatchStream
 class AsyncClientTopics(ClientPublisher):
     """Uses the client's connection, except for bursts, whose threads share a blocking client."""
 
-    def __init__(self, dispatcher: Dispatcher) -> None:
-        super().__init__(dispatcher, Bursts())
+    def __init__(self, dispatcher: Dispatcher, bursts: Bursts | None = None, *, shares_burst: bool = False) -> None:
+        super().__init__(dispatcher, bursts or Bursts(), shares_burst=shares_burst)
         self._dispatcher = dispatcher
         self._burst_client: BlockingClient | None = None
+        self._sharing: AsyncClientTopics | None = None
+
+    def with_shared_burst(self) -> AsyncClientTopics:
+        """Return the backend of this client's topics with ``batch=True``."""
+        if self._sharing is None:
+            self._sharing = AsyncClientTopics(self._dispatcher, self._bursts, shares_burst=True)
+        return self._sharing
 
     async def publish(self, topic: str, payload: bytes, key: str, options: PublishOptions) -> None:
         """Name a subscriber that publishes to its own topic, so that its node can see the cycle."""
@@ -42,12 +50,14 @@ class AsyncClientTopics(ClientPublisher):
             self._burst_client = self._burst_client or BlockingClient(config)
             self._bursts.start(topic, options, BlockingSender(self._burst_client), config.max_message_bytes)
 
-    async def _wait(self, burst: Burst) -> Exception | None:
+    async def _wait(self, burst: BaseBurst[Any]) -> Exception | None:
         return await asyncio.wrap_future(burst.done)
 
     async def close(self) -> None:
         """The blocking client ends when the last burst drops it."""
         self._burst_client = None
+        if self._sharing is not None:
+            await self._sharing.close()
         await self.flush_all()
 
     def subscribe(self, options: SubscribeOptions) -> ReattachingStream:

@@ -8,7 +8,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from zmesh.base.public import exported_from
 from zmesh.client.sender import ReplyStream, RequestSender, run_blocking
-from zmesh.client.topics.publishing import Burst, Bursts, ClientPublisher, subscribe_request
+from zmesh.client.topics.publishing import BaseBurst, Bursts, ClientPublisher, subscribe_request
 from zmesh.client.topics.subscribing import ReattachingStream
 from zmesh.node.clients.messages import Request, decode
 from zmesh.topics.backend import BatchStream, EventBatch, PublishOptions, SubscribeOptions
@@ -178,9 +178,11 @@ class BlockingSubscription(Generic[T]):
 class BlockingClientTopics(ClientPublisher):
     """The ``TopicBackend`` of a ``BlockingClient``."""
 
-    def __init__(self, sender: RequestSender, bursts: Bursts, background_limit: Callable[[], int]) -> None:
+    def __init__(
+        self, sender: RequestSender, bursts: Bursts, background_limit: Callable[[], int], *, shares_burst: bool
+    ) -> None:
         """``background_limit`` returns the size limit of requests from another thread, or 0 if there can be none."""
-        super().__init__(sender, bursts)
+        super().__init__(sender, bursts, shares_burst=shares_burst)
         self._background_limit = background_limit
 
     def topic(self, name: str, kind: object) -> BlockingTopic[Any]:
@@ -191,7 +193,7 @@ class BlockingClientTopics(ClientPublisher):
         if max_message_bytes:
             self._bursts.start(topic, options, self._sender, max_message_bytes)
 
-    async def _wait(self, burst: Burst) -> Exception | None:
+    async def _wait(self, burst: BaseBurst[Any]) -> Exception | None:
         return burst.done.result()
 
     def subscribe(self, options: SubscribeOptions) -> ReattachingStream:

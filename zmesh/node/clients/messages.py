@@ -121,6 +121,7 @@ class Op(enum.StrEnum):
 
     # Topics.
     TOPIC_PUBLISH = "topic.publish", OpRules("topics", ResendRule.IF_IDEMPOTENT)
+    TOPIC_PUBLISH_MANY = "topic.publish_many", OpRules("topics", ResendRule.IF_IDEMPOTENT, since=7)
     TOPIC_RETAIN = "topic.retain", OpRules("topics", ResendRule.IF_IDEMPOTENT, since=5)
     TOPIC_REJECT = "topic.reject", OpRules("topics", ResendRule.ALWAYS, since=5)
     TOPIC_PROGRESS = "topic.progress", OpRules("topics", ResendRule.NEVER, since=7)

@@ -4,11 +4,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from typing import Final
 
-from zmesh.node.clients.messages import Op, Request, decode, encode
+from msgspec.msgpack import Decoder
+
+from zmesh.errors import NetworkError
+from zmesh.node.clients.messages import Failure, Op, Request, decode, encode
 from zmesh.node_interface import NodeReference
 from zmesh.topics.backend import EventRejection, PublishBatch, SubscribeOptions
 from zmesh.topics.local import LocalTopics
+
+_BATCHES: Final = Decoder(list[PublishBatch])
 
 
 class TopicOperations:
@@ -18,13 +24,28 @@ class TopicOperations:
         self._topics = LocalTopics(reference)
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
+        if request.op is Op.TOPIC_PUBLISH_MANY:
+            return await self._publish_many(_BATCHES.decode(request.payload))
         if request.op is Op.TOPIC_REJECT:
             await self._topics.reject(decode(request.payload, type=EventRejection))
         elif request.op is Op.TOPIC_PROGRESS:
             self._topics.record_progress(decode(request.payload, type=int))
         else:
-            await self._topics.publish_batch(decode(request.payload, type=PublishBatch))
+            batch = decode(request.payload, type=PublishBatch)
+            if len(batch.events) == 1 or not self._topics.append_to_frame(batch):
+                await self._topics.publish_batch(batch)
         return b""
+
+    async def _publish_many(self, batches: list[PublishBatch]) -> bytes:
+        """Each batch is authorized, and fails, on its own."""
+        failures = []
+        for index, batch in enumerate(batches):
+            try:
+                if not self._topics.append_to_frame(batch):
+                    await self._topics.publish_batch(batch)
+            except NetworkError as error:
+                failures.append((index, Failure.of(error)))
+        return encode(failures) if failures else b""
 
     async def items(self, request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
         async with aclosing(self._topics.batches(decode(request.payload, type=SubscribeOptions).checked())) as batches:
