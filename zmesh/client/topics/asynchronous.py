@@ -61,7 +61,7 @@ class AsyncClientTopics(ClientPublisher):
         await self.flush_all()
 
     def subscribe(self, options: SubscribeOptions) -> ReattachingStream:
-        return ReattachingStream(subscribe_request(options), self._open_stream, self._sender.try_attach)
+        return ReattachingStream(subscribe_request(options), self._open_stream, self._sender.try_attach, self._bursts)
 
     def _open_stream(self, request: Request) -> AsyncBatchStream:
         return AsyncBatchStream(self._batches(request))

@@ -197,7 +197,7 @@ class BlockingClientTopics(ClientPublisher):
         return burst.done.result()
 
     def subscribe(self, options: SubscribeOptions) -> ReattachingStream:
-        return ReattachingStream(subscribe_request(options), self._open_stream, self._sender.try_attach)
+        return ReattachingStream(subscribe_request(options), self._open_stream, self._sender.try_attach, self._bursts)
 
     def _open_stream(self, request: Request) -> BlockingBatchStream:
         return BlockingBatchStream(self._sender.open(request))

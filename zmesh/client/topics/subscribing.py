@@ -7,6 +7,7 @@ from math import inf
 from typing import Final
 
 from zmesh.client.attachment import LOOK_INTERVAL_S
+from zmesh.client.topics.publishing import Bursts
 from zmesh.node.clients.messages import Request
 from zmesh.topics.backend import BatchStream, EventBatch
 
@@ -26,16 +27,19 @@ class ReattachingStream:
         request: Request,
         open_stream: Callable[[Request], BatchStream],
         try_attach: Callable[[Request], Awaitable[bool]],
+        bursts: Bursts,
     ) -> None:
         self._request = request
         self._open_stream = open_stream
         self._try_attach = try_attach
+        self._bursts = bursts
         self._stream = open_stream(request)
         self._next_look = inf
         self._is_closed = False
         self.clock = self._stream.clock
 
     async def receive(self, timeout_s: float | None) -> EventBatch | None:
+        self._bursts.skip_linger()
         deadline = inf if timeout_s is None else self.clock() + timeout_s
         while True:
             now = self.clock()
