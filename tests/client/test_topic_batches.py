@@ -220,7 +220,8 @@ def test_restarted_node_holds_a_shared_batch_for_its_subscribers(api, node, read
         assert values(events, 1) == [1]
 
 
-def test_script_with_many_topics_that_exits_without_closing_loses_nothing(worker):
+def test_script_with_many_topics_that_exits_without_closing_loses_nothing(make_worker):
+    worker = make_worker()
     received = []
 
     @zmesh.subscriber("numbers.*")
