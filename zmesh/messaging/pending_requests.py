@@ -214,9 +214,11 @@ class OpenRequests:
 
     def expire(self, now: float) -> float:
         """End the requests whose deadline has passed. Returns when to call this again."""
-        for outbox in [outbox for outbox in self._outboxes if outbox.earliest_deadline <= now]:
-            self._expire(outbox, now)
-        due = min((outbox.earliest_deadline for outbox in self._outboxes), default=inf)
+        due = inf
+        for outbox in list(self._outboxes):
+            if outbox.earliest_deadline <= now:
+                self._expire(outbox, now)
+            due = min(due, outbox.earliest_deadline)
         return min(due, now + STALL_CHECK_S) if self._followed else due
 
     def _expire(self, outbox: Outbox, now: float) -> None:

@@ -201,6 +201,9 @@ class LargeMessages:
 
         Progress means that the node has acknowledged any record since the last call of this method.
         """
+        if not self._in_flight:
+            self._acked.clear()
+            return []
         before = self._acked
         links = self._links.by_node
         self._acked = {node_id: links[node_id].sending.acked for node_id, _ in self._in_flight if node_id in links}

@@ -109,8 +109,10 @@ class FrameHistory:
         if now >= self._rotate_at:
             self.is_full = False
             self._rotate(now)
+        if not self._unmarked:
+            return self._rotate_at
         self._mark(MARKS_PER_TICK)
-        return now + TICK_S if self._unmarked else self._rotate_at
+        return now + TICK_S
 
     @property
     def _rotate_at(self) -> float:
