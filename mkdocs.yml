@@ -83,6 +83,7 @@ nav:
           - guides/from-celery.md
       - Messages and state:
           - guides/agents.md
+          - guides/named-machines.md
           - guides/publish-subscribe.md
           - guides/durable-messages.md
           - guides/locks.md

@@ -86,9 +86,9 @@ from zmesh.node.admin.recovery import StoreRecovery
 from zmesh.node.administrator import AuthorityMember
 from zmesh.node.assembly import NetworkInfo
 from zmesh.node.network import AgentNetwork
+from zmesh.registry.events import RegistryEvent, RegistryEventKind, RegistryView
 from zmesh.registry.health import HealthCheck
-from zmesh.registry.member_table import RegistryEvent, RegistryEventKind
-from zmesh.registry.registry import Registry, RegistryView
+from zmesh.registry.registry import Registry
 from zmesh.serialization.encoding import pack, unpack
 from zmesh.topics.decorator import subscriber
 from zmesh.topics.topic import Event, Subscription, Topic

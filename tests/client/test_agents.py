@@ -90,6 +90,31 @@ def test_messages_arrive_with_their_options(api, api_kind, node):
     assert arrived("priority", "encoding") == [LOW, JSON]
 
 
+def test_messages_and_calls_reach_the_named_node(api, node, make_worker):
+    async def where(context: zmesh.Context) -> str:
+        return context.network.node_id
+
+    robot = make_worker("robot", accepts_clients=False)
+    node.serve(where)
+    robot.serve(where)
+    register(node)
+    received = register(robot, 8)
+    api.registry.wait_for_agent(8, PATIENCE_S)
+    named = zmesh.Capability("shout", node="robot")
+    for _ in range(2):
+        api.send(named, b"1")
+        assert received.get(timeout=PATIENCE_S).payload == b"1"
+    assert [api.request(named).sender_node for _ in range(2)] == ["robot", "robot"]
+    for name in ("robot", "robot", "worker", "worker"):
+        assert api.remote(where, node=name)() == name
+    with pytest.raises(zmesh.UnknownAgent, match="known: robot, worker"):
+        api.request(zmesh.Capability("shout", node="robo"))
+    for invalid in ("", 7, ["robot"]):
+        for method in (api.send, api.request):
+            with pytest.raises(zmesh.UsageError, match="must be the name of a node"):
+                method(zmesh.Capability("shout", node=invalid))
+
+
 def test_failures_and_mistakes_raise_the_same_errors(api, node):
     register(node)
     for kind, attempt in (

@@ -64,8 +64,8 @@ def test_surplus_arguments_are_an_error_of_the_call(target, args, kwargs):
 
 
 def test_options_that_are_none_are_left_out():
-    assert checked_call_options({"to": None, "timeout_s": 1.0}) == {"timeout_s": 1.0}
-    assert checked_call_options({"idempotent": True, "hedge_after_s": 1.0})
+    assert checked_call_options("f", {"to": None, "timeout_s": 1.0}) == {"timeout_s": 1.0}
+    assert checked_call_options("f", {"idempotent": True, "hedge_after_s": 1.0})
     assert (zmesh.CallOptions.__module__, zmesh.CallOptions.__required_keys__) == ("zmesh", frozenset())
 
 
@@ -84,4 +84,4 @@ def test_options_that_are_none_are_left_out():
 )
 def test_an_invalid_option_is_refused(options):
     with pytest.raises(zmesh.UsageError):
-        checked_call_options(options)
+        checked_call_options("f", options)

@@ -15,9 +15,9 @@ from msgspec.structs import replace
 from zmesh.base.records import AgentRecord, MemberEvent, MemberEventKind, NodeRecord
 from zmesh.errors import NetworkError
 from zmesh.registry.event_stream import EventStream
-from zmesh.registry.member_table import RegistryEvent
-from zmesh.registry.member_table import RegistryEventKind as Kind
-from zmesh.registry.registry import Registry, RegistryView
+from zmesh.registry.events import RegistryEvent, RegistryView
+from zmesh.registry.events import RegistryEventKind as Kind
+from zmesh.registry.registry import Registry
 from zmesh.testing.environment import make_record
 
 NAMES = ("a", "b", "c")  # a is this node

@@ -74,6 +74,31 @@ async def test_queue_member_acknowledges_its_events_on_a_node_that_skips_no_empt
                 await until(lambda count=count: len(mesh.registry.agents()) < count, "the subscription is closed")
 
 
+@pytest.mark.parametrize("commit", ["946fe9f2"])
+@in_loop
+async def test_named_destination_is_refused_by_a_node_that_would_ignore_the_name(tmp_path, commit):
+    (tmp_path / "program.py").write_text(PROGRAM)
+    remedy = "restart the node with the new version"
+    named = zmesh.Capability("double", node="robot-1")
+    async with node(source_of(commit, tmp_path), tmp_path, signal.SIGTERM), zmesh.AsyncClient() as client:
+        with zmesh.connect() as mesh:
+            for attempt in (
+                lambda api: api.remote("double", node="robot-1")(number=1),
+                lambda api: api.remote("double", to=named).all(number=1),
+                lambda api: api.send(named),
+                lambda api: api.request(named),
+            ):
+                with pytest.raises(zmesh.ConfigurationError, match=remedy):
+                    attempt(mesh)
+                with pytest.raises(zmesh.ConfigurationError, match=remedy):
+                    await attempt(client)
+            with pytest.raises(zmesh.ConfigurationError, match=remedy):
+                next(mesh.registry.watch())
+            with pytest.raises(zmesh.ConfigurationError, match=remedy):
+                await anext(client.registry.watch())
+            assert mesh.request(zmesh.Capability("double"), b'{"number": 2}').payload == b"4"
+
+
 @pytest.mark.parametrize("commit", ["fa555892"])
 @in_loop
 async def test_causal_crdt_is_refused_by_a_node_that_would_ignore_the_level(tmp_path, commit):

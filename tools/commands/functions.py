@@ -88,7 +88,7 @@ def _delay(text: str) -> float:
 @network_command(
     "call",
     "call a function, and print its result",
-    Argument("name", "the name of the function", "NAME"),
+    Argument("name", "the name of the function, or FUNCTION@NODE to call it on one node or machine", "NAME"),
     Argument(
         "assignments",
         "NAME=VALUE, or positional values; @FILE reads a value from a file, @- from standard input",
@@ -167,19 +167,22 @@ async def call(
 
 async def _call(
     context: CommandContext,
-    name: str,
+    typed: str,
     assignments: Sequence[Assignment],
     files: Mapping[str, bytes],
     idle_timeout: float | None,
 ) -> Reports:
+    if not context.has_agent(Capability(typed)) and "@" in typed:
+        await context.wait_for_sync()
+    to = msgspec.structs.replace(context.capability_of(typed), choice=Choice.LEAST_OUTSTANDING)
+    name = to.name
     info = await _described(context, name)
     if info.stream and not context.is_shell:
-        raise UsageError(f"{name} returns a stream, which could block this prompt: run 'zmesh call {name}' in a shell")
+        raise UsageError(f"{name} returns a stream, which could block this prompt: run 'zmesh call {typed}' in a shell")
     arguments = arguments_of(name, info.arguments, assignments, files)
     if warnings := ignored_fields(info.arguments, arguments) + unread_arguments(info.arguments, assignments, arguments):
         yield Report("", warnings, beside_output=True, is_for_logs=True)
     payload = arguments_json(arguments)
-    to = Capability(name, Choice.LEAST_OUTSTANDING)
     is_idle_limit = info.stream or idle_timeout is not None
     limit: dict[str, Any] = {"idle_timeout_s" if is_idle_limit else "timeout_s": idle_timeout or context.timeout_s}
     try:
@@ -220,6 +223,9 @@ async def _spawn(
         schema: Schema = (await _described(context, name)).arguments
     except UnknownFunction:
         if name not in [each.function for each in await jobs.counts()]:
+            to = context.capability_of(name)
+            if to.node is not None and context.has_agent(Capability(to.name)):
+                raise UsageError(f"a job runs on any free worker: omit '@{to.node}', or omit --spawn") from None
             raise
         schema = _without_worker(name, assignments)
         line = (

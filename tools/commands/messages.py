@@ -73,7 +73,9 @@ def parse_agent_id(text: str) -> int:
     return to
 
 
-TO = Argument("to", "the receiver: an agent id, or a capability (service name)", "TO", parse_destination)
+TO = Argument(
+    "to", "the receiver: an agent id, a capability (service name), or CAPABILITY@NODE", "TO", parse_destination
+)
 # Passed to the function as ``payload``, in bytes. In a shell these may have any encoding.
 TEXT = Argument("text", "the payload; - reads it from standard input", "TEXT", str)
 FORMAT = Argument(
@@ -124,14 +126,16 @@ async def send(
 ) -> Reports:
     encoding = _encoding_of(payload, payload_format)
     _check_disk(context, durable)
+    name = to.name if isinstance(to, Capability) else str(to)
     async with context.agent() as agent:
-        if not durable:
-            await context.wait_for_agent(to)
+        if durable:
+            to = context.resolve(to)
+        else:
+            to = await context.wait_for_agent(to)
             context.check_alive(to)
         receipt = await agent.send(to, payload, durable=durable, encoding=encoding)
         if not durable:
             await receipt.delivered(context.timeout_s)
-    name = to.name if isinstance(to, Capability) else str(to)
     done = "stored" if durable else "delivered"
     line = f"{done} {len(payload):,} bytes {'for' if durable else 'to'} {name}, as message {receipt.message_id}"
     yield Report("sent", [line], {"to": name, "message_id": receipt.message_id})
@@ -162,7 +166,7 @@ async def request(
     """With ``idle_timeout``, in seconds, the answer may take any time, as long as the agent reports progress."""
     encoding = _encoding_of(payload, payload_format)
     async with context.agent() as agent:
-        await context.wait_for_agent(to)
+        to = await context.wait_for_agent(to)
         if stream:
             silence_s = context.timeout_s if idle_timeout is None else idle_timeout
             async with agent.stream(

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 
 from zmesh.base.config import NetworkConfig
-from zmesh.base.model import AgentNode, Capability, NodeInfo, NodeStatus, derived_agent_id
+from zmesh.base.model import ECHO, AgentNode, Capability, NodeInfo, NodeStatus, derived_agent_id
 from zmesh.errors import UnknownAgent
 from zmesh.frontend.authorization import ClientRights, Frontend
 from zmesh.tools.framework.console import Report
@@ -88,35 +88,61 @@ class CommandContext:
         finally:
             await agent.close()
 
-    async def wait_for_agent(self, to: int | Capability) -> None:
-        """Wait until an agent has that id or capability. Raises ``UnknownAgent``."""
+    async def wait_for_agent(self, typed: int | Capability) -> int | Capability:
+        """Wait until an agent has that id or capability, and return it as ``resolve`` does. Raises ``UnknownAgent``."""
+        if self.resolve(typed) != typed:
+            await self.wait_for_sync()  # A capability whose own name has an @ may not be known yet.
         if not self.is_shell:
-            return
-        what = f"the capability {to.name!r}" if isinstance(to, Capability) else f"the id {to}"
+            if not self.has_agent(typed) and self._is_node_name(typed):
+                raise UnknownAgent(self._describe_missing(typed))
+            return self.resolve(typed)
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(self.timeout_s):
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(SILENT_WAIT_S):
-                        await self._wait_for_agent(to)
-                        return
-                waiting = (
-                    f"no agent has {what}{self.did_you_mean(to)}: waiting up to {self.timeout_s:g} s for one to start"
-                )
+                        await self._wait_for_agent(typed)
+                        return self.resolve(typed)
+                waiting = f"{self._describe_missing(typed)}: waiting up to {self.timeout_s:g} s for one to start"
                 self.show(Report("", [waiting], beside_output=True, is_for_logs=True))
-                await self._wait_for_agent(to)
-                return
-        raise UnknownAgent(
-            f"no agent has {what}{self.did_you_mean(to)} ('zmesh agents' lists them){self.why_missing()}"
-        )
+                await self._wait_for_agent(typed)
+                return self.resolve(typed)
+        raise UnknownAgent(f"{self._describe_missing(typed)} ('zmesh agents' lists them){self.why_missing()}")
+
+    def resolve(self, typed: int | Capability) -> int | Capability:
+        """Apply ``capability_of`` to a typed destination."""
+        return self.capability_of(typed.name) if isinstance(typed, Capability) else typed
+
+    def capability_of(self, word: str) -> Capability:
+        """Read ``NAME@NODE`` as a capability on one node or machine, unless the whole word is a capability."""
+        name, _, node = word.rpartition("@")
+        if name and node and not self.network.registry.is_offered(word):
+            return Capability(name, node=node)
+        return Capability(word)
+
+    def _describe_missing(self, typed: int | Capability) -> str:
+        from zmesh.registry import named_nodes
+
+        to = self.resolve(typed)
+        if isinstance(to, int):
+            return f"no agent has the id {to}"
+        missing = f"no agent has the capability {to.name!r}"
+        if to.node is not None:
+            return f"{missing} on {to.node!r}: {named_nodes.why_not_offered(self.network.registry, to.node)}"
+        if self._is_node_name(to):
+            return f"{missing}; to address the node {to.name}, write CAPABILITY@{to.name}, such as {ECHO}@{to.name}"
+        return missing + self.did_you_mean(to)
+
+    def _is_node_name(self, to: int | Capability) -> bool:
+        return isinstance(to, Capability) and bool(self.network.registry.table.nodes_named(to.name))
 
     def why_missing(self) -> str:
         """The end of an error about an unknown agent, if connections to a peer work in only one direction."""
         kinds = ("not_dialled", "one_sided", "no_path")
         return "".join([f"; {each.reason}" for each in self.network.problems() if each.kind in kinds][:1])
 
-    async def _wait_for_agent(self, to: int | Capability) -> None:
+    async def _wait_for_agent(self, typed: int | Capability) -> None:
         async for _ in self.network.registry.watch():  # yields the existing agents first
-            if self.has_agent(to):
+            if self.has_agent(self.resolve(typed)):
                 return
 
     def check_alive(self, to: int | Capability) -> None:
@@ -126,8 +152,11 @@ class CommandContext:
             self.network.registry.check_alive(known.node_id)
 
     def has_agent(self, to: int | Capability) -> bool:
-        registry = self.network.registry
-        return bool(registry.agents(capability=to.name) if isinstance(to, Capability) else registry.agent(to))
+        from zmesh.registry import named_nodes
+
+        if isinstance(to, Capability):
+            return named_nodes.is_offered(self.network.registry, to.name, to.node)
+        return self.network.registry.agent(to) is not None
 
     def did_you_mean(self, to: int | Capability) -> str:
         """Suggest the existing capability that is most similar to this one."""

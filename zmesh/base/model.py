@@ -27,6 +27,8 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 RESERVED_KEYS = "~"  # the prefix of zmesh's own keys in the shared state
 STORE_NODE = "store"  # MACHINE/store runs no user code, so the machine's other nodes leave the Raft replica to it
 DESCRIPTION_HASH_KEY = "function"  # in the metadata of a function's agent: the hash of its description
+# In the metadata of an actor's method. The value is "read" if the method is read-only, and "write" otherwise.
+ACTOR_KEY = "function.actor"
 UNREACHABLE_KEY = "zmesh.unreachable"  # This metadata key marks a replaceable agent that has lost its link.
 ECHO = "echo"  # the capability of the built-in agent of ``zmesh-node``
 
@@ -186,6 +188,8 @@ class Capability(msgspec.Struct, frozen=True, cache_hash=True):
 
     ``choice`` is the strategy that chooses one of the agents. RENDEZVOUS and STICKY choose by ``key``:
     ``Capability("chat", Choice.STICKY, key="user-7")``. Without a key, STICKY uses the sending agent's id.
+
+    ``node`` addresses one node or machine: ``Capability("drive", node="robot-1")``.
     """
 
     name: str
@@ -194,6 +198,8 @@ class Capability(msgspec.Struct, frozen=True, cache_hash=True):
     """The load-balancing strategy that selects one of the agents."""
     key: str = ""
     """The routing key for ``Choice.RENDEZVOUS`` and ``Choice.STICKY``."""
+    node: str | None = None
+    """The name of the node or machine whose agents may be chosen, or None for the whole mesh."""
 
 
 def derived_agent_id(node_id: str, name: str, attempt: int = 0) -> int:
@@ -532,6 +538,15 @@ def is_worker_node(node_id: str) -> bool:
     """Whether a node has the name of a process of ``zmesh-node --workers``."""
     prefix, _, number = node_id.partition("/")[2].rpartition("-")
     return number.isdigit() and prefix.rpartition("-")[2] == "worker"
+
+
+def names_of(node_id: str) -> list[str]:
+    """The names that address a node: its own, its machine's, and for a worker, its supervisor's."""
+    names = [node_id, node_id.partition("/")[0]]
+    supervisor = node_id.rpartition("-worker-")[0]
+    if "/" in supervisor and is_worker_node(node_id):
+        names.append(supervisor)
+    return list(dict.fromkeys(names))
 
 
 def is_agent_id(value: object) -> bool:

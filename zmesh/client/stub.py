@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from zmesh.base.model import Capability
 from zmesh.client.sender import plain_options
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.callee import Callee, CallOptions, checked_call_options
@@ -12,7 +13,7 @@ from zmesh.functions.decorator import check_durable_name
 from zmesh.functions.exceptions import own_error
 from zmesh.functions.jobs.options import call_refusal, spawn_options
 from zmesh.functions.signatures import FunctionInfo
-from zmesh.node.clients.messages import CALLS, Failure, Op, Outcomes, Request, decode
+from zmesh.node.clients.messages import CALLS, NAMED_NODES_VERSION, Failure, Op, Outcomes, Request, decode
 
 
 class Stub:
@@ -20,7 +21,7 @@ class Stub:
 
     def __init__(self, callee: Callee, options: CallOptions) -> None:
         """Raises ``UsageError``."""
-        given = checked_call_options(options)
+        given = checked_call_options(callee.name, options)
         self.callee = callee
         self.name = callee.name
         self.read: Callable[[bytes], Any] = callee.read
@@ -28,11 +29,23 @@ class Stub:
         self._call_refusal = call_refusal(self.name, given)
         self.on_progress = given.pop("on_progress", None)
         self.options = plain_options(given)
+        self._min_version = 0
+        if isinstance(self.options.to, Capability) and self.options.to.node is not None:
+            self._min_version = NAMED_NODES_VERSION
 
     def request(self, op: Op, payload: bytes = b"", job_id: str | None = None, **arguments: object) -> Request:
         if self._call_refusal and op in CALLS:
             raise UsageError(self._call_refusal)
-        return Request(op, self.name, payload, self.options, self.callee.is_stream, job_id, arguments)
+        return Request(
+            op,
+            self.name,
+            payload,
+            self.options,
+            self.callee.is_stream,
+            job_id,
+            arguments,
+            min_version=self._min_version,
+        )
 
     def spawn_request(self, job_id: str | None, payload: bytes) -> Request:
         """With the durable function at hand, the arguments are checked here, and no worker is needed."""

@@ -36,7 +36,7 @@ from zmesh.messaging.agent import Agent, AgentManager
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.messaging.mailboxes.handlers import Handler
 from zmesh.messaging.validation import check_seconds
-from zmesh.registry.member_table import RegistryEventKind
+from zmesh.registry.events import RegistryEventKind
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import KEYED
 from zmesh.security.policy.rules import Act

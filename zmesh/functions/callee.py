@@ -15,7 +15,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from zmesh.base.model import Capability, MessagePriority
+from zmesh.base.model import Capability, Choice, MessagePriority
 from zmesh.base.public import exported_from
 from zmesh.errors import HandlerFailed, InvalidArguments, UsageError
 from zmesh.functions.decorator import FunctionOptions, function_options_of, is_unbound
@@ -41,9 +41,12 @@ class CallOptions(TypedDict, total=False):
     """The keyword arguments of ``AgentNetwork.remote``. They apply to every call or job of the returned proxy.
 
     ``delay_s``, ``start_at`` and ``time_limit_s`` are for jobs, and ``priority`` is for both jobs and calls. The
-    options for calls are ``to``, ``timeout_s``, ``idle_timeout_s``, ``idempotent``, ``hedge_after_s``, ``on_progress``,
-    ``ahead`` and ``resume``.
+    options for calls are ``node``, ``to``, ``timeout_s``, ``idle_timeout_s``, ``idempotent``, ``hedge_after_s``,
+    ``on_progress``, ``ahead`` and ``resume``.
     """
+
+    node: str | None
+    """The name of the node or machine that runs the calls. They never move to another machine."""
 
     to: int | Capability | None
     """The agent to call, or how to choose one: ``Capability("chat", Choice.STICKY, key=user)``."""
@@ -185,8 +188,8 @@ def _signature_of(function: Any, name: str | None) -> Signature:
     return known[is_method, name]
 
 
-def checked_call_options(given: CallOptions) -> dict[str, Any]:
-    """The options that are not None. Raises ``UsageError``."""
+def checked_call_options(function: str, given: CallOptions) -> dict[str, Any]:
+    """The options that are not None, with ``node`` as a part of ``to``. Raises ``UsageError``."""
     options: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
     for name in options:
         if name not in CallOptions.__annotations__:
@@ -194,6 +197,12 @@ def checked_call_options(given: CallOptions) -> dict[str, Any]:
                 f"remote() has no option {name!r}: it takes {', '.join(CallOptions.__annotations__)}. Pass the "
                 f"function's own arguments in the call: remote(function)({name}=...)"
             )
+    if "node" in options:
+        if "to" in options:
+            raise UsageError(
+                "node= and to= both choose the worker: pass only one, such as to=Capability(..., node=...)"
+            )
+        options["to"] = Capability(function, Choice.LEAST_OUTSTANDING, node=options.pop("node"))
     if "to" in options:
         check_destination(options["to"])
     check_seconds(timeout_s=options.get("timeout_s"), idle_timeout_s=options.get("idle_timeout_s"))

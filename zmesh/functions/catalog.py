@@ -10,24 +10,24 @@ import hashlib
 import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Final, NamedTuple
 
 import msgspec
 
-from zmesh.base.model import DESCRIPTION_HASH_KEY, UNRESPONSIVE, Capability, NodeStatus
+from zmesh.base.model import DESCRIPTION_HASH_KEY, UNRESPONSIVE, Capability, NodeStatus, names_of
 from zmesh.errors import InvalidArguments, NetworkError, RequestTimeout, UnknownAgent, UnknownFunction, UsageError
 from zmesh.functions.signatures import FunctionInfo
 from zmesh.messaging.agent import Agent
 from zmesh.messaging.denials import why_denied
 from zmesh.messaging.pending_requests import DEADLINE, timed_out, without_deadline
 from zmesh.messaging.runtime import NodeRuntime
+from zmesh.registry import named_nodes
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.functions")
-# In the metadata of an actor's method. The value is "read" if the method is read-only, and "write" otherwise.
-ACTOR_KEY: Final = "function.actor"
 DESCRIBE: Final = b"?"
 AS_JSON: Final = b"??"  # before the arguments of a job in MessagePack
 LIST_WAIT_S: Final = 1.0  # how long a list waits for a description; a later one is in the next list
@@ -104,13 +104,13 @@ class Catalog:
         self._recent_until = 0.0
         self._fetches: dict[Version, tuple[asyncio.Task[None], float]] = {}  # and until when lists wait for each
 
-    def workers(self, name: str | None = None) -> list[FunctionInstance]:
+    def workers(self, name: str | None = None, node: str | None = None) -> list[FunctionInstance]:
         """The agents that serve a function, or any, on nodes that are not gone and may offer it; the oldest first."""
         nodes = self._registry.table.nodes
         if name is None:
-            homes = [(agent_id, node_id) for node_id, node in nodes.items() for agent_id in node.agents]
+            homes = [(agent_id, node_id) for node_id, listed in nodes.items() for agent_id in listed.agents]
         else:
-            homes = self._registry.table.index.offering(name)
+            homes = named_nodes.offering(self._registry, name, node)
         found = []
         for agent_id, node_id in homes:
             status = nodes[node_id].status
@@ -162,17 +162,29 @@ class Catalog:
         failure.missing_function = name
         return failure
 
-    async def _wait_for_young_nodes(self, name: str, timeout_s: float) -> None:
+    def unavailable_on(self, name: str, error: UnknownAgent) -> UnknownFunction:
+        """The error for a call to a named node. ``error`` already has the names of the function and the node."""
+        failure = UnknownFunction(str(error))
+        failure.missing_function = name
+        return failure
+
+    def check_available_on(self, name: str, node: str) -> None:
+        """Raise ``UnknownFunction`` unless this node or machine accepts calls of the function."""
+        try:
+            named_nodes.capable(self._registry, name, node)
+        except UnknownAgent as error:
+            raise self.unavailable_on(name, error) from None
+
+    async def _wait_for_young_nodes(self, name: str, timeout_s: float, node: str | None = None) -> None:
         """If the function is not served, wait a moment for nodes that have only just started."""
         registry = self._registry
-        if not registry.is_offered(name):
-            starts_ms = [node.incarnation for node in registry.nodes() if not (node.is_self or node.is_client)]
+        is_offered = partial(named_nodes.is_offered, registry, name, node)
+        if not is_offered():
+            starts_ms = [peer.incarnation for peer in registry.nodes() if not (peer.is_self or peer.is_client)]
             age_s = (self._runtime.wall_ms() - max(starts_ms, default=0)) / 1000
             with suppress(RequestTimeout):
                 if abs(age_s) < YOUNG_S:  # its clock may be ahead
-                    await registry.table.wait(
-                        lambda: registry.is_offered(name), min(YOUNG_S - max(age_s, 0), timeout_s), ""
-                    )
+                    await registry.table.wait(is_offered, min(YOUNG_S - max(age_s, 0), timeout_s), "")
 
     async def discover_all(self, timeout_s: float) -> None:
         """Wait for the functions that a call would wait for, so that a list does not lack them.
@@ -195,10 +207,11 @@ class Catalog:
         young = {node.node_id for node in peers if abs(now_ms - node.incarnation) < 1000 * YOUNG_S}
         return not young or young <= {worker.node_id for worker in self.workers()}
 
-    async def discover(self, name: str, timeout_s: float, elapsed_s: float = 0.0) -> bool:
+    async def discover(self, name: str, timeout_s: float, elapsed_s: float = 0.0, node: str | None = None) -> bool:
         """Wait until a responsive node serves the function, or it is known that none does. Returns which it is.
 
-        ``timeout_s`` is that of the call, which has already used ``elapsed_s`` of it. Raises ``RequestTimeout``.
+        ``timeout_s`` is that of the call, which has already used ``elapsed_s`` of it. With ``node``, only the workers
+        of that node or machine count. Raises ``RequestTimeout``.
         """
         clock = self._runtime.clock
         deadline = clock() + timeout_s - elapsed_s
@@ -206,29 +219,37 @@ class Catalog:
         if inherited is not None and inherited < deadline:
             timeout_s -= deadline - inherited
             deadline = inherited
-        if not self._registry.is_offered(name):
-            await self._initial_sync.wait_for_agent(Capability(name), deadline - clock())
-        await self._wait_for_young_nodes(name, max(deadline - clock(), 0.0))
+        if not named_nodes.is_offered(self._registry, name, node):
+            await self._initial_sync.wait_for_agent(Capability(name, node=node), deadline - clock())
+        await self._wait_for_young_nodes(name, max(deadline - clock(), 0.0), node)
         was_waiting = False
-        while not self._is_served(name):
-            silent = {worker.node_id for worker in self.workers(name)}
-            waiting_for = silent or self._initial_sync.undiscovered()
+        while not self._is_served(name, node):
+            silent = {worker.node_id for worker in self.workers(name, node)}
+            waiting_for = silent or self._undiscovered(node)
             left_s = deadline - clock()
             if waiting_for and left_s <= 0:
                 raise _discovery_timeout(name, timeout_s, waiting_for, is_served=bool(silent))
             if not waiting_for and (not was_waiting or left_s <= 0):
                 return False
             if not waiting_for:  # The silent worker is gone, but its supervisor may be replacing it.
-                await self._initial_sync.wait_for_reload(Capability(name), left_s)
+                await self._initial_sync.wait_for_reload(Capability(name, node=node), left_s)
             was_waiting = bool(waiting_for)  # one more interval, in which a node that has answered names the others
             with suppress(RequestTimeout):
-                await self._registry.table.wait(lambda: self._is_served(name), min(POLL_INTERVAL_S, left_s), "")
+                await self._registry.table.wait(lambda: self._is_served(name, node), min(POLL_INTERVAL_S, left_s), "")
         return True
 
-    def _is_served(self, name: str) -> bool:
+    def _undiscovered(self, node: str | None) -> set[str]:
+        """The slow nodes that a call waits for. Some are known only by address, so an unknown name may be any."""
+        undiscovered = self._initial_sync.undiscovered()
+        if node is None or not self._registry.table.nodes_named(node):
+            return undiscovered
+        return {each for each in sorted(undiscovered) if node in names_of(each)}
+
+    def _is_served(self, name: str, node: str | None) -> bool:
         """Whether an agent with this capability is on a responsive node. It may still refuse calls."""
         table = self._registry.table
-        return any(table.nodes[node_id].status not in UNRESPONSIVE for _, node_id in table.index.offering(name))
+        agents = named_nodes.offering(self._registry, name, node)
+        return any(table.nodes[node_id].status not in UNRESPONSIVE for _, node_id in agents)
 
     def parameters(self, name: str) -> list[str] | None:
         """The names of a function's parameters, in order; None until ``describe`` has fetched them."""

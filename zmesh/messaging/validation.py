@@ -122,8 +122,16 @@ def check_destination(to: object) -> None:
     """Raises ``UnknownAgent``, ``UsageError``."""
     if isinstance(to, Capability):
         checked_capability(to.name)
+        if to.node is not None:
+            check_node_name(to.node)
     else:
         check_agent_id(to)
+
+
+def check_node_name(node: object) -> None:
+    """Raises ``UsageError``."""
+    if not isinstance(node, str) or not node:
+        raise UsageError(f"node={node!r:.100} must be the name of a node or a machine, such as 'robot-1'")
 
 
 def check_encoding(encoding: object) -> None:

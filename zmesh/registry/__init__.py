@@ -8,6 +8,8 @@ notices, and are applied to a table of which every node has its own copy. So loo
 - ``registry``: ``Registry``, the public view of that table, which also resolves an agent's id to its node
 - ``member_table``: the table itself, and the events that its changes cause
 - ``agent_index``: agents by id, by capability and by queue
+- ``named_nodes``: which agents a capability has on the node or machine of a given name
+- ``events``: ``RegistryEvent``, and ``RegistryView``, which rebuilds the table from events
 - ``event_stream``: a snapshot and all later events, for any number of watchers
 - ``initial_sync``: lets a node that has just started wait until it knows the others
 - ``health``: health checks of this node's agents

@@ -37,12 +37,12 @@ class AgentIndex:
         # (group, queue) -> (id, node id, healthy, weight), in order
         self._queued: dict[tuple[str, str], list[Entry]] = {}
         self._queues_of: dict[str, list[tuple[str, str]]] = {}  # a cache, by the name of a group
-        self._last_resort: str | None = None  # a node id
+        self.last_resort: str | None = None  # a node id
         self.reloads: dict[str, str] = {}  # the values of ``RELOADING_KEY``, by node id
 
     def use_as_last_resort(self, node_id: str) -> None:
         """Choose this node's agents if no others have a capability, even though the node takes no work."""
-        self._last_resort = node_id
+        self.last_resort = node_id
 
     def add(self, node_id: str, agent: AgentRecord, since_ms: int = 0) -> None:
         """Add an agent that is on a node since this time."""
@@ -112,7 +112,7 @@ class AgentIndex:
         found = [(agent_id, node_id, weight) for agent_id, node_id, weight in healthy if not idle(node_id)]
         if not found:
             found = [
-                (agent_id, node_id, weight) for agent_id, node_id, weight in healthy if node_id == self._last_resort
+                (agent_id, node_id, weight) for agent_id, node_id, weight in healthy if node_id == self.last_resort
             ]
         if not found:
             error = UnknownAgent(f"no active agent has the capability {capability!r}{self._why_none(capability, idle)}")

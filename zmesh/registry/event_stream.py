@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable
-from typing import Final, Generic, TypeVar
+from collections.abc import AsyncGenerator, Callable, Iterable
+from typing import Any, Final, Generic, TypeVar
 
 from zmesh.errors import NetworkError
 
 WATCHER_QUEUE_EVENTS: Final = 65_536  # a watcher that is further behind gets an error
 
 T = TypeVar("T")
+First = TypeVar("First")
 
 
 class EventStream(Generic[T]):
@@ -22,7 +23,7 @@ class EventStream(Generic[T]):
     """
 
     def __init__(self) -> None:
-        self._watchers: list[_Watcher[T]] = []
+        self._watchers: list[_Watcher[Any]] = []
         self._is_closed = False
 
     @property
@@ -41,13 +42,13 @@ class EventStream(Generic[T]):
         for watcher in self._watchers:
             watcher.end()
 
-    async def watch(self, first: Callable[[], Iterable[T]]) -> AsyncIterator[T]:
+    async def watch(self, first: Callable[[], Iterable[First]]) -> AsyncGenerator[First | T]:
         """Yield the events of ``first()``, and then every new one.
 
         ``first`` is called when the iteration begins. Events are kept from that moment on, so nothing is missed. Raises
         ``NetworkError`` when the watcher is too far behind.
         """
-        watcher: _Watcher[T] = _Watcher(first())
+        watcher: _Watcher[First | T] = _Watcher(first())
         if self._is_closed:
             watcher.end()
         self._watchers.append(watcher)

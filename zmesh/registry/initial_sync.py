@@ -8,6 +8,7 @@ from math import inf
 from typing import Final
 
 from zmesh.base.model import Capability, NodeStatus
+from zmesh.registry import named_nodes
 from zmesh.registry.registry import Registry
 
 # Expected nodes count as absent if they have not answered this long after this node's start.
@@ -197,5 +198,7 @@ class InitialSync:
 
     def _is_known(self, to: int | Capability) -> bool:
         if isinstance(to, Capability):
+            if to.node is not None:
+                return named_nodes.has_active_agent(self._registry, to.name, to.node)
             return bool(self._registry.agents(to.name, NodeStatus.ACTIVE))
         return self._registry.home_of(to) is not None

@@ -8,55 +8,25 @@ either begins there and in ``zmesh.base.model``; ``zmesh members`` and ``zmesh a
 from __future__ import annotations
 
 import asyncio
-import enum
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
 from typing import Final
 
-import msgspec
 from msgspec.structs import replace
 
 from zmesh.base.config import endpoint_of
 from zmesh.base.interpreter.internals import running_loop
-from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, check_timeout
+from zmesh.base.model import AgentNode, NodeInfo, NodeStatus, check_timeout, names_of
 from zmesh.base.process.loop import LoopThread
-from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord, MemberEvent, MemberEventKind, NodeRecord, VoterPreference
 from zmesh.errors import NotJoined, RequestTimeout
 from zmesh.registry.agent_index import AgentIndex
 from zmesh.registry.event_stream import EventStream
+from zmesh.registry.events import RegistryEvent, RegistryEventKind, RegistrySnapshot, absence_of, agent_status
 from zmesh.security.crypto.certificates import is_ephemeral
 
 CLOCKS_APART_MS: Final = 60_000  # clocks of members that differ by more are set wrong
 MAX_FORMER_QUEUES: Final = 10_000  # This bounds the memory for a node that keeps joining new queues.
 MET_NOBODY: Final = "no other node of the mesh has been found"
-
-
-@exported_from("zmesh")
-class RegistryEventKind(enum.Enum):
-    """The kind of a ``RegistryEvent``."""
-
-    NODE_JOINED = "node_joined"
-    """A node that was not listed has joined."""
-    NODE_CHANGED = "node_changed"
-    """The node's address, maintenance status or another listed property has changed."""
-    NODE_RESTARTED = "node_restarted"
-    """A new process has taken the node's name."""
-    NODE_SUSPECTED = "node_suspected"
-    """The node has missed heartbeats."""
-    NODE_RECOVERED = "node_recovered"
-    """The node is responding again."""
-    NODE_DIED = "node_died"
-    """The node was declared dead."""
-    NODE_LEFT = "node_left"
-    """The node has shut down gracefully."""
-    NODE_FORGOTTEN = "node_forgotten"
-    """The node has been gone for so long that it is no longer listed."""
-    AGENT_ADDED = "agent_added"
-    """A node has registered the agent."""
-    AGENT_CHANGED = "agent_changed"
-    """The agent's health, capabilities, metadata or port has changed."""
-    AGENT_REMOVED = "agent_removed"
-    """The agent was closed, or its node has been gone for ``resume_window_s``."""
 
 
 LIVENESS_AFTER: Final = {  # a CHANGED event does not affect it
@@ -68,23 +38,6 @@ LIVENESS_AFTER: Final = {  # a CHANGED event does not affect it
     MemberEventKind.LEFT: NodeStatus.DISCONNECTED,
 }
 KIND_OF: Final = {kind: RegistryEventKind[f"NODE_{kind.name}"] for kind in MemberEventKind}
-
-
-@exported_from("zmesh")
-class RegistryEvent(msgspec.Struct, frozen=True, kw_only=True):
-    """One change. ``node`` is the node right after it.
-
-    ``agent`` is set for the events of agents; ``reason`` says why a node was suspected or died.
-    """
-
-    kind: RegistryEventKind
-    """What happened."""
-    node: NodeInfo
-    """The node that changed, or whose agent changed."""
-    agent: AgentNode | None = None
-    """The agent that changed, or None if the event concerns a node."""
-    reason: str = ""
-    """A sentence that explains the change, or "" if there is none."""
 
 
 class ListedNode:
@@ -169,12 +122,6 @@ class ListedNode:
         )
 
 
-def agent_status(node: NodeStatus, healthy: bool) -> NodeStatus:
-    """An agent has the status of its node, unless the node is up and the agent is not healthy."""
-    is_up = node in (NodeStatus.ACTIVE, NodeStatus.MAINTENANCE)
-    return NodeStatus.INACTIVE if is_up and not healthy else node
-
-
 class MeshMemberTable:
     """The nodes that this node knows, with their agents: the state behind ``Registry``.
 
@@ -208,6 +155,7 @@ class MeshMemberTable:
         self._connection_to = connection_to
         self._why_not_dialled = why_not_dialled
         self._up: list[NodeRecord] | None = None  # the result of ``records_up``, until a node changes
+        self._by_name: dict[str, list[str]] | None = None  # the results of ``nodes_named``, until a node changes
         self._events: EventStream[RegistryEvent] = EventStream()
         self._changed = asyncio.Event()
         self._is_closed = False
@@ -236,6 +184,15 @@ class MeshMemberTable:
     def present_records(self) -> list[NodeRecord]:
         """As ``records_up``, with suspected nodes: a report on the whole mesh must not leave those out."""
         return [node.record for node_id, node in self.nodes.items() if self.is_present(node_id)]
+
+    def nodes_named(self, name: str) -> Sequence[str]:
+        """The listed nodes that a name addresses: see ``names_of``."""
+        if self._by_name is None:
+            self._by_name = {}
+            for node_id in self.nodes:
+                for each in names_of(node_id):
+                    self._by_name.setdefault(each, []).append(node_id)
+        return self._by_name.get(name, ())
 
     def last_home_of(self, agent_id: int) -> str | None:
         """The node that had an agent when it went away or restarted, as long as the node is listed."""
@@ -418,6 +375,7 @@ class MeshMemberTable:
     def _note_change(self, node: ListedNode) -> None:
         self.version += 1
         self._up = None
+        self._by_name = None
         for notify in self.on_change:
             notify(node.record.node_id)
 
@@ -475,6 +433,10 @@ class MeshMemberTable:
         self.thread.check()
         return self._events.watch(self._snapshot)
 
+    def watch_from(self, snapshot: Callable[[], RegistrySnapshot]) -> AsyncGenerator[RegistrySnapshot | RegistryEvent]:
+        """Like ``watch``, but the first item is the result of ``snapshot()``."""
+        return self._events.watch(lambda: [snapshot()])
+
     async def wait(self, condition: Callable[[], bool], timeout_s: float, error_text: str) -> None:
         """Wait until a change makes the condition true. Raises ``RequestTimeout`` or ``NotJoined`` with the text."""
         if not await self.wait_at_most(condition, timeout_s, error_text):
@@ -504,12 +466,10 @@ class MeshMemberTable:
     def _snapshot(self) -> list[RegistryEvent]:
         events = []
         for node in self.nodes.values():
-            events.append(self._event(node, RegistryEventKind.NODE_JOINED))
+            joined = self._event(node, RegistryEventKind.NODE_JOINED)
+            events.append(joined)
             events += self._agent_events(node, RegistryEventKind.AGENT_ADDED, node.agents.values())
-            if node.status is NodeStatus.INACTIVE:
-                events.append(self._event(node, RegistryEventKind.NODE_SUSPECTED))
-            elif node.status is NodeStatus.DISCONNECTED:
-                kind = RegistryEventKind.NODE_LEFT if node.has_left else RegistryEventKind.NODE_DIED
+            if kind := absence_of(joined.node):
                 events.append(self._event(node, kind))
         return events
 

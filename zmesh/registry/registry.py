@@ -11,13 +11,12 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from numbers import Integral
 from typing import Final
 
-import msgspec
-
 from zmesh.base.model import UNREACHABLE_KEY, AgentNode, NodeInfo, NodeStatus, check_timeout
 from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord, NodeRecord
 from zmesh.errors import PeerLost, UnknownAgent, UsageError
-from zmesh.registry.member_table import MeshMemberTable, RegistryEvent, RegistryEventKind, agent_status
+from zmesh.registry.events import RegistryEvent
+from zmesh.registry.member_table import MeshMemberTable
 
 logger = logging.getLogger("zmesh.registry")
 
@@ -288,52 +287,6 @@ class Registry:
     def close(self) -> None:
         """Internal. End all ``watch`` iterators, and fail the pending ``wait_for_...`` calls."""
         self.table.close()
-
-
-@exported_from("zmesh")
-class RegistryView:
-    """A copy of the registry that is built from the events of ``Registry.watch``.
-
-    Pass each event to ``apply``. ``nodes()`` and ``agents()`` then show the registry as it was after that event, except
-    that ``last_heartbeat`` only changes when the node has an event.
-    """
-
-    def __init__(self) -> None:
-        self._nodes: dict[str, NodeInfo] = {}
-        self._agents: dict[tuple[int, str], AgentNode] = {}
-
-    def apply(self, event: RegistryEvent) -> None:
-        """Apply the next event. Pass all events that ``Registry.watch`` yields, in order, starting with the first."""
-        node_id = event.node.node_id
-        agent = event.agent
-        self._nodes[node_id] = event.node
-        if event.kind is RegistryEventKind.NODE_FORGOTTEN:
-            del self._nodes[node_id]
-        elif agent is not None and event.kind is RegistryEventKind.AGENT_REMOVED:
-            del self._agents[agent.agent_id, node_id]
-        elif agent is not None:
-            self._agents[agent.agent_id, node_id] = agent
-
-    def nodes(self) -> list[NodeInfo]:
-        """Return all nodes, sorted by name."""
-        return [self._nodes[node_id] for node_id in sorted(self._nodes)]
-
-    def agents(self) -> list[AgentNode]:
-        """Return all agents, sorted by agent id."""
-        return [_with_node_status(self._nodes[key[1]], self._agents[key]) for key in sorted(self._agents)]
-
-
-def _with_node_status(node: NodeInfo, agent: AgentNode) -> AgentNode:
-    """Return a copy of ``agent`` that reflects its node's current address, status and last heartbeat.
-
-    The stored agent can be out of date, because a change of a node causes no events for its agents.
-    """
-    return msgspec.structs.replace(
-        agent,
-        address=node.address,
-        status=agent_status(node.status, agent.healthy),
-        last_heartbeat=node.last_heartbeat,
-    )
 
 
 def _check_filters(capability: object, status: object) -> None:

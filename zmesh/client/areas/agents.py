@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import AsyncGenerator, Generator
 from typing import Any
 
 from zmesh.base.model import AgentMessage, AgentNode, Capability, NodeInfo, NodeStatus, check_timeout
 from zmesh.base.public import exported_from
-from zmesh.client.sender import RequestSender, plain_options, run_blocking
+from zmesh.client.areas.registry_watch import watch_registry
+from zmesh.client.sender import RequestSender, iterate_blocking, plain_options, run_blocking
 from zmesh.errors import UsageError
 from zmesh.messaging.validation import check_destination, check_encoding, check_hedge, check_seconds, checked_payload
-from zmesh.node.clients.messages import Op, Request, decode
+from zmesh.node.clients.messages import NAMED_NODES_VERSION, Op, Request, decode
+from zmesh.registry.events import RegistryEvent
 
 
 @exported_from("zmesh")
@@ -49,6 +52,14 @@ class AsyncRegistry:
         found: AgentNode | None = decode(await self._ask(Op.REGISTRY_AGENT, agent_id=agent_id), type=AgentNode | None)
         return found
 
+    def watch(self) -> AsyncGenerator[RegistryEvent]:
+        """Yield events that describe the current nodes and agents, and then one event for each change, in order.
+
+        The events are those of ``Registry.watch``. If the client's node restarts, the watch continues, and reports what
+        has changed meanwhile.
+        """
+        return watch_registry(self._sender)
+
     async def wait_for_agent(self, agent_id: int, timeout_s: float = 10.0) -> AgentNode:
         """Wait until there is an agent with this id, and return it. Raises ``RequestTimeout``."""
         return decode(await self._wait(timeout_s, agent_id=agent_id), type=AgentNode)
@@ -84,6 +95,14 @@ class BlockingRegistry:
     def agent(self, agent_id: int) -> AgentNode | None:
         """Return the agent with this id, or None if it is not known."""
         return run_blocking(self._registry.agent(agent_id))
+
+    def watch(self) -> Generator[RegistryEvent]:
+        """Yield events that describe the current nodes and agents, and then one event for each change, in order.
+
+        The events are those of ``Registry.watch``. If the client's node restarts, the watch continues, and reports what
+        has changed meanwhile.
+        """
+        return iterate_blocking(self._registry.watch())
 
     def wait_for_agent(self, agent_id: int, timeout_s: float = 10.0) -> AgentNode:
         """Wait until there is an agent with this id, and return it. Raises ``RequestTimeout``."""
@@ -134,9 +153,13 @@ class AttachedMessages:
         check_seconds(timeout_s=given.get("timeout_s"))
         check_hedge(given.get("idempotent", False), None)
         options = plain_options(given)
-        capability = options.to.name if isinstance(options.to, Capability) else ""
         data = checked_payload(payload, sys.maxsize)  # The connection and the node check its size.
-        return await self._sender.perform(Request(op, capability, data, options, arguments=arguments))
+        request = Request(op, "", data, options, arguments=arguments)
+        if isinstance(options.to, Capability):
+            request.function = options.to.name
+            if options.to.node is not None:
+                request.min_version = NAMED_NODES_VERSION
+        return await self._sender.perform(request)
 
 
 def _checked_status(status: NodeStatus | None) -> NodeStatus | None:

@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from zmesh.base.incidents import IncidentKind
+from zmesh.base.model import ACTOR_KEY
 from zmesh.base.process.loop import finished
 from zmesh.coordinator.coordination import start_router, stop_router
 from zmesh.coordinator.keyed.client import KEY_BYTES
@@ -38,7 +39,7 @@ from zmesh.functions.actors.deadlocks import PROBE, key_of
 from zmesh.functions.actors.events import check_event, publish_events
 from zmesh.functions.actors.server import MethodServer
 from zmesh.functions.actors.state import ActorState, Draft, StateCodec
-from zmesh.functions.catalog import ACTOR_KEY, DESCRIBE
+from zmesh.functions.catalog import DESCRIBE
 from zmesh.functions.context import ActorCall, PlainCall
 from zmesh.functions.decorator import ActorOptions
 from zmesh.functions.middleware import MiddlewareChain

@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 
 from zmesh.base.config import REQUEST_TIMEOUT_S
 from zmesh.base.lazy import load_small
-from zmesh.base.model import DESCRIPTION_HASH_KEY, Capability, Choice, Encoding, NodeStatus
+from zmesh.base.model import ACTOR_KEY, DESCRIPTION_HASH_KEY, Capability, Choice, Encoding, NodeStatus
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.process.tracebacks import release_locals
 from zmesh.coordinator.keyed.turns import TURN
@@ -26,7 +26,6 @@ from zmesh.errors import (
 )
 from zmesh.functions.actors.deadlocks import wait_for_actor
 from zmesh.functions.callee import Callee, CallOptions, Target, checked_call_options
-from zmesh.functions.catalog import ACTOR_KEY
 from zmesh.functions.context import RUNNING_JOB
 from zmesh.functions.exceptions import Classes, own_error
 from zmesh.functions.jobs.handle import JobBackend
@@ -73,7 +72,7 @@ class LocalCalls:
     """The ``CallBackend`` of a node. A call is a request or a stream to the function's capability."""
 
     def __init__(self, functions: FunctionService, callee: Callee, options: CallOptions) -> None:
-        given = checked_call_options(options)
+        given = checked_call_options(callee.name, options)
         self.name = callee.name
         self._functions = functions
         self._reference = functions.reference
@@ -83,6 +82,7 @@ class LocalCalls:
         self._raises = callee.marks.raises
         self._read: Callable[[bytes], Any] = callee.read
         self._to: int | Capability = given.get("to", Capability(self.name, Choice.LEAST_OUTSTANDING))
+        self._node = self._to.node if isinstance(self._to, Capability) else None
         self._request_options = {option: given[option] for option in REQUEST_OPTIONS if option in given}
         self._stream_options = {option: given[option] for option in STREAM_OPTIONS if option in given}
 
@@ -249,6 +249,8 @@ class LocalCalls:
             options = retry_options or self._shortened(self._stream_options, began)
 
     async def _check_served(self) -> None:
+        if self._node is not None:
+            self._functions.catalog.check_available_on(self.name, self._node)
         agents = self._functions.node().registry.agents(self.name)
         if all(agent.status is NodeStatus.MAINTENANCE for agent in agents):
             raise self._functions.catalog.unknown(self.name)
@@ -267,7 +269,7 @@ class LocalCalls:
         timeout_s = self._timeout_s(options)
         if isinstance(error, UnknownAgent):
             try:
-                if not await self._functions.catalog.discover(to.name, timeout_s, clock() - began):
+                if not await self._functions.catalog.discover(to.name, timeout_s, clock() - began, to.node):
                     return None
             except RequestTimeout as timeout:
                 raise timeout from None
@@ -293,6 +295,8 @@ class LocalCalls:
             error.args = (f"{self.name} raised {error.error_type}: {error.error_text}".removesuffix(": "),)
             return own_error(error, self._raises)
         if isinstance(error, UnknownAgent) and isinstance(to, Capability) and self._reference.agent is not None:
+            if to.node is not None:
+                return self._functions.catalog.unavailable_on(to.name, error)
             if self._functions.node().registry.is_offered(to.name):
                 return self._functions.catalog.unavailable(to.name, error)
             return self._functions.catalog.unknown(to.name)
@@ -327,9 +331,11 @@ class LocalCalls:
             raise UsageError(self._call_refusal)
         await self._functions.node().initial_sync.wait_until_complete()
         catalog = self._functions.catalog
-        if not catalog.workers(self.name):
-            await catalog.discover(self.name, self._timeout_s(self._request_options))
-        workers = sorted(catalog.workers(self.name), key=lambda worker: (worker.node_id, worker.agent_id))
+        if not catalog.workers(self.name, self._node):
+            await catalog.discover(self.name, self._timeout_s(self._request_options), node=self._node)
+        if self._node is not None:
+            catalog.check_available_on(self.name, self._node)
+        workers = sorted(catalog.workers(self.name, self._node), key=lambda worker: (worker.node_id, worker.agent_id))
         if not workers:
             raise catalog.unknown(self.name)
         if self._changes_actor():

@@ -132,9 +132,11 @@ def spawn_options(function: str, given: Mapping[str, Any]) -> JobOptions:
     if not given:
         return NO_OPTIONS
     if given.get("to") not in (None, Capability(function, Choice.LEAST_OUTSTANDING)):
+        is_named = isinstance(given["to"], Capability) and given["to"].node is not None
+        option = "node" if is_named else "to"
         raise UsageError(
-            "to= cannot be used with jobs, because a job runs on any free worker: omit it, or serve the function "
-            "under another name"
+            f"{option}= cannot be used with jobs, because a job runs on any free worker: omit it, or serve the "
+            "function under another name"
         )
     for name, remedy in _CALL_ONLY_OPTIONS.items():
         if name in given:

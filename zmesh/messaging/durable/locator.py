@@ -55,8 +55,16 @@ def heir_of(heirs: Iterable[QueueHeir], topic: str, published_ms: int) -> QueueH
 
 
 def encode_target(target: Target) -> str:
-    """Encode a target as the JSON string that the journal stores."""
-    return msgspec.json.encode(target).decode()
+    """Encode a target as the JSON string that the journal stores.
+
+    A message for a named node has no target, so it stays with the agent that was chosen. Nodes before version 0.9
+    would ignore the name, and pass the message to any agent with the capability.
+    """
+    if isinstance(target, GroupQueue):
+        return msgspec.json.encode(target).decode()
+    if target.node is not None:
+        return ""
+    return msgspec.json.encode({"name": target.name, "choice": target.choice, "key": target.key}).decode()
 
 
 @lru_cache(maxsize=1024)

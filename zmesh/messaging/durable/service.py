@@ -665,7 +665,8 @@ class DurableMessages:
             return outbox.resend_dead_letter(letter, to, "")
         agent_id = self.locator.choose_agent(to, letter.to_agent)
         if agent_id is None:
-            raise UnknownAgent(f"no active agent has the capability {to.name!r}")
+            where = "" if to.node is None else f" on {to.node!r}"
+            raise UnknownAgent(f"no active agent has the capability {to.name!r}{where}")
         return outbox.resend_dead_letter(letter, agent_id, encode_target(to))
 
     async def purge(self, letters: Iterable[int] | None) -> int:

@@ -28,7 +28,7 @@ class CyclicSender:
         """Return the agent whose handler is the caller, if it can be chosen for this capability."""
         mailbox = self._mailboxes.of_current_handler()
         if mailbox is not None:
-            for candidate in self._router.candidates(to.name):
+            for candidate in self._router.candidates(to.name, to.node):
                 if candidate.agent_id == mailbox.agent_id and candidate.node_id == self._plane.runtime.node_id:
                     return candidate
         return None

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from zmesh.base.model import Capability, Choice
+from zmesh.base.model import ACTOR_KEY, Capability, Choice
 from zmesh.base.process.tasks import cancel_and_wait
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.public import exported_from
@@ -23,7 +23,8 @@ from zmesh.messaging.protocol.balancing import Chooser, Target
 from zmesh.messaging.routes.load_reports import LOADS_INTERVAL_S, LoadReports
 from zmesh.messaging.routes.slow_peers import SlowPeerDetector
 from zmesh.messaging.runtime import NodeRuntime
-from zmesh.messaging.validation import checked_capability
+from zmesh.messaging.validation import check_node_name, checked_capability
+from zmesh.registry import named_nodes
 from zmesh.registry.registry import Registry
 from zmesh.security.policy.rules import Act
 from zmesh.transport.interfaces import Loads
@@ -115,6 +116,7 @@ class Router:
         # The seed differs for each start of a node, but is the same when a simulation is repeated.
         self._rng = Random(f"{runtime.node_id} {runtime.incarnation}")
         self._pools: dict[str | tuple[str, str], _Pool] = {}  # keyed by capability, or by (group, queue)
+        self._named_pools: dict[tuple[str, str], _Pool] = {}  # keyed by (capability, name of a node or machine)
         self._destinations: dict[tuple[int, str], Destination] = {}
         self._sending: dict[Destination, None] = {}  # the destinations with unacknowledged messages
         self._broken: dict[Destination, None] = {}  # the destinations whose circuit breaker is open or half-open
@@ -133,8 +135,8 @@ class Router:
             self._access.check_ask(capability.name, from_agent)
         choice = capability.choice
         pool = self._pools.get(capability.name)
-        if pool is None or pool.candidates is None:
-            pool, candidates = self._refilled(capability.name)
+        if pool is None or pool.candidates is None or capability.node is not None:
+            pool, candidates = self._look_up(capability.name, capability.node)
         else:
             candidates = pool.candidates
         if self._broken:
@@ -157,17 +159,36 @@ class Router:
         is_usual = capability.key == "" and capability.choice in UNKEYED
         return pool.chooser.choose(candidates, choice, "" if is_usual else _key(capability, from_agent))
 
-    def candidates(self, capability: str) -> Sequence[Destination]:
+    def candidates(self, capability: str, node: str | None = None) -> Sequence[Destination]:
         """The agents that ``choose`` chooses among. Raises ``UnknownAgent``."""
         pool = self._pools.get(capability)
-        pool, found = self._refilled(capability) if pool is None or pool.candidates is None else (pool, pool.candidates)
+        if pool is None or pool.candidates is None or node is not None:
+            pool, found = self._look_up(capability, node)
+        else:
+            found = pool.candidates
         return self._admitted(pool, found) if self._broken else found
 
-    def _refilled(self, capability: str) -> tuple[_Pool, Sequence[Destination]]:
-        found = self._found(self._capable(checked_capability(capability)))
+    def _look_up(self, capability: str, node: str | None) -> tuple[_Pool, Sequence[Destination]]:
+        """A destination's pool and candidates, if the pool of the whole mesh is outdated or does not apply."""
+        if node is not None:
+            return self._named_pool(capability, node)
+        found = self._found(self._allowed(capability, self._registry.capable(checked_capability(capability))))
         pool = self._pool(capability)  # only a capability that some agent has gets a pool
         pool.candidates = found
         return pool, found
+
+    def _named_pool(self, capability: str, node: str) -> tuple[_Pool, Sequence[Destination]]:
+        """The pool of a capability on one node or machine, and its candidates."""
+        check_node_name(node)
+        pool = self._named_pools.get((capability, node)) or _Pool(self._rng)
+        if pool.candidates is None:
+            capable = named_nodes.capable(self._registry, capability, node)
+            agents = (self._registry.agents_of(node_id)[agent_id] for agent_id, node_id, _ in capable)
+            if any(ACTOR_KEY in agent.metadata for agent in agents):
+                raise UsageError(f"{capability} belongs to an actor, whose key decides where it runs: name no node")
+            pool.candidates = self._found(self._allowed(capability, capable))
+            self._named_pools[capability, node] = pool
+        return pool, pool.candidates
 
     def choose_punctual(self, capability: Capability, from_agent: int) -> int | None:
         """An agent with the capability whose node is not late; None if there is none."""
@@ -213,9 +234,8 @@ class Router:
         """Whether the last ``choose_member`` had several candidates."""
         return len(self._pools[queue].candidates or ()) > 1
 
-    def _capable(self, capability: str) -> list[tuple[int, str, int]]:
-        """The active agents with a capability, on nodes that may offer it."""
-        found = self._registry.capable(capability)
+    def _allowed(self, capability: str, found: list[tuple[int, str, int]]) -> list[tuple[int, str, int]]:
+        """Those of a capability's agents whose nodes may offer it. Raises ``UnknownAgent``."""
         offered = [one for one in found if self._access.may_offer(one[1], capability)]
         if not offered:
             raise UnknownAgent(
@@ -245,7 +265,11 @@ class Router:
         """Wait until the link to one of the candidates has credit. Returns False if all their mailboxes are full."""
         candidates: Sequence[Destination] = (self.choose(capability, from_agent),)
         if capability.choice not in KEYED:
-            candidates = (self._pools[capability.name].candidates or candidates)[:MAX_AWAITED_LINKS]
+            if capability.node is None:
+                pool = self._pools[capability.name]
+            else:
+                pool = self._named_pools[capability.name, capability.node]
+            candidates = (pool.candidates or candidates)[:MAX_AWAITED_LINKS]
         paths = [(self.outbox_to(candidate), candidate.agent_id) for candidate in candidates]
         outboxes = dict.fromkeys(outbox for outbox, agent_id in paths if agent_id not in outbox.full_mailboxes)
         waits = [asyncio.ensure_future(outbox.wait_for_room(size)) for outbox in outboxes]
@@ -383,7 +407,10 @@ class Router:
     def mesh_changed(self) -> None:
         """Invalidate all candidates, and forget agents that are gone."""
         self._pools = {name: pool for name, pool in self._pools.items() if self._registry.is_offered(name)}
-        for pool in self._pools.values():
+        for capability, node in list(self._named_pools):
+            if not (self._registry.is_offered(capability) and self._registry.table.nodes_named(node)):
+                del self._named_pools[capability, node]
+        for pool in (*self._pools.values(), *self._named_pools.values()):
             pool.candidates = None
         for (agent_id, node_id), destination in list(self._destinations.items()):
             destination.outbox = None

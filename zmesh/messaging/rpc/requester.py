@@ -300,7 +300,7 @@ class Requester:
         while True:
             try:
                 chosen = router.choose(to, self.agent_id, tried)
-                if chosen.limit and to.choice in ANY_AGENT:
+                if chosen.limit and to.choice in ANY_AGENT and to.node is None:
                     chosen, timeout_s = await self.slot_requester.wait(
                         to, self.agent_id, settings.priority, timeout_s, tried
                     )

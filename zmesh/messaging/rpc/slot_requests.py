@@ -27,7 +27,7 @@ from zmesh.registry.registry import Registry
 ASK_ALL_S: Final = 0.01  # a request asks one agent at first, so that an idle pool reserves no slots in vain
 ASK_AGAIN_S: Final = 1.0  # an agent forgets a caller that was frozen, or whose session it has lost
 TIMER_STEP_S: Final = 0.001  # a timer of uvloop may be this early
-# With the other choices the caller has said which agent it wants, so the request waits there.
+# With the other choices, or the name of a node, the caller has said which agent it wants, so the request waits there.
 ANY_AGENT: Final = frozenset((Choice.ROUND_ROBIN, Choice.RANDOM, Choice.LEAST_OUTSTANDING, Choice.POWER_OF_TWO))
 # In the tasks of ``map``, which queues many requests on purpose: the timeout restarts whenever the queue moves.
 RESTARTS_TIMEOUT: Final = ContextVar("zmesh_is_patient", default=False)

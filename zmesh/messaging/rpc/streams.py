@@ -237,7 +237,7 @@ class Stream:
         await requester.until_known(to, max(self._followed.deadline(now) - now, MIN_TIMEOUT_S))
         try:
             chosen = requester.router.choose(to, requester.agent_id, self._tried)
-            if chosen.limit and to.choice in ANY_AGENT:
+            if chosen.limit and to.choice in ANY_AGENT and to.node is None:
                 left_s = self._followed.until - self._runtime.clock()
                 chosen, left_s = await requester.slot_requester.wait(
                     to, requester.agent_id, self._settings.priority, left_s, self._tried

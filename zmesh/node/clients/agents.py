@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
 from typing import Any
 
 import msgspec
@@ -11,6 +13,7 @@ from zmesh.errors import UsageError
 from zmesh.node.clients.messages import Op, Request, encode
 from zmesh.node.messenger import LocalMessages
 from zmesh.node_interface import NodeReference
+from zmesh.registry.events import RegistrySnapshot, RegistryUpdate
 
 
 class _Arguments(msgspec.Struct):
@@ -42,6 +45,19 @@ class AgentOperations:
         if request.op.startswith("registry."):
             return encode(await self._query(request.op, arguments))
         return encode(await self._send(request, arguments))
+
+    async def items(self, _request: Request, _on_progress: object) -> AsyncGenerator[bytes]:
+        """Watch the registry. A new node first discovers the mesh, or its snapshot would lack running nodes."""
+        node = self._reference.node()
+        await node.initial_sync.wait_until_complete()
+        registry = node.registry
+        updates = registry.table.watch_from(lambda: RegistrySnapshot(registry.nodes(), registry.agents()))
+        async with aclosing(updates):
+            async for update in updates:
+                if isinstance(update, RegistrySnapshot):
+                    yield encode(RegistryUpdate(snapshot=update))
+                else:
+                    yield encode(RegistryUpdate(event=update))
 
     async def _send(self, request: Request, arguments: _Arguments) -> object:
         options = request.options

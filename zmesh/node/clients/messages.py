@@ -23,6 +23,8 @@ from zmesh.errors import NO_JOURNAL, InternalError, JournalError, NetworkError, 
 VERSION: Final = 7
 # The version of the first release with clients. Neither a node nor a client accepts an older one.
 MIN_VERSION: Final = 3
+# A node of an earlier version ignores ``Capability.node``, and would choose an agent on any machine.
+NAMED_NODES_VERSION: Final = 7
 SOCKET_NAME: Final = "clients"  # in the directory of a node
 MAX_OPEN_REQUESTS: Final = 16_384  # of one connection
 MAX_WINDOW_ITEMS: Final = 256  # of one stream, that the client has not acknowledged
@@ -115,6 +117,7 @@ class Op(enum.StrEnum):
     REGISTRY_AGENTS = "registry.agents", OpRules("agents", ResendRule.ALWAYS)
     REGISTRY_AGENT = "registry.agent", OpRules("agents", ResendRule.ALWAYS)
     REGISTRY_WAIT = "registry.wait", OpRules("agents", ResendRule.ALWAYS)
+    REGISTRY_WATCH = "registry.watch", OpRules("agents", ResendRule.ALWAYS, MAX_WINDOW_ITEMS, waits=True, since=7)
     SEND = "send", OpRules("agents", ResendRule.NEVER, needs_worker=True)
     REQUEST = "request", OpRules("agents", ResendRule.IF_IDEMPOTENT, needs_worker=True)
     BROADCAST = "broadcast", OpRules("agents", ResendRule.NEVER)

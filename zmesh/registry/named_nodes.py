@@ -1,0 +1,111 @@
+"""Resolves ``Capability(name, node=...)``: the agents that a capability has on one node or machine."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from zmesh.base.model import ECHO, UNREACHABLE_KEY, NodeStatus, is_builtin_echo
+from zmesh.base.records import AgentRecord
+from zmesh.errors import UnknownAgent
+from zmesh.registry.registry import WHY_IDLE, Registry
+
+MAX_NAMED: Final = 10  # One error message lists at most this many names.
+
+
+def offering(registry: Registry, capability: str, name: str | None) -> list[tuple[int, str]]:
+    """The (agent id, node id) of each agent that a destination addresses, whatever the agent's state.
+
+    A machine's first node has the machine's name. While that node runs and has the capability, the name means only
+    that node. Otherwise, no name would address it alone.
+    """
+    table = registry.table
+    if name is None:
+        return table.index.offering(capability)
+    found = sorted(
+        (agent.agent_id, node_id)
+        for node_id in table.nodes_named(name)
+        for agent in table.nodes[node_id].agents.values()
+        if capability in agent.capabilities
+    )
+    if capability == ECHO:  # The built-in agents yield to a user's service of that name.
+        found = [each for each in found if not is_builtin_echo(*each)] or found
+    exact = [(agent_id, node_id) for agent_id, node_id in found if node_id == name and table.is_present(name)]
+    return exact or found
+
+
+def is_offered(registry: Registry, capability: str, name: str | None) -> bool:
+    if name is None:
+        return registry.is_offered(capability)
+    return bool(offering(registry, capability, name))
+
+
+def has_active_agent(registry: Registry, capability: str, name: str) -> bool:
+    """Whether ``capable`` would find an agent."""
+    return any(
+        not _why_unusable(registry, node_id, registry.agents_of(node_id)[agent_id])
+        for agent_id, node_id in offering(registry, capability, name)
+    )
+
+
+def capable(registry: Registry, capability: str, name: str) -> list[tuple[int, str, int]]:
+    """``Registry.capable`` for one node or machine. Raises ``UnknownAgent``."""
+    reachable = []
+    unreachable = []
+    reason = ""
+    for agent_id, node_id in offering(registry, capability, name):
+        agent = registry.agents_of(node_id)[agent_id]
+        if why := _why_unusable(registry, node_id, agent):
+            reason = why
+        elif UNREACHABLE_KEY in agent.metadata:
+            unreachable.append((agent_id, node_id, agent.weight))
+        else:
+            reachable.append((agent_id, node_id, agent.weight))
+    if reachable or unreachable:
+        return reachable or unreachable
+    reason = reason or why_not_offered(registry, name)
+    raise UnknownAgent(f"{capability!r:.200} is not available on {name!r:.200}: {reason}")
+
+
+def _why_unusable(registry: Registry, node_id: str, agent: AgentRecord) -> str:
+    table = registry.table
+    status = table.nodes[node_id].status
+    is_last_resort = node_id == table.index.last_resort
+    if status is not NodeStatus.ACTIVE and not is_last_resort:
+        return f"node {node_id} {WHY_IDLE[status]}"
+    if not agent.healthy:
+        return f"agent {agent.agent_id} is unhealthy"
+    # Requests are routed by agent id, so they would reach a local agent with the same id, or else the id's owner.
+    home = registry.home_of(agent.agent_id)
+    if table.own is not None and agent.agent_id in table.own.agents:
+        home = table.own.record.node_id
+    if home != node_id:
+        return f"node {home} also uses the agent id {agent.agent_id}. Give each agent its own id"
+    return ""
+
+
+def why_not_offered(registry: Registry, name: str) -> str:
+    """Explain why a name has no agent with some capability, and list what could be addressed instead."""
+    table = registry.table
+    named = table.nodes_named(name)
+    present = [node_id for node_id in named if table.is_present(node_id)]
+    if present:
+        agents = [agent for node_id in present for agent in table.nodes[node_id].agents.values()]
+        served = {capability for agent in agents for capability in agent.capabilities}
+        return f"it serves {_listed(served) or 'nothing'}"
+    if named:
+        return f"node {named[0]} {WHY_IDLE[NodeStatus.DISCONNECTED]}"
+    known = {record.node_id for record in table.present_records() if not record.client}
+    if "/" not in name:
+        known = {node_id.partition("/")[0] for node_id in known}
+    reason = f"no node or machine has that name (known: {_listed(known) or 'none'})"
+    if why := table.why_missing():
+        return f"{reason}; {why}"
+    return reason
+
+
+def _listed(names: Collection[str]) -> str:
+    listed = ", ".join(sorted(names)[:MAX_NAMED])
+    if len(names) > MAX_NAMED:
+        return f"{listed}, and {len(names) - MAX_NAMED} more"
+    return listed
