@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 import zmesh
-from tests.support.directed import directed, serve, spawn
+from tests.support.directed import directed, knows, serve, spawn
 from zmesh.tools.framework.context import CommandContext
 from zmesh.tools.node_prompt import run_line
 
@@ -77,8 +77,9 @@ async def test_idempotent_call_does_not_move_when_its_machine_is_lost(mesh):
     with pytest.raises(zmesh.UnknownFunction, match="node one is gone"):
         await call(base, "one")
     await one.start()
+    await mesh.until(lambda: knows(base, one), 5, "one is back")
     running = call(base, "one")
-    await asyncio.sleep(0.5)
+    await asyncio.sleep(0.1)
     await serve(one, drive)
     assert await running == "one"
 

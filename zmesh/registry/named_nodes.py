@@ -97,7 +97,7 @@ def why_not_offered(registry: Registry, name: str) -> str:
         return f"node {named[0]} {WHY_IDLE[NodeStatus.DISCONNECTED]}"
     known = {record.node_id for record in table.present_records() if not record.client}
     if "/" not in name:
-        known = {node_id.partition("/")[0] for node_id in known}
+        known = {node_id.partition("/")[0] for node_id in sorted(known)}
     reason = f"no node or machine has that name (known: {_listed(known) or 'none'})"
     if why := table.why_missing():
         return f"{reason}; {why}"

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Mapping
 from numbers import Integral
 from typing import Final
 
+from zmesh.base.interpreter.moved import former_names
 from zmesh.base.model import UNREACHABLE_KEY, AgentNode, NodeInfo, NodeStatus, check_timeout
 from zmesh.base.public import exported_from
 from zmesh.base.records import AgentRecord, NodeRecord
@@ -300,3 +301,6 @@ def _check_filters(capability: object, status: object) -> None:
 def _check_number(what: str, value: object) -> None:
     if not isinstance(value, Integral):
         raise UsageError(f"{what} must be an integer, not {value!r:.100}")
+
+
+__getattr__ = former_names(__name__, "zmesh", "RegistryEventKind RegistryView")

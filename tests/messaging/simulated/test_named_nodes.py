@@ -101,10 +101,10 @@ async def test_durable_message_waits_for_its_machine(mesh):
     two = await robot(mesh, "two")
     one.host.kill()
     await base.call(base.network.send, on("one"), b"go", durable=True)
-    await asyncio.sleep(90)
+    await asyncio.sleep(35)
     await one.start()
     await one.agent(7, ["drive"], one.received.append)
-    await mesh.until(lambda: one.received, 60, "the message arrives")
+    await mesh.until(lambda: one.received, 15, "the message arrives")
     assert two.received == []
 
 
