@@ -303,4 +303,5 @@ def _check_number(what: str, value: object) -> None:
         raise UsageError(f"{what} must be an integer, not {value!r:.100}")
 
 
+# Pickles of the releases 380d5272 and 24b7f1a7 name this module.
 __getattr__ = former_names(__name__, "zmesh", "RegistryEventKind RegistryView")
