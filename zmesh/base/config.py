@@ -123,13 +123,17 @@ class NetworkConfig:
     mesh: str | None = _unless_set(None)
     """The name of the mesh to use. None selects the most recently joined mesh, or the only mesh in ``home``."""
     node_id: str | None = _unless_set(None)
-    """The node's name. None selects the host name, with a number appended if that name is taken."""
+    """The node's name. None selects the host name, with a number appended if that name is taken.
+
+    On a machine that has joined the mesh under another name, the node's full name is ``MACHINE/NAME``.
+    """
     home: Path = field(default=_unless_set(DEFAULT_HOME))
     """The directory for keys, certificates and data."""
     listen: str | None = _unless_set(None)
     """The address to listen on, as "tcp://HOST:PORT". The node uses up to ten consecutive ports from PORT.
 
-    None means all interfaces, and the first free ports from 7650.
+    HOST is an IP address, or an interface such as ``eth0``. None means all interfaces, and the first free ports
+    from 7650.
     """
     advertise: tuple[str, ...] = _unless_set(())
     """The addresses to announce to other nodes instead of the machine's own, each as "HOST" or "HOST:PORT".

@@ -31,6 +31,11 @@ DESCRIPTION_HASH_KEY = "function"  # in the metadata of a function's agent: the 
 ACTOR_KEY = "function.actor"
 UNREACHABLE_KEY = "zmesh.unreachable"  # This metadata key marks a replaceable agent that has lost its link.
 ECHO = "echo"  # the capability of the built-in agent of ``zmesh-node``
+# This follows advice that sends the user to the machine that created a mesh.
+IF_CA_IS_LOST = (
+    "If the mesh's first machine was lost or reinstalled, run `zmesh authority restore CODE` on a remaining member. "
+    "Without a recovery code, start over: stop each member, move the mesh's directory out of ~/.zmesh, and pair again"
+)
 
 
 def in_utc(name: str, moment: object) -> datetime:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from zmesh.base.config import PORTS_PER_NODE, NetworkConfig, nearest, parse_address, parse_peer_address
+from zmesh.base.config import PORTS_PER_NODE, NetworkConfig, nearest, parse_peer_address
 from zmesh.base.incidents import Incident, IncidentKind, IncidentLog
 from zmesh.base.model import UNREACHABLE_KEY
 from zmesh.base.process.logs import escape_logs
@@ -378,7 +378,7 @@ class Node:
             incarnation=self.record.incarnation,
             seeds=[parse_peer_address(address) for address in self.config.bootstrap],
             listen_on=(
-                parse_address(self.config.listen or "*")[0],
+                self._environment.listen_host,
                 self._environment.local_address[1] + PORTS_PER_NODE,
             ),
             is_alone=self.home.is_alone,

@@ -267,6 +267,10 @@ class OpenEnvironment(Protocol):
         """The control plane."""
 
     @property
+    def listen_host(self) -> str:
+        """The IP address on which the node listens, or a wildcard."""
+
+    @property
     def local_address(self) -> tuple[str, int]:
         """The address at which local programs reach the node. The advertised host and port may differ."""
 

@@ -931,6 +931,7 @@ class OpenSimulatedEnvironment:
         rulings = SimulatedRulings(host, config.mesh_name)
         self.process = ControlProcess(host, settings, incarnation, config.client, config.zone, notify, rulings)
         self.control = SimulatedControl(self.process)
+        self.listen_host = "*"
         self.local_address = (host.identity, self.process.record.introduction_port)
         self.is_serving = False  # the control plane
         self.is_open = True

@@ -20,6 +20,7 @@ from msgspec import Meta
 
 from zmesh.base.config import PORTS_PER_NODE, endpoint_of, parse_peer_address
 from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.model import IF_CA_IS_LOST
 from zmesh.base.process.hidden_conflicts import create_listener
 from zmesh.base.process.loop import outcome
 from zmesh.base.process.threads import in_thread
@@ -473,13 +474,13 @@ def how_to_join(address: str, mesh: NearbyMesh, *, by_program: bool) -> str:
         return (
             f"{what} To join it, run `zmesh-node --bootstrap {address}` on this machine, and enter the pairing code "
             "that it shows at the `zmesh-node` prompt of the other machine; or run `zmesh invite` on the machine that "
-            "created that mesh, and pass the join string to NetworkConfig(join=...)"
+            f"created that mesh, and pass the join string to NetworkConfig(join=...){_if_ca_is_lost(mesh)}"
         )
     pairing_port = parse_peer_address(address)[1] + PORTS_PER_NODE
     return (
         f"{what} To join with a pairing code, run `zmesh-node` in a terminal on the machine that created the mesh, "
         f"and open its port {pairing_port}. Otherwise, run `zmesh invite` on that machine, and `zmesh-node --join "
-        "STRING` on this one"
+        f"STRING` on this one{_if_ca_is_lost(mesh)}"
     )
 
 
@@ -488,5 +489,10 @@ def advice(mesh: NearbyMesh) -> str:
     return (
         f"this machine is the only member of its mesh, but the mesh {mesh.name!r} of {mesh.node_id} ({mesh.hosts[0]}) "
         "is on the same network: to join it, run `zmesh invite` on the machine that created it, and `zmesh-node "
-        "--join STRING` on this one"
+        f"--join STRING` on this one{_if_ca_is_lost(mesh)}"
     )
+
+
+def _if_ca_is_lost(mesh: NearbyMesh) -> str:
+    """Further advice, unless an open pairing port shows that the mesh still has a CA."""
+    return "" if mesh.door else f". {IF_CA_IS_LOST}"

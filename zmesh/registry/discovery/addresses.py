@@ -68,6 +68,14 @@ def connected_addresses() -> list[str]:
     return best_first(_interface_addresses(are_connected=True))
 
 
+def resolve_interface(host: str) -> str:
+    """If ``host`` names an interface of this machine, such as ``eth0``, return its best address, and else ``host``."""
+    if host in WILDCARDS or is_numeric(host):
+        return host
+    found = best_first(address for address, name in _interface_addresses().items() if name == host)
+    return found[0] if found else host
+
+
 def advertised_hosts(listen_host: str, advertise: Sequence[str] = ()) -> tuple[str, ...]:
     """The hosts to announce to others, best first.
 
