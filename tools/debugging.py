@@ -15,7 +15,7 @@ import traceback
 from collections.abc import Iterator
 from typing import Final
 
-from zmesh.base.interpreter.patches import replacing_stdin
+from zmesh.base.interpreter.patches import replacing_stream
 from zmesh.tools.framework.console import print_error
 from zmesh.tools.framework.terminal import request_line
 
@@ -48,5 +48,5 @@ class _DebuggerInput(io.TextIOWrapper):
 @contextlib.contextmanager
 def debugging_at_prompt(requests: socket.socket | None) -> Iterator[None]:
     """Let debuggers in this process request their lines on this socket. None means that there is no prompt."""
-    with _DebuggerInput(requests) as replacement, replacing_stdin(replacement):
+    with _DebuggerInput(requests) as replacement, replacing_stream("stdin", replacement):
         yield

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import itertools
 import os
 import re
 import shlex
+import shutil
 import signal
 import socket
 import subprocess
@@ -14,6 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -38,8 +41,10 @@ from tests.tools.programs import (
 from zmesh import AgentMessage, Capability, ConfigurationError, UsageError
 from zmesh.node.real_environment import ENROL_TIMEOUT_S
 from zmesh.tools.commands.messages import parse_destination
-from zmesh.tools.node import MAX_SHOWN
+from zmesh.tools.framework.console import Console
+from zmesh.tools.node import MAX_SHOWN, MessagePrinter
 from zmesh.tools.node_agents import AgentDefinition, echo_definition, load_definitions
+from zmesh.tools.node_log import NodeLog
 from zmesh.tools.node_prompt import help_lines, parse_line
 
 # -- what can be typed at the prompt, and what a typing error gets -----------------------------------------------------
@@ -160,6 +165,27 @@ def test_a_crowd_of_messages_is_counted_and_not_printed(tmp_path: Path) -> None:
         assert run_via_node("bench", "echo", "--seconds", "0.1", *at_once, home=tmp_path).returncode == 0
         node.line("more messages")
         assert len([event for event in node.events if "request from" in event["text"]]) <= 4 * MAX_SHOWN
+
+
+def test_a_repeated_message_is_printed_once_and_hides_no_other() -> None:
+    out = io.StringIO()
+    printer = MessagePrinter(NodeLog(Console(out, as_json=False, lost=print), ""))
+
+    def printed_in_a_second(*payloads: bytes) -> list[str]:
+        start = out.tell()
+        for payload in payloads:
+            printer.show(AgentMessage(from_agent=1, to_agent=2, payload=payload))
+        _, end_second = loop().call_later.call_args.args
+        end_second()
+        return [line.rpartition(": ")[2] for line in out.getvalue()[start:].splitlines()]
+
+    flood = [b"same"] * 100
+    with mock.patch("asyncio.get_running_loop") as loop:
+        assert printed_in_a_second(*flood) == ["same", "and 99 more messages"]
+        assert printed_in_a_second(*flood, b"hello") == ["hello", "and 100 more messages"]
+        assert printed_in_a_second() == []
+        assert printed_in_a_second(b"hello") == ["hello"]
+        assert len(printed_in_a_second(*(b"%d" % number for number in range(100)))) == MAX_SHOWN + 1
 
 
 def test_help_has_a_line_for_each_command() -> None:
@@ -723,6 +749,45 @@ def test_a_machine_joins_by_the_code_that_it_shows(tmp_path: Path) -> None:
             assert lamp.type(code).items() >= {"command": "admit", "name": "desk"}.items()
             assert desk.event("node_joined")["node"]["node_id"] == "lamp"
             assert lamp.event("node_joined")["node"]["node_id"] == "desk"
+
+
+def test_listening_on_an_interface_announces_its_address(tmp_path: Path) -> None:
+    port = node_port()
+    loopback = socket.if_indextoname(1)
+    with node_here(tmp_path / "lamp", "--name", "lamp", "--listen", f"tcp://{loopback}:{port}") as lamp:
+        assert lamp.event("banner")["addresses"] == [f"tcp://127.0.0.1:{port}"]
+        with node_here(tmp_path / "desk", "--bootstrap", f"tcp://127.0.0.1:{port}") as desk:
+            desk.event("join_code", node_id="lamp")
+
+
+def findings_about_the_ca(node: NodeHere) -> list[dict[str, object]]:
+    return [finding for finding in node.type("doctor")["findings"] if "only CA key" in finding["text"]]
+
+
+def test_the_only_ca_key_is_advice_and_no_fault(alpha: NodeHere, tmp_path: Path) -> None:
+    assert findings_about_the_ca(alpha) == []
+    with node_here(tmp_path / "beta", "--name", "beta", "--join", alpha.event("banner")["join"]) as beta:
+        know_each_other(alpha, beta)
+        for node in (alpha, beta):
+            (finding,) = findings_about_the_ca(node)
+            assert finding.items() >= {"ok": True, "text": "alpha has the only CA key of this mesh"}.items()
+        alpha.type("authority give beta")
+        assert findings_about_the_ca(alpha) == []
+
+
+def test_both_sides_say_what_to_do_after_the_first_machine_is_reinstalled(
+    alpha: NodeHere, beta: NodeHere, tmp_path: Path
+) -> None:
+    alpha.stop()
+    beta.event("node_left")
+    shutil.rmtree(tmp_path / "alpha")
+    (finding,) = findings_about_the_ca(beta)
+    assert finding["ok"]
+    assert "authority restore" in str(finding["advice"])
+    assert b"authority restore" in run_here("zmesh", "invite", home=tmp_path / "beta").stderr
+    (address,) = beta.event("banner")["addresses"]
+    with node_here(tmp_path / "alpha", "--name", "alpha", "--bootstrap", address) as reinstalled:
+        assert "authority restore" in reinstalled.event("incident", kind="other_mesh")["reason"]
 
 
 def test_the_second_node_of_a_machine_finds_the_first_by_itself(alpha: NodeHere, tmp_path: Path) -> None:

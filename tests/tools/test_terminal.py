@@ -19,7 +19,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.tools.programs import node_on_a_terminal, run_via_node
+from tests.tools.programs import node_here, node_on_a_terminal, run_via_node, start_node
 from zmesh.tools.framework.console import Console, ConsoleLogHandler, Report, logging_to
 from zmesh.tools.framework.terminal import (
     END_OF_INPUT,
@@ -389,3 +389,61 @@ def test_a_second_ctrl_c_puts_the_terminal_back_too(tmp_path: Path) -> None:
         terminal.type("\x03")
         assert terminal.wait() == 130
         assert terminal.mode() == terminal.mode_before
+
+
+PRINTER = """
+import sys
+
+def show(message):
+    print("too", "hot")
+    print("careful", file=sys.stderr)
+    print("in", end=" ", flush=True)
+    print("parts")
+"""
+
+
+@pytest.mark.parametrize("arguments", [(), pytest.param(("--workers", "1"), marks=pytest.mark.slow)])
+def test_what_an_agent_prints_stays_out_of_the_prompt(tmp_path: Path, arguments: tuple[str, ...]) -> None:
+    (tmp_path / "printer.py").write_text(PRINTER)
+    with node_on_a_terminal(tmp_path, "--agent", "printer:show", *arguments) as terminal:
+        terminal.expect("is ready")
+        terminal.type("qu")
+        terminal.expect(f"{PROMPT}qu")
+        assert run_via_node("send", "show", "now", home=tmp_path).returncode == 0
+        end = terminal.expect("parts\r\n").end()
+        rows = [row.rpartition("\r\x1b[K")[2] for row in terminal.screen.split("\r\n")]
+        assert {"too hot", "careful", "in parts"} <= set(rows)
+        if not arguments:
+            terminal.expect(f"{PROMPT}qu", since=end)
+        terminal.type("it\n")
+        assert terminal.wait() == 0
+
+
+def test_the_prompt_does_not_erase_an_unfinished_line() -> None:
+    screen = io.BytesIO()
+    console = Console(io.TextIOWrapper(screen), as_json=False, lost=never_lost)
+    console.keep_below(lambda _columns: "> ")
+    with console.making_room(ends_line=False):
+        screen.write(b"50%")
+    console.redraw()
+    assert screen.getvalue().endswith(b"\r\x1b[K50%\n\r\x1b[K> ")
+
+
+def test_pairing_says_that_one_machine_has_the_only_ca_key(tmp_path: Path) -> None:
+    with node_on_a_terminal(tmp_path, "--name", "desk") as terminal:
+        address = terminal.expect(r"(tcp://\S+)\s")[1]
+        with node_here(tmp_path / "lamp", "--name", "lamp", "--bootstrap", address) as lamp:
+            terminal.expect("asks to join")
+            terminal.type(f"{lamp.event('join_code')['code']}\n")
+            terminal.expect(r"lamp was admitted\s+desk has the only CA key.*zmesh authority recovery")
+
+
+def test_the_prompt_announces_only_the_users_agents(tmp_path: Path) -> None:
+    (tmp_path / "printer.py").write_text(PRINTER)
+    with node_on_a_terminal(tmp_path, "--name", "desk") as terminal:
+        terminal.expect(PROMPT)
+        with start_node(tmp_path, "--name", "lamp", "--agent", "printer:show"):
+            terminal.expect(r"\(show\) on lamp was added")
+            terminal.type("quit\n")
+            terminal.expect("left the mesh")
+        assert "(echo)" not in terminal.screen

@@ -73,6 +73,7 @@ class Console:
         self._lost = lost
         self._is_log = is_log
         self._typed_row: Callable[[int], str] | None = None
+        self._is_mid_line = False  # The user's code has printed a line without its end.
         self._lock = threading.RLock()
         if is_log and isinstance(out, io.TextIOWrapper):
             # The user's code prints to this stream too. Whole lines keep the output of several workers apart.
@@ -107,12 +108,30 @@ class Console:
         It is a function of the terminal's width, and ends with the cursor in its position.
         """
         with self._lock:
+            self._finish_line()
             self._typed_row = typed_row
             self._write("" if typed_row is not None else "\r\x1b[K")
 
     def redraw(self) -> None:
         """Draw the typed line again."""
         self._write("")
+
+    @contextlib.contextmanager
+    def making_room(self, *, ends_line: bool) -> Iterator[None]:
+        """Hide the typed line while the caller writes to the terminal, and until that output ends a line."""
+        with self._lock:
+            if self._typed_row is not None and not self._is_mid_line:
+                self._write(b"\r\x1b[K")
+            yield
+            self._is_mid_line = not ends_line
+            if ends_line:
+                self.redraw()
+
+    def _finish_line(self) -> None:
+        """Move below an unfinished line, which the typed line would otherwise erase."""
+        if self._is_mid_line:
+            self._is_mid_line = False
+            self._write(b"\n")
 
     def end(self) -> None:
         """Stop writing. Output for which the disk has no room is dropped."""
@@ -123,6 +142,7 @@ class Console:
 
     def _write(self, output: str | bytes) -> None:
         with self._lock:
+            self._finish_line()
             if self.loss is not None:
                 return
             try:

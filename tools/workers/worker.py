@@ -30,7 +30,7 @@ from zmesh.node.network import node_of
 from zmesh.tools.debugging import debugging_at_prompt
 from zmesh.tools.framework.console import Console, ExitCode, exit_code_of
 from zmesh.tools.framework.options import NodeSettings
-from zmesh.tools.framework.terminal import StopRequest, cancelled
+from zmesh.tools.framework.terminal import StopRequest, cancelled, printing_above_prompt
 from zmesh.tools.node_agents import Application, load_application
 from zmesh.tools.node_lifecycle import STOP_TIMEOUT_S, finish_running_work, running, served_names, user_traceback
 from zmesh.tools.node_log import NodeLog
@@ -112,7 +112,8 @@ def _load_and_serve(supervisor: socket.socket, load: Load, heartbeat_file: int) 
     if load.shares_prompt:
         console.keep_below(lambda _columns: "")  # each line first erases the prompt
     log = NodeLog(console, settings.log_level, load.label)
-    with log.capturing():
+    printing = printing_above_prompt(console) if load.shares_prompt else contextlib.nullcontext()
+    with printing, log.capturing():
         load.directory.enter()
         with _fresh_imports():
             application = _with_handovers(load_application(settings.agent))

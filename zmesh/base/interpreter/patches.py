@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache, partial, wraps
 from importlib.machinery import SourceFileLoader
-from typing import Any, Final, TextIO
+from typing import Any, Final, Literal, TextIO
 
 # ``PatchedLoop`` replaces these methods of an event loop, besides ``run_in_executor``.
 LOOP_METHODS: Final = ("call_at", "call_later", "create_future")
@@ -85,8 +85,8 @@ def stopping_timer_before_exec() -> Iterator[None]:
 
 
 @contextmanager
-def replacing_stdin(replacement: TextIO) -> Iterator[None]:
-    with _replaced(sys, "stdin", replacement):
+def replacing_stream(name: Literal["stdin", "stdout", "stderr"], replacement: TextIO) -> Iterator[None]:
+    with _replaced(sys, name, replacement):
         yield
 
 
