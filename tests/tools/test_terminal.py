@@ -19,7 +19,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.tools.programs import node_here, node_on_a_terminal, run_via_node, start_node
+from tests.tools.programs import node_on_a_terminal, run_via_node, start_node
 from zmesh.tools.framework.console import Console, ConsoleLogHandler, Report, logging_to
 from zmesh.tools.framework.terminal import (
     END_OF_INPUT,
@@ -406,7 +406,7 @@ def show(message):
 def test_what_an_agent_prints_stays_out_of_the_prompt(tmp_path: Path, arguments: tuple[str, ...]) -> None:
     (tmp_path / "printer.py").write_text(PRINTER)
     with node_on_a_terminal(tmp_path, "--agent", "printer:show", *arguments) as terminal:
-        terminal.expect("is ready")
+        terminal.expect("is ready in mesh")
         terminal.type("qu")
         terminal.expect(f"{PROMPT}qu")
         assert run_via_node("send", "show", "now", home=tmp_path).returncode == 0
@@ -432,7 +432,7 @@ def test_the_prompt_does_not_erase_an_unfinished_line() -> None:
 def test_pairing_says_that_one_machine_has_the_only_ca_key(tmp_path: Path) -> None:
     with node_on_a_terminal(tmp_path, "--name", "desk") as terminal:
         address = terminal.expect(r"(tcp://\S+)\s")[1]
-        with node_here(tmp_path / "lamp", "--name", "lamp", "--bootstrap", address) as lamp:
+        with start_node(tmp_path / "lamp", "--name", "lamp", "--bootstrap", address) as lamp:
             terminal.expect("asks to join")
             terminal.type(f"{lamp.event('join_code')['code']}\n")
             terminal.expect(r"lamp was admitted\s+desk has the only CA key.*zmesh authority recovery")
