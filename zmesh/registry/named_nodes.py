@@ -97,6 +97,9 @@ def why_not_offered(registry: Registry, name: str) -> str:
         return f"node {named[0]} {WHY_IDLE[NodeStatus.DISCONNECTED]}"
     known = {record.node_id for record in table.present_records() if not record.client}
     if "/" not in name:
+        # Any member can choose the part after the slash, so that part alone addresses no node.
+        if full_names := [node_id for node_id in sorted(known) if node_id.endswith(f"/{name}")]:
+            return f"use the node's full name: {_listed(full_names)}"
         known = {node_id.partition("/")[0] for node_id in sorted(known)}
     reason = f"no node or machine has that name (known: {_listed(known) or 'none'})"
     if why := table.why_missing():

@@ -55,6 +55,9 @@ async def test_errors_say_what_can_be_addressed(mesh):
         await repliers(base, "two")
     with pytest.raises(zmesh.UnknownAgent, match="'drive' is not available on 'base': it serves plan"):
         await repliers(base, "base")
+    await robot(mesh, "pi/two")
+    with pytest.raises(zmesh.UnknownAgent, match="use the node's full name: pi/two"):
+        await repliers(base, "two")
     await robot(mesh, "two")
     assert await repliers(base, "two") == {"two"}
     await one.leave()
