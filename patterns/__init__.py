@@ -14,6 +14,8 @@ the protocol as a state machine without I/O, and thin public classes that run it
 - ``shared_client``: one client for many threads, with many requests in flight.
 - ``pipeline``: tasks fanned out to workers, and their results as they come.
 - ``transfer``: large data in chunks, with credit-based flow control.
+- ``hub``: two-way messages between a hub and its named peers, with heartbeats.
+- ``plain_publisher``: a publisher for any SUB socket, which can wait for its subscribers.
 - ``plain_subscriber``: a subscriber for any PUB socket, with a bounded buffer.
 - ``gap_detection``: numbered messages, so that subscribers notice what they miss.
 - ``last_value``: a cache that gives late subscribers the last message of each topic.
@@ -32,7 +34,20 @@ shadow a ``patterns`` module of the user's.
 if not __name__.startswith("zmesh."):
     raise ImportError("import zmesh.patterns instead: this directory is a part of zmesh, not a package by itself")
 
-from zmesh.errors import HandlerFailed, Refused
+from zmesh.errors import (
+    AddressInUse,
+    ConfigurationError,
+    HandlerFailed,
+    JournalError,
+    KeystoreError,
+    MessageTooLarge,
+    NetworkError,
+    PeerError,
+    PeerLost,
+    Refused,
+    RequestTimeout,
+    UsageError,
+)
 from zmesh.patterns.binary_star import AsyncBinaryStarClient, AsyncBinaryStarServer, BinaryStarClient, BinaryStarServer
 from zmesh.patterns.black_box import AsyncBlackBoxReader, BlackBoxReader
 from zmesh.patterns.clone import AsyncCloneClient, AsyncCloneServer, Changed, CloneClient, CloneServer
@@ -46,6 +61,7 @@ from zmesh.patterns.gap_detection import (
     NumberedSubscriber,
     Published,
 )
+from zmesh.patterns.hub import AsyncHub, AsyncHubPeer, Hub, HubPeer, PeerJoined, PeerLeft, PeerMessage, PeerSilent
 from zmesh.patterns.ironhouse import AsyncIronhouseDoor, Certificate, IronhouseDoor, RefusedConnection, Visitor
 from zmesh.patterns.last_value import AsyncLastValueCache, LastValueCache
 from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient
@@ -69,6 +85,7 @@ from zmesh.patterns.paranoid_pirate import (
 )
 from zmesh.patterns.peers import AsyncConnectedPeers, AsyncSubscriptions, ConnectedPeers, Subscriptions
 from zmesh.patterns.pipeline import AsyncPipeline, Pipeline
+from zmesh.patterns.plain_publisher import AsyncPlainPublisher, PlainPublisher
 from zmesh.patterns.plain_subscriber import AsyncPlainSubscriber, PlainSubscriber
 from zmesh.patterns.proxy import (
     AsyncPublicationProxy,
@@ -96,6 +113,7 @@ from zmesh.patterns.transfer import (
 )
 
 __all__ = [
+    "AddressInUse",
     "AsyncBinaryStarClient",
     "AsyncBinaryStarServer",
     "AsyncBlackBoxReader",
@@ -105,6 +123,8 @@ __all__ = [
     "AsyncEspressoProxy",
     "AsyncFreelanceClient",
     "AsyncFreelanceServer",
+    "AsyncHub",
+    "AsyncHubPeer",
     "AsyncIronhouseDoor",
     "AsyncLastValueCache",
     "AsyncLazyPirateClient",
@@ -116,6 +136,7 @@ __all__ = [
     "AsyncParanoidPirateQueue",
     "AsyncParanoidPirateWorker",
     "AsyncPipeline",
+    "AsyncPlainPublisher",
     "AsyncPlainSubscriber",
     "AsyncPublicationProxy",
     "AsyncRequestProxy",
@@ -134,25 +155,39 @@ __all__ = [
     "Changed",
     "CloneClient",
     "CloneServer",
+    "ConfigurationError",
     "ConnectedPeers",
     "EspressoProxy",
     "FreelanceClient",
     "FreelanceServer",
     "HandlerFailed",
+    "Hub",
+    "HubPeer",
     "IronhouseDoor",
+    "JournalError",
     "Json",
+    "KeystoreError",
     "LastValueCache",
     "LazyPirateClient",
     "Limits",
     "MajordomoBroker",
     "MajordomoClient",
     "MajordomoWorker",
+    "MessageTooLarge",
     "Missed",
+    "NetworkError",
     "NumberedPublisher",
     "NumberedSubscriber",
     "ParanoidPirateQueue",
     "ParanoidPirateWorker",
+    "PeerError",
+    "PeerJoined",
+    "PeerLeft",
+    "PeerLost",
+    "PeerMessage",
+    "PeerSilent",
     "Pipeline",
+    "PlainPublisher",
     "PlainSubscriber",
     "PublicationCounters",
     "PublicationProxy",
@@ -163,6 +198,7 @@ __all__ = [
     "RefusedConnection",
     "RequestCounters",
     "RequestProxy",
+    "RequestTimeout",
     "SharedClient",
     "SnailPublisher",
     "SnailSubscriber",
@@ -172,6 +208,7 @@ __all__ = [
     "TooSlow",
     "TransferClient",
     "TransferServer",
+    "UsageError",
     "Visitor",
     "Window",
 ]

@@ -25,7 +25,7 @@ from zmesh.patterns.lazy_pirate import AsyncLazyPirateClient, LazyPirateClient, 
 from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ErrorReply, RequestHandler, accepts_errors
-from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
+from zmesh.patterns.machine.handles import AsyncHandle, DirectServer, Handle, PollableHandle
 from zmesh.patterns.machine.mismatches import ClientProtocol, has_req_envelope, reject
 from zmesh.patterns.machine.protocol import (
     DeliverItem,
@@ -58,7 +58,7 @@ class BinaryStarRequest(NamedTuple):
     body: Frames
 
 
-class _BinaryStarServer(Handle[BinaryStarRequest]):
+class _BinaryStarServer(DirectServer[BinaryStarRequest]):
     def __init__(
         self,
         clients: str,
@@ -97,6 +97,7 @@ class _BinaryStarServer(Handle[BinaryStarRequest]):
         configs[CLIENTS] = SocketConfig(
             zmq.ROUTER,
             bind=[clients],
+            names_callers=True,
             options=options,
             max_frame_bytes=max_frame_bytes,
             gives_views=self._codec.has_values,
@@ -130,7 +131,7 @@ class BinaryStarServer(_BinaryStarServer, PollableHandle[BinaryStarRequest]):
         handler = RequestHandler(handle, self._codec, raise_errors)
         for request in self._driver.items(for_s):
             if self._machine.is_valid(request):
-                with self._driver.handling(request):
+                with self._driver.handling(request, request.address[0]):
                     frames = handler.call(list(request.body), request.token)
                 self._driver.act(self._machine.reply, request, frames)
 
@@ -149,7 +150,7 @@ class AsyncBinaryStarServer(_BinaryStarServer, AsyncHandle[BinaryStarRequest]):
         while True:
             request = await self._driver.next()
             if self._machine.is_valid(request):
-                with self._driver.handling(request):
+                with self._driver.handling(request, request.address[0]):
                     frames = await handler.call_async(list(request.body), request.token)
                 self._driver.act(self._machine.reply, request, frames)
 

@@ -24,7 +24,7 @@ from zmesh.patterns.lazy_pirate import MultiplexedRequest, ServerConnection, del
 from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS, ErrorReply, RequestHandler, accepts_errors
-from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle, Listener, PollableHandle
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.mismatches import WRONG_PATTERN, ClientProtocol, protocol_of, reject
 from zmesh.patterns.machine.protocol import (
     ConnectionHealth,
@@ -128,7 +128,7 @@ class FreelanceRequest(NamedTuple):
     body: Frames
 
 
-class _FreelanceServer(Listener[FreelanceRequest]):
+class _FreelanceServer(Listener[FreelanceRequest], DirectServer[FreelanceRequest]):
     _listening_socket = CLIENTS
 
     def __init__(
@@ -160,6 +160,7 @@ class _FreelanceServer(Listener[FreelanceRequest]):
         config = SocketConfig(
             zmq.ROUTER,
             bind=[endpoint],
+            names_callers=True,
             options=options,
             # Clients that follow the specification address the server by this routing id.
             defaults={zmq.ROUTING_ID: (public_endpoint or endpoint).encode()},
@@ -188,7 +189,7 @@ class FreelanceServer(_FreelanceServer, PollableHandle[FreelanceRequest]):
         """
         handler = RequestHandler(handle, self._codec, raise_errors)
         for request in self._driver.items(for_s):
-            with self._driver.handling(request):
+            with self._driver.handling(request, request.address[0]):
                 frames = handler.call(list(request.body))
             self._driver.act(self._machine.reply, request, frames)
 
@@ -209,7 +210,7 @@ class AsyncFreelanceServer(_FreelanceServer, AsyncHandle[FreelanceRequest]):
         async def serve_one_by_one() -> None:
             while True:
                 request = await self._driver.next()
-                with self._driver.handling(request):
+                with self._driver.handling(request, request.address[0]):
                     frames = await handler.call_async(list(request.body))
                 self._driver.act(self._machine.reply, request, frames)
 

@@ -7,10 +7,12 @@ import math
 import time
 from collections import OrderedDict
 from collections.abc import Hashable, Iterator, Sequence
+from dataclasses import replace
 from typing import Any
 
 import zmq
 
+from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 from zmesh.patterns.machine.codec import codec_of
@@ -20,7 +22,7 @@ from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, Handle, PollableHandle
 from zmesh.patterns.machine.protocol import BACKLOG_BYTES, DeliverItem, Effect, Frames, PatternMachine
 from zmesh.patterns.machine.settings import endpoints_of, topics_of
-from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig, prefers_ipv4
 
 
 class _PlainSubscriber(Handle[bool]):
@@ -56,22 +58,24 @@ class _PlainSubscriber(Handle[bool]):
         self._machine = PlainSubscriberMachine(topics, newest, max(BACKLOG_BYTES, 2 * max_frame_bytes))
         self._logged_drops = 0
         self._log_at = -math.inf
-        configs = {
-            each: SocketConfig(
-                zmq.SUB,
-                connect=() if bind else each,
-                bind=each if bind else (),
-                options=options,
-                subscriptions=topics,
-                linger_ms=0,
-                max_frame_bytes=max_frame_bytes,
-                gives_views=self._codec.has_values,
-            )
-            for each in endpoints_of(endpoint)
-        }
+        self._binds = bind
+        self._config = SocketConfig(
+            zmq.SUB, options=options, linger_ms=0, max_frame_bytes=max_frame_bytes, gives_views=self._codec.has_values
+        )
+        configs = {each: self._config_for(each) for each in endpoints_of(endpoint)}
         if not configs:
             raise ConfigurationError("a subscriber needs the endpoint of at least one publisher")
         self._drive(self._machine, configs, context)
+
+    def _config_for(self, endpoint: str) -> SocketConfig:
+        config = replace(self._config, subscriptions=self._machine.topics)
+        return replace(config, bind=endpoint) if self._binds else replace(config, connect=endpoint)
+
+    def _subscribe(self, topics: bytes | Sequence[bytes]) -> None:
+        for topic in topics_of(topics):
+            if topic not in self._machine.topics:
+                self._driver.subscribe(topic)
+                self._machine.add_topic(topic)
 
     def _take(self) -> list[Any]:
         """Remove and decode the next message. Returns an empty list if it was dropped, or if the codec rejects it."""
@@ -120,6 +124,17 @@ class PlainSubscriber(_PlainSubscriber, PollableHandle[bool]):
                 break
         return message or None
 
+    def subscribe(self, topics: bytes | Sequence[bytes]) -> None:
+        """Subscribe to one or several further prefixes, at every endpoint."""
+        with self._driver.turn():
+            self._subscribe(topics)
+
+    def add_endpoint(self, endpoint: str) -> None:
+        """Connect to a further publisher or, with ``bind=True``, listen at a further address."""
+        with self._driver.turn():
+            for each in endpoints_of(endpoint):
+                self._driver.add_socket(each, self._config_for(each))
+
     def __iter__(self) -> Iterator[list[Any]]:
         """Yield every message, until ``stop`` is called."""
         return iter(self.receive, None)
@@ -135,6 +150,17 @@ class AsyncPlainSubscriber(_PlainSubscriber, AsyncHandle[bool]):
             await self._driver.next()
             if message := self._take():
                 return message
+
+    async def subscribe(self, topics: bytes | Sequence[bytes]) -> None:
+        """Subscribe to one or several further prefixes, at every endpoint."""
+        self._subscribe(topics)
+
+    async def add_endpoint(self, endpoint: str) -> None:
+        """Connect to a further publisher or, with ``bind=True``, listen at a further address."""
+        for each in endpoints_of(endpoint):
+            # This caches the result of the DNS lookup, which would otherwise block the event loop.
+            await in_thread(prefers_ipv4, each)
+            self._driver.add_socket(each, self._config_for(each))
 
     def __aiter__(self) -> AsyncPlainSubscriber:
         return self
@@ -152,18 +178,21 @@ class PlainSubscriberMachine(PatternMachine[bool]):
     def __init__(self, topics: Sequence[bytes], newest: bool, limit_bytes: int) -> None:
         self.skips_messages = newest
         self.dropped = 0
-        self._topics = sorted(topics, key=len, reverse=True)
+        self.topics = sorted(topics, key=len, reverse=True)
         self._limit_bytes = limit_bytes
         self._unread: OrderedDict[Hashable, Frames] = OrderedDict()
         self._unread_bytes = 0
         self._numbers = itertools.count()
         self._pending_takes = 0
 
+    def add_topic(self, topic: bytes) -> None:
+        self.topics = sorted([*self.topics, topic], key=len, reverse=True)
+
     def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[bool]]:
         if self.skips_messages:
             # Keep one message per socket and subscribed prefix. The whole first frame cannot serve as the key, because
             # many publishers put data or a counter into it.
-            self._unread[socket, next(filter(frames[0].startswith, self._topics), b"")] = frames
+            self._unread[socket, next(filter(frames[0].startswith, self.topics), b"")] = frames
         else:
             self._unread[next(self._numbers)] = frames
             self._unread_bytes += held_bytes(frames)

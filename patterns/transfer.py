@@ -24,7 +24,7 @@ from zmesh.patterns.machine.codec import FrameCodec
 from zmesh.patterns.machine.driver import logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
 from zmesh.patterns.machine.handlers import BLOCKING_FAILURES, check_blocking, check_handler, is_failure, name_of
-from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Handle, Listener, PollableHandle
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, DirectServer, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.mismatches import ClientProtocol, reject
 from zmesh.patterns.machine.protocol import (
     DeliverItem,
@@ -161,7 +161,7 @@ class ChunkRequest(NamedTuple):
     number: int
 
 
-class _TransferServer(Listener[ChunkRequest]):
+class _TransferServer(Listener[ChunkRequest], DirectServer[ChunkRequest]):
     _listening_socket = CLIENTS
 
     def __init__(
@@ -190,7 +190,12 @@ class _TransferServer(Listener[ChunkRequest]):
         # steps of half the high-water mark, so a whole window must fit into one half.
         defaults: Options = {zmq.SNDHWM: 2 * MAX_WINDOW + 2}
         config = SocketConfig(
-            zmq.ROUTER, bind=[endpoint], options=options, defaults=defaults, max_frame_bytes=max_frame_bytes
+            zmq.ROUTER,
+            bind=[endpoint],
+            names_callers=True,
+            options=options,
+            defaults=defaults,
+            max_frame_bytes=max_frame_bytes,
         )
         self._drive(self._machine, {CLIENTS: config}, context)
         keep_freed_memory()
@@ -238,7 +243,8 @@ class TransferServer(_TransferServer, PollableHandle[ChunkRequest]):
             if self._machine.is_wanted(request):
                 chunk = None
                 try:
-                    chunk = read(request.name, request.number)
+                    with self._driver.handling(request, request.client):
+                        chunk = read(request.name, request.number)
                     self._reply(request, chunk)
                 except BLOCKING_FAILURES as error:
                     check_blocking(read, chunk)
@@ -256,7 +262,9 @@ class AsyncTransferServer(_TransferServer, AsyncHandle[ChunkRequest]):
             request = await self._driver.next()
             if self._machine.is_wanted(request):
                 try:
-                    self._reply(request, await awaited(read(request.name, request.number)))
+                    with self._driver.handling(request, request.client):
+                        chunk = await awaited(read(request.name, request.number))
+                    self._reply(request, chunk)
                 except BaseException as error:
                     if not is_failure(error):
                         raise

@@ -5,8 +5,9 @@ Run: ``python perf/patterns.py --case majordomo/1``.
 Each client, broker and worker is a process, and uses unencrypted TCP on loopback. Cases that end in ``/1`` measure the
 latency of one 64 B request at a time. The others measure the throughput for the message size in their name.
 
-The goal is an overhead of at most 20% (10% for the ``gap-detection`` and ``transfer`` cases). The Titanic, Clone and
-last-value cache patterns are not measured. Their main cost is storing messages, which plain sockets do not do.
+The goal is an overhead of at most 20% (10% for the ``gap-detection`` and ``transfer`` cases, and 30% for the hub). The
+Titanic, Clone and last-value cache patterns are not measured. Their main cost is storing messages, which plain sockets
+do not do.
 """
 
 from __future__ import annotations
@@ -176,6 +177,34 @@ def push(channel: Channel, job: Job) -> None:
         send_flow(channel, job, socket.send)
 
 
+def router_in(channel: Channel, job: Job) -> None:
+    """Receive and time the messages of ``dealer_out``, which tells the address at which it expects this socket."""
+    with opened(zmq.ROUTER) as socket:
+        socket.bind(job.address)
+        measure_flow(channel, job, lambda: _receive(socket))
+
+
+def dealer_out(channel: Channel, job: Job) -> None:
+    with opened(zmq.DEALER) as socket:
+        socket.connect(job.listen)
+        channel.tell(address=job.listen)
+        send_flow(channel, job, lambda payload: socket.send_multipart([payload]))
+
+
+def router_out(channel: Channel, job: Job) -> None:
+    with opened(zmq.ROUTER) as socket:
+        bind(socket, job, channel)
+        socket.rcvtimeo = -1
+        routing_id, _ = socket.recv_multipart()
+        send_flow(channel, job, lambda payload: socket.send_multipart([routing_id, payload]))
+
+
+def dealer_in(channel: Channel, job: Job) -> None:
+    with connected(zmq.DEALER, job) as socket:
+        socket.send(b"")
+        measure_flow(channel, job, lambda: _receive(socket))
+
+
 # -- the blocking classes of zmesh.patterns ----------------------------------------------------------------------------
 
 ANYWHERE = "tcp://127.0.0.1:*"
@@ -280,6 +309,40 @@ def transfer(channel: Channel, job: Job) -> None:
         measure_flow(channel, job, lambda: next(chunks, b""))
 
 
+def hub_in(channel: Channel, job: Job) -> None:
+    def receive() -> Any:
+        event = hub.receive(STALL_S)
+        return event.body[-1] if type(event) is patterns.PeerMessage else b""
+
+    with patterns.Hub(job.address) as hub:
+        measure_flow(channel, job, receive)
+
+
+def peer_out(channel: Channel, job: Job) -> None:
+    with patterns.HubPeer(job.listen, "peer") as peer:
+        channel.tell(address=job.listen)
+        send_flow(channel, job, peer.send)
+
+
+def hub_out(channel: Channel, job: Job) -> None:
+    with patterns.Hub(ANYWHERE) as hub:
+        channel.tell(address=hub.endpoint())
+        hub.wait("peer", timeout_s=None)
+        send_flow(channel, job, lambda payload: hub.send("peer", payload))
+
+
+def peer_in(channel: Channel, job: Job) -> None:
+    with patterns.HubPeer(job.address, "peer") as peer:
+        measure_flow(channel, job, lambda: (peer.receive(STALL_S) or [b""])[-1])
+
+
+def plain_publisher(channel: Channel, job: Job) -> None:
+    with patterns.PlainPublisher(ANYWHERE, options=UNBOUNDED) as publisher:
+        channel.tell(address=publisher.endpoint())
+        stamp = bytes(16)
+        send_flow(channel, job, lambda payload: publisher.publish(b"topic", stamp, payload))
+
+
 BARE = "bare"
 REQUESTS, WARMUP, MESSAGES, CHUNKS = 10_000, 500, 100_000, 5_000
 PAIR = (echo, request)
@@ -292,17 +355,20 @@ CASES: dict[str, tuple[Sequence[Role], Sequence[Role]]] = {
     "binary-star/1": ((server, client), PAIR),
     "paranoid-pirate/1": ((broker, server, client), BROKERED),
     "majordomo/1": ((broker, server, client), BROKERED),
+    "hub-to-peer/64": ((hub_out, peer_in), (router_out, dealer_in)),
+    "peer-to-hub/64": ((peer_out, hub_in), (dealer_out, router_in)),
+    "plain-publisher/64": ((plain_publisher, subscribe), PUBLISHED),
     "suicidal-snail/64": ((snail_publisher, snail), PUBLISHED),
     "gap-detection/64": ((numbered_publisher, numbered), PUBLISHED),
     "espresso/64": ((publish, broker, subscribe), (publish, proxy, subscribe)),
     "black-box/64": ((publish, broker, pull), (publish, share, pull)),
     "transfer/65536": ((transfer_server, transfer), (push, pull)),
 }
-HIGHER_GOALS = {"gap-detection/64": 0.9, "transfer/65536": 0.9}
+OTHER_GOALS = {"hub-to-peer/64": 0.7, "peer-to-hub/64": 0.7, "gap-detection/64": 0.9, "transfer/65536": 0.9}
 GOALS = [
     Goal(case, "p50_us", BARE, at_most=1.2)
     if case.endswith("/1")
-    else Goal(case, "messages_per_second", BARE, HIGHER_GOALS.get(case, 0.8))
+    else Goal(case, "messages_per_second", BARE, OTHER_GOALS.get(case, 0.8))
     for case in CASES
 ]
 

@@ -11,6 +11,7 @@ Users hold a ``Handle``, which wraps a driver. A call that waits for a result is
     frames.py        the limits of a message, and how its frames are sent and received
     codec.py         converts users' buffers and values to and from frames
     handlers.py      users' request handlers, and error replies
+    callers.py       the name of the authenticated client that has sent a message
     mismatches.py    tells a client that its server belongs to another pattern
     listeners.py     detects ipc addresses that are in use, and disconnects revoked clients
     sockets.py       ``SocketConfig``: options and endpoints

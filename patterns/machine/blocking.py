@@ -13,10 +13,10 @@ from typing import Concatenate, Final, Generic
 
 import zmq
 
-from zmesh.errors import UsageError
+from zmesh.errors import NetworkError, UsageError
 from zmesh.patterns.machine.connections.backlog import drain_thread
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
-from zmesh.patterns.machine.driver import CLOSED, SAMPLE_INTERVAL_S, Driver, P, close_sockets
+from zmesh.patterns.machine.driver import CLOSED, SAMPLE_INTERVAL_S, Driver, P, close_sockets, logger
 from zmesh.patterns.machine.frames import NOBLOCK, POLLIN
 from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMachine, ReportError
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
@@ -24,6 +24,8 @@ from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
 # A thread that waits for a message wakes up this often, to check whether another thread needs the sockets.
 MAX_WAIT_S: Final = 0.1
+# In a two-way pattern, it is usual that one thread receives while another sends.
+TWO_WAY_WAIT_S: Final = 0.01
 # When threads compete for the sockets, a waiting thread wakes up at this shorter interval instead. It returns to
 # ``MAX_WAIT_S`` after ``CONTENTION_PERIOD_S``.
 CONTENDED_WAIT_S: Final = 0.001
@@ -38,8 +40,9 @@ MAX_READ_AHEAD_BYTES: Final = 4096
 class _SocketLock:
     """A lock for the sockets. ZeroMQ aborts the process if two threads use a socket at the same time."""
 
-    def __init__(self) -> None:
+    def __init__(self, max_wait_s: float) -> None:
         self._lock = threading.RLock()
+        self._max_wait_s = max_wait_s
         # This is the id of the thread that is inside a ``with`` block of this lock. It is 0 if no thread is.
         self._owner = 0
         self._nesting_depth = 0
@@ -102,7 +105,7 @@ class _SocketLock:
             self.__enter__()
 
     def longest_wait_s(self, now: float) -> float:
-        return CONTENDED_WAIT_S if now < self._contended_until else MAX_WAIT_S
+        return CONTENDED_WAIT_S if now < self._contended_until else self._max_wait_s
 
 
 class _IdleSockets:
@@ -112,11 +115,18 @@ class _IdleSockets:
         self._lock = lock
         self._sockets = sockets
         self._more_to_read = more_to_read
+        # If this method of the driver is set, it reads the sockets, and the backlogs stay empty.
+        self.run_machine: weakref.WeakMethod[Callable[[], None]] | None = None
 
     def drain(self) -> None:
         """Move waiting messages from ZeroMQ's queues to the bounded backlogs, unless the sockets are in use."""
         if self._lock.try_acquire():
             try:
+                if self.run_machine is not None:
+                    run = self.run_machine()
+                    if run is not None and self._sockets:
+                        run()
+                    return
                 for name, socket in list(self._sockets.items()):
                     if socket.drain():
                         self._more_to_read[name] = None
@@ -131,6 +141,8 @@ class _IdleSockets:
 
 class BlockingDriver(Driver[Item], Generic[Item]):
     """Runs a pattern's state machine on the calling thread, so the protocol advances only during a method call.
+
+    The exception is a two-way machine, which the ``DrainThread`` runs between the calls.
 
     Calls from several threads are serialized. Ctrl-C interrupts every method. Signal handlers may call only ``stop``.
 
@@ -148,7 +160,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         super().__init__(machine, configs, context, owner)
         self._outcomes: dict[int, DeliverItem[Item] | ReportError] = {}
         self._arrived: deque[DeliverItem[Item] | ReportError] = deque()
-        self._is_stopped = False
+        self.is_stopped = False
         self._is_closing = False
         self._caught_up_at = 0.0
         self._reset()
@@ -159,7 +171,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._poller = zmq.Poller()
         self._wakeup: WakeupDescriptor | None = None
         self._names: dict[Socket, str] = {}
-        self._socket_lock = _SocketLock()
+        self._socket_lock = _SocketLock(TWO_WAY_WAIT_S if self._machine.is_two_way else MAX_WAIT_S)
         self.lock = threading.Lock()  # Serializes threads that wait for the same item.
         # These are the ids of the ``ask`` calls in progress.
         self._pending_tickets: dict[int, None] = {}
@@ -167,6 +179,16 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._more_to_read: dict[str, None] = {}
         self._receive_timeout: tuple[Socket | None, int] = (None, 0)  # Caches the last RCVTIMEO, in ms.
         self._idle_sockets = _IdleSockets(self._socket_lock, self._sockets, self._more_to_read)
+        if self._machine.is_two_way:
+            self._idle_sockets.run_machine = weakref.WeakMethod(self._run_between_calls)
+
+    def _run_between_calls(self) -> None:
+        try:
+            super().receive_all()
+            self._process_all()
+        except NetworkError:
+            # A socket could not be reopened. The thread must survive, because it serves all drivers.
+            logger.exception("%s has failed", self._owner)
 
     def forget_after_fork(self) -> None:
         """Discard the parent's sockets in a forked child, and abandon the calls of the parent's other threads."""
@@ -202,7 +224,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
     def _update_wakeup(self) -> None:
         if self._wakeup is None:
             return
-        if self._is_stopped:
+        if self.is_stopped:
             self._wakeup.clear_until((), math.inf)
             return
         deadline = self._machine.next_deadline()
@@ -265,7 +287,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         """
         lock = self._socket_lock
         is_current = self._arrived and time.monotonic() < self._caught_up_at + CATCH_UP_S
-        if is_current and self._sockets and not self._is_stopped and lock.try_acquire():
+        if is_current and self._sockets and not self.is_stopped and lock.try_acquire():
             try:
                 # Fast path: return an item that has already been received, which is the usual case under load.
                 if self._arrived:
@@ -279,7 +301,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 self.catch_up()
             elif timeout_s is not None and self._now() >= until:  # The caller is polling with a zero timeout.
                 self._process_all()
-            while not self._is_stopped:
+            while not self.is_stopped:
                 if self._arrived:
                     return self._take_next(take)
                 if self._now() >= until:
@@ -287,6 +309,41 @@ class BlockingDriver(Driver[Item], Generic[Item]):
                 self._wait(until)
                 lock.give_way()
             return None
+
+    def wait_until(self, condition: Callable[[], bool], until: float) -> bool:
+        """Run the state machine until ``condition()`` is true. Returns False at ``until``, or after ``stop``.
+
+        Other threads can use the driver meanwhile.
+        """
+        lock = self.turn()
+        with lock:
+            while not self.is_stopped:
+                if condition():
+                    return True
+                if self._now() >= until:
+                    self._process_all()
+                    return condition()
+                self._wait(until)
+                lock.give_way()
+            return False
+
+    def wait_error(self, timeout_s: float | None, reason: str) -> NetworkError:
+        """Return the error for a call whose ``wait_until`` has returned False."""
+        if self.is_stopped:
+            return UsageError(f"{self._owner} was stopped or closed during the call: {reason}")
+        with self._socket_lock:
+            return super().wait_error(timeout_s, reason)
+
+    def flush(
+        self, begin: Callable[[float], Iterable[Effect[Item]]], is_done: Callable[[], bool], timeout_s: float
+    ) -> None:
+        """Call ``begin(now)``, and run the state machine until ``is_done()``, even after ``stop``."""
+        until = self.end_of(timeout_s)
+        with self._socket_lock:
+            if self.is_open and not is_done():
+                self.act(begin)
+                while not is_done() and self._now() < until:
+                    self._wait(until)
 
     def items(self, for_s: float | None) -> Iterator[Item]:
         """Yield items for ``for_s`` seconds, or until ``stop``. ``for_s=0`` yields at most one, without waiting."""
@@ -322,7 +379,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         self._check_open()
         until = self.end_of(for_s)
         with self._socket_lock:
-            while not self._is_stopped:
+            while not self.is_stopped:
                 if self._now() < until:
                     self._wait(until)
                 else:
@@ -346,7 +403,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
 
     def stop(self) -> None:
         """Make ``run`` and ``next`` return within ``MAX_WAIT_S``. From then on, both methods return immediately."""
-        self._is_stopped = True
+        self.is_stopped = True
 
     def close(self, farewell: Callable[[float], Iterable[Effect[Item]]] | None = None) -> None:
         """Interrupt other threads' calls, and close the sockets.
@@ -357,7 +414,7 @@ class BlockingDriver(Driver[Item], Generic[Item]):
         if not self.is_open and self._is_inherited:
             self._is_inherited = False
             return
-        self._is_stopped = True
+        self.is_stopped = True
         self._is_closing = True
         with self._socket_lock:
             if self.is_open:
@@ -368,14 +425,6 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             if self._wakeup is not None:
                 self._wakeup.close()
         drain_thread.remove(self._idle_sockets.drain)
-
-    def end_of(self, wait_s: object) -> float:
-        """Convert a timeout to a deadline. Raises ``UsageError`` if the timeout is invalid."""
-        if wait_s is None:
-            return math.inf
-        if not isinstance(wait_s, int | float) or math.isnan(wait_s):
-            raise UsageError(f"invalid timeout {wait_s!r}: it must be a number of seconds, or None for no timeout")
-        return self._now() + wait_s
 
     def _wait(self, until: float) -> None:
         """Wait up to ``MAX_WAIT_S`` for a message or a timeout, and pass that event to the state machine."""

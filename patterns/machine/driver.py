@@ -10,7 +10,7 @@ import warnings
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec
 
@@ -18,6 +18,7 @@ import zmq
 
 from zmesh.base.process.open_files import raise_file_limit
 from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, RequestTimeout, UsageError
+from zmesh.patterns.machine.callers import current_caller
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
 from zmesh.patterns.machine.frames import NOBLOCK
@@ -32,7 +33,7 @@ from zmesh.patterns.machine.protocol import (
     SendMessage,
 )
 from zmesh.patterns.machine.settings import endpoints_of
-from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
+from zmesh.patterns.machine.sockets import Context, Socket, SocketConfig, SocketConfigs
 
 logger = logging.getLogger("zmesh.patterns")
 
@@ -165,9 +166,49 @@ class Driver(ABC, Generic[Item]):
             while self._read_all(name) and self._now() < until:
                 pass
 
+    def end_of(self, wait_s: object) -> float:
+        """Convert a timeout to a deadline. Raises ``UsageError`` if the timeout is invalid."""
+        if wait_s is None:
+            return math.inf
+        if not isinstance(wait_s, int | float) or math.isnan(wait_s):
+            raise UsageError(f"invalid timeout {wait_s!r}: it must be a number of seconds, or None for no timeout")
+        return self._now() + wait_s
+
+    def wait_error(self, timeout_s: float | None, reason: str) -> NetworkError:
+        """Return the error for a call whose ``wait_until`` has returned False."""
+        error = RequestTimeout(f"timed out after {timeout_s} s: {reason}")
+        self._add_faults(error)
+        return error
+
+    def add_socket(self, name: str, config: SocketConfig) -> None:
+        """Open a further socket, unless one has this name. Callers of a blocking driver must hold its ``turn``."""
+        self._check_open()
+        if name in self._configs:
+            return
+        if self._given_context is None:
+            self._check_private_context([config])
+        self._all_sockets[name] = PatternSocket(name, config, self._machine, self._owner)
+        try:
+            self._open_socket(name)
+        except BaseException:
+            del self._all_sockets[name]
+            raise
+        self._configs = {**self._configs, name: config}
+
+    def subscribe(self, topic: bytes) -> None:
+        """Subscribe every socket, also when it is reopened. Callers of a blocking driver must hold its ``turn``."""
+        self._check_open()
+        for each in self._sockets.values():
+            each.subscribe(topic)
+        self._configs = {name: each.config for name, each in self._sockets.items()}
+
     @contextmanager
-    def handling(self, item: Item) -> Iterator[None]:
-        """Wrap the call of the user's handler for ``item``. If it raises, call the state machine's ``abandon``."""
+    def handling(self, item: Item, routing_id: bytes = b"") -> Iterator[None]:
+        """Wrap the call of the user's handler for ``item``. If it raises, call the state machine's ``abandon``.
+
+        ``routing_id`` identifies the client, for a server that tells its handler who has called.
+        """
+        token = current_caller.set(routing_id)
         try:
             yield
         except BaseException:
@@ -176,6 +217,10 @@ class Driver(ABC, Generic[Item]):
             else:
                 self._machine.abandon(self._now(), item)
             raise
+        finally:
+            # The garbage collector may end an abandoned coroutine in another context.
+            with suppress(ValueError):
+                current_caller.reset(token)
 
     def forget_after_fork(self) -> None:
         """Discard the sockets and the context in a forked child, without closing them: the parent still uses them."""
@@ -207,7 +252,7 @@ class Driver(ABC, Generic[Item]):
             raise UsageError(f"{self._owner} is already open")
         raise_file_limit()
         if self._given_context is None:
-            self._check_reachable()
+            self._check_private_context(self._configs.values())
         elif self._given_context.closed:
             raise UsageError(
                 "the ZeroMQ context has already been terminated: pass an open context, or omit the argument"
@@ -237,9 +282,15 @@ class Driver(ABC, Generic[Item]):
         """Return a finalizer that closes the sockets. The finalizer must not reference the driver."""
         return partial(close_sockets, self._sockets)
 
-    def _check_reachable(self) -> None:
-        """Reject inproc endpoints, which are unreachable when the driver creates a private context."""
-        for config in self._configs.values():
+    def _check_private_context(self, configs: Iterable[SocketConfig]) -> None:
+        """Report what cannot work when the driver creates its own context: inproc endpoints, and authentication."""
+        for config in configs:
+            if config.authenticates and (config.options or {}).get(zmq.ZAP_ENFORCE_DOMAIN):
+                logger.error(
+                    "%s will reject every client, because it has ironhouse_options() but no context: pass the context "
+                    "of the IronhouseDoor as context=",
+                    self._owner,
+                )
             for endpoint in endpoints_of(config.connect):
                 if endpoint.startswith("inproc:"):
                     raise ConfigurationError(
@@ -281,6 +332,8 @@ class Driver(ABC, Generic[Item]):
         except zmq.ZMQError as error:
             if error.errno not in UNDELIVERABLE:
                 raise
+            if error.errno == zmq.EHOSTUNREACH:
+                self._machine.unroutable(self._now(), effect.socket, effect.frames[0])
             return error.errno == zmq.EAGAIN and self._sockets[effect.socket].start_buffering(effect.frames)
         return True
 
@@ -323,8 +376,8 @@ class Driver(ABC, Generic[Item]):
             effects = self._machine.receive(self._now(), source.name, message)
             source.note_message(is_valid=self._machine.refused == refused)
             self.perform(effects)
-        else:
-            self.perform(self._machine.receive(self._now(), source.name, message))
+        elif effects := self._machine.receive(self._now(), source.name, message):
+            self.perform(effects)
         return message
 
     def _process_all(self) -> None:

@@ -9,6 +9,7 @@ from typing import Any, Final, cast
 import zmq
 
 from zmesh.errors import MessageTooLarge, UsageError
+from zmesh.patterns.machine.callers import named_routing_id
 from zmesh.patterns.machine.protocol import Frames
 
 # This is the default size limit of a frame. A received message with a larger frame is logged and dropped. For
@@ -20,6 +21,7 @@ MAX_COPIED_BYTES: Final = 64 * 1024
 # These flags are plain integers, because an expression such as ``events & POLLIN`` takes 4,000 ns with pyzmq's enums.
 EVENTS: Final = int(zmq.EVENTS)
 POLLIN: Final = int(zmq.POLLIN)
+SRCFD: Final = int(zmq.SRCFD)
 NOBLOCK: Final = int(zmq.NOBLOCK)
 SNDMORE_NOBLOCK: Final = int(zmq.SNDMORE) | NOBLOCK
 
@@ -162,3 +164,59 @@ def receiver_of(
         ]
 
     return receive_with_view if gives_views else receive_message
+
+
+def router_receiver_of(
+    router: zmq.Socket[bytes], longest_frame: float, seen: dict[bytes, int]
+) -> Callable[[int], list[bytes]]:
+    """Like ``receiver_of``, but record the file descriptor of each sender whose routing id is not in ``seen``."""
+    receive = super(zmq.Socket, router).recv
+
+    def receive_message(flags: int) -> list[bytes]:
+        # A routing id is never the last frame, so it needs no ``zmq.Frame``, which takes three times as long.
+        routing_id = receive(flags)
+        frame = receive(flags, False)
+        if routing_id not in seen:
+            seen[routing_id] = _descriptor_of(frame)
+        data = frame.bytes
+        frames = [routing_id, data]
+        longest = len(data)
+        while frame.more:
+            frame = receive(flags, False)
+            data = frame.bytes
+            if len(data) > longest:
+                longest = len(data)
+            frames.append(data)
+        if longest > longest_frame:
+            raise MessageTooLarge(_too_long(longest, longest_frame))
+        return frames
+
+    return receive_message
+
+
+def with_routing_id(
+    router: zmq.Socket[bytes], rest: Callable[[int], list[bytes]], seen: dict[bytes, int] | None, *, is_named: bool
+) -> Callable[[int], list[bytes]]:
+    """The general form of ``router_receiver_of``, which calls ``rest`` for the frames after the routing id.
+
+    With ``is_named``, the routing id carries the sender's authenticated name.
+    """
+    receive = super(zmq.Socket, router).recv
+
+    def receive_message(flags: int) -> list[bytes]:
+        frame = receive(flags, False)
+        routing_id = named_routing_id(frame) if is_named else frame.bytes
+        frames = rest(flags)
+        frames.insert(0, routing_id)
+        if seen is not None and routing_id not in seen:
+            seen[routing_id] = _descriptor_of(frame)
+        return frames
+
+    return receive_message
+
+
+def _descriptor_of(frame: zmq.Frame) -> int:
+    try:
+        return int(frame.get(SRCFD))
+    except zmq.ZMQError:  # An inproc connection has no descriptor.
+        return -1

@@ -5,8 +5,10 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import ClassVar, Generic, Self
 
+from zmesh.errors import UsageError
 from zmesh.patterns.machine.asynchronous import AsyncDriver
 from zmesh.patterns.machine.blocking import BlockingDriver
+from zmesh.patterns.machine.callers import current_caller, name_of_caller
 from zmesh.patterns.machine.driver import Driver
 from zmesh.patterns.machine.protocol import Item, PatternMachine
 from zmesh.patterns.machine.sockets import Context, SocketConfigs
@@ -106,6 +108,21 @@ class Listener(Handle[Item]):
     def endpoint(self) -> str:
         """Return the listening address, including the port that was chosen for ``tcp://...:*``."""
         return self._driver.endpoint(self._listening_socket)
+
+
+class DirectServer(Handle[Item]):
+    """A server to which clients connect without a broker, so that it can tell who they are."""
+
+    def caller(self) -> str | None:
+        """In a handler, return the name that the ``IronhouseDoor`` has for the client, or None without a door.
+
+        Raises:
+            UsageError: No handler is running in this thread or task.
+        """
+        routing_id = current_caller.get(b"")
+        if not routing_id:
+            raise UsageError("caller() works only inside the handler that was passed to serve()")
+        return name_of_caller(routing_id)
 
 
 class NamedListener(Handle[None]):

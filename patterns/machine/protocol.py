@@ -99,6 +99,9 @@ class PatternMachine(Generic[Item]):
     skips_messages = False
     # If true, the driver calls ``update_health`` for each socket before it calls ``handle_timeout``.
     wants_health = False
+    # If true, a blocking driver also runs the machine between the user's calls, and lets other threads send promptly.
+    # Such a machine limits its unread messages itself.
+    is_two_way = False
 
     def start(self, now: float) -> Iterable[Effect[Item]]:
         """Start the protocol. The driver calls this after it has opened the sockets."""
@@ -143,6 +146,9 @@ class PatternMachine(Generic[Item]):
     def unsent(self, now: float, socket: str, frames: Frames) -> Iterable[Effect[Item]]:
         """Handle a message that could not be sent, because the peer has disconnected or its send queue is full."""
         return ()
+
+    def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
+        """Record that a ROUTER socket has no connection with this id. The driver then calls ``unsent``."""
 
     def cancel(self, now: float, ticket: int) -> Iterable[Effect[Item]]:
         """Handle the cancellation of the call whose id is ``ticket``. A call to the driver's ``next`` has the id 0."""

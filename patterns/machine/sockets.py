@@ -78,6 +78,8 @@ class SocketConfig:
     has_workers: bool = False
     # This much outgoing data is buffered when ZeroMQ's queue is full, unless the user has set ``zmq.SNDHWM``.
     send_buffer_bytes: int = 0
+    # If true, the routing ids that this ROUTER receives carry the names of authenticated clients. See callers.py.
+    names_callers: bool = False
 
     def __post_init__(self) -> None:
         if not isinstance(self.max_frame_bytes, int):
@@ -88,6 +90,12 @@ class SocketConfig:
     @property
     def can_receive(self) -> bool:
         return self.kind not in (zmq.PUB, zmq.PUSH)
+
+    @property
+    def authenticates(self) -> bool:
+        """Whether this socket's peers present a key or a password."""
+        options = self.options or {}
+        return bool(options.get(zmq.CURVE_SERVER) or options.get(zmq.PLAIN_SERVER))
 
     @property
     def longest_frame(self) -> float:

@@ -2,7 +2,8 @@
 
 ZeroMQ's own limit, ``RCVHWM``, counts messages instead of bytes. It also exposes a bug that lets a peer abort the
 process (libzmq #3937). So ZeroMQ's queues are left unbounded, and a background thread empties them into size-limited
-backlogs. That thread creates no heartbeats, so peers can still detect a hung program.
+backlogs. That thread creates no heartbeats, so peers can still detect a hung program. The exception is a hub or its
+peer, which must not look dead while it is busy.
 """
 
 from __future__ import annotations

@@ -33,7 +33,8 @@ class ConnectionFault(enum.Enum):
         "the handshake failed: the peer closed the connection (it may require a key, or use another protocol)"
     )
     SERVER_KEY = (
-        "the CURVE handshake failed: the peer closed the connection (check the server's public key, and its pattern)"
+        "the CURVE handshake failed: the peer closed the connection (check that an Ironhouse server has its door's "
+        "context=; otherwise check the server's public key, and its pattern)"
     )
     MECHANISM = "the handshake failed: the security mechanisms differ (use CURVE keys on both sides, or on neither)"
     REJECTED = "the handshake failed: the server rejected the client's key or credentials (authorize them there)"

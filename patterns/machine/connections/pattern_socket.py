@@ -6,6 +6,7 @@ import math
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final
 
 import zmq
@@ -18,9 +19,17 @@ from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMon
 from zmesh.patterns.machine.connections.send_buffer import SendBuffer
 from zmesh.patterns.machine.connections.stalls import StallDetector
 from zmesh.patterns.machine.connections.traffic import PeerMeters, TrafficMeter
-from zmesh.patterns.machine.frames import EVENTS, MAX_FRAME_BYTES, POLLIN, receiver_of, sender_of
+from zmesh.patterns.machine.frames import (
+    EVENTS,
+    MAX_FRAME_BYTES,
+    POLLIN,
+    receiver_of,
+    router_receiver_of,
+    sender_of,
+    with_routing_id,
+)
 from zmesh.patterns.machine.protocol import ConnectionHealth, Frames, PatternMachine, Progress
-from zmesh.patterns.machine.settings import endpoints_of
+from zmesh.patterns.machine.settings import endpoints_of, topics_of
 from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Socket, SocketConfig
 
 WARNING_INTERVAL_S: Final = 60.0
@@ -79,16 +88,30 @@ class PatternSocket:
             is_router = self.config.kind == zmq.ROUTER
             self._send_buffer = SendBuffer(self._send_to_socket, self.config.send_buffer_bytes, is_router=is_router)
         self._choose_sender()
-        self.receive = receiver_of(self.socket, self.config.longest_frame, self.config.gives_views)
         if self._machine.metered_peers(self.name) is not None:
             self._peer_meters = PeerMeters()
-            self.receive = self._peer_meters.receiver(self.socket, self.receive)
+        self.receive = self._new_receiver()
         self._receive_from_socket = self.receive
         self.wants_next_message = True
         if self.can_receive and zmq.RCVHWM not in (self.config.options or {}):
             # A higher frame limit also raises the backlog limit, so that two of the largest messages fit.
             excess_bytes = max(self.config.max_frame_bytes - MAX_FRAME_BYTES, 0)
             self._backlog = Backlog(self._machine.backlog_bytes(self.name) + 2 * excess_bytes)
+
+    def _new_receiver(self) -> Callable[[int], list[bytes]]:
+        config = self.config
+        seen = None if self._peer_meters is None else self._peer_meters.seen
+        is_named = config.names_callers and config.authenticates
+        if seen is not None and not is_named and not config.gives_views:
+            return router_receiver_of(self.socket, config.longest_frame, seen)
+        receive = receiver_of(self.socket, config.longest_frame, config.gives_views)
+        if seen is None and not is_named:
+            return receive
+        return with_routing_id(self.socket, receive, seen, is_named=is_named)
+
+    def subscribe(self, topic: bytes) -> None:
+        self.socket.set(zmq.SUBSCRIBE, topic)
+        self.config = replace(self.config, subscriptions=[*topics_of(self.config.subscriptions), topic])
 
     def close(self, linger_ms: int | None) -> None:
         # Reading fails if the context has been terminated.

@@ -8,11 +8,9 @@ still moving. This works with any peer, and needs no change to any protocol.
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
-
-import zmq
 
 from zmesh.base.process.portability import TcpCounters, tcp_counters
 from zmesh.patterns.machine.listeners import duplicate_socket
@@ -21,7 +19,6 @@ from zmesh.patterns.machine.protocol import Progress
 # A large message is assumed to be in transit if at least this many bytes move between two samples. The threshold is
 # above the size of heartbeats and handshakes, and below that of a full TCP segment.
 MIN_PROGRESS_BYTES: Final = 1024
-_SRCFD: Final = int(zmq.SRCFD)
 
 
 class TrafficMeter:
@@ -87,25 +84,6 @@ class PeerMeters:
     def descriptors(self) -> Collection[int]:
         return self._meters.keys()
 
-    def receiver(self, router: zmq.Socket[bytes], rest: Callable[[int], list[bytes]]) -> Callable[[int], list[bytes]]:
-        """Return a function that receives a message from ``router``, and records the sender's file descriptor.
-
-        The function reads the routing id itself, and calls ``rest`` to read the remaining frames.
-        """
-        receive = super(zmq.Socket, router).recv
-        seen = self.seen
-
-        def receive_message(flags: int) -> list[bytes]:
-            frame = receive(flags, False)
-            routing_id = frame.bytes
-            frames = rest(flags)
-            frames.insert(0, routing_id)
-            if routing_id not in seen:
-                seen[routing_id] = _descriptor_of(frame)
-            return frames
-
-        return receive_message
-
     def sample(self, name: str, peers: Mapping[bytes, bool]) -> Iterator[Progress]:
         """Yield the progress of large messages to and from each peer of the socket called ``name``.
 
@@ -123,10 +101,3 @@ class PeerMeters:
                 received, sent = meter.sample()
                 if received or sent:
                     yield Progress(name, received, sent, routing_id)
-
-
-def _descriptor_of(frame: zmq.Frame) -> int:
-    try:
-        return int(frame.get(_SRCFD))
-    except zmq.ZMQError:  # An inproc connection has no descriptor.
-        return -1

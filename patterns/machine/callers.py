@@ -1,0 +1,36 @@
+"""Carries the name of an authenticated client from a ROUTER socket to the handler of its request."""
+
+from __future__ import annotations
+
+from contextvars import ContextVar
+from typing import Final
+
+import zmq
+
+# This is the routing id of the request whose handler is running.
+current_caller: Final[ContextVar[bytes]] = ContextVar("current_caller")
+
+
+class NamedRoutingId(bytes):
+    """A routing id, with the name that the authenticator gave to the connection of this very message.
+
+    A table from routing ids to names would be unsafe, because a client can reuse the id of one that has disconnected.
+    """
+
+    name: str
+
+
+def named_routing_id(frame: zmq.Frame) -> bytes:
+    """Convert the first frame of a ROUTER's message."""
+    routing_id = NamedRoutingId(frame.bytes)
+    try:
+        routing_id.name = str(frame.get("User-Id"))  # type: ignore[arg-type]  # pyzmq also accepts property names
+    except (zmq.ZMQError, UnicodeDecodeError):
+        # The context has no authenticator, or one whose names are not strings.
+        return frame.bytes
+    return routing_id
+
+
+def name_of_caller(routing_id: bytes) -> str | None:
+    """Return the authenticated name of a message's sender, if it has one."""
+    return routing_id.name if type(routing_id) is NamedRoutingId else None

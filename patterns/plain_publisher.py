@@ -1,0 +1,167 @@
+"""A publisher for any SUB socket, which can wait for its subscribers (docs/patterns/plain-publisher.md)."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+import zmq
+
+from zmesh.base.public import exported_from
+from zmesh.errors import ConfigurationError
+from zmesh.patterns.machine.codec import codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Listener
+from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, SendMessage
+from zmesh.patterns.machine.settings import check_counts, endpoints_of
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
+
+# The name of the publisher's socket.
+SUBSCRIBERS: Final = "subscribers"
+MAX_WAITING: Final = 1000
+WAIT_S: Final = 10.0
+SUBSCRIBE: Final = b"\1"
+UNSUBSCRIBE: Final = b"\0"
+
+
+class _PlainPublisher(Listener[None]):
+    _listening_socket = SUBSCRIBERS
+
+    def __init__(
+        self,
+        endpoint: str | Sequence[str],
+        *,
+        bind: bool = True,
+        waiting: int = MAX_WAITING,
+        codec: object = None,
+        max_frame_bytes: int = MAX_FRAME_BYTES,
+        options: Options | None = None,
+        context: Context | None = None,
+    ) -> None:
+        """Create a publisher.
+
+        Args:
+            endpoint: An address, or a list of addresses.
+            bind: Whether to listen at ``endpoint``. Pass False to connect to subscribers or to a proxy.
+            waiting: The maximum number of queued messages per subscriber. That subscriber misses further messages.
+            codec: How to encode the last frame: ``"json"``, ``"msgpack"``, a type, or ``Json(type)``.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
+        check_counts(waiting=waiting)
+        endpoints = endpoints_of(endpoint)
+        if not endpoints:
+            raise ConfigurationError("a publisher needs at least one endpoint")
+        self._codec = codec_of(codec, max_frame_bytes)
+        self._machine = PlainPublisherMachine()
+        defaults: Options = {
+            zmq.SNDHWM: waiting,
+            # By default, XPUB reports only a topic's first subscription and its last unsubscription.
+            zmq.XPUB_VERBOSER: 1,
+            # Without this option, a connecting socket would keep the subscriptions of a subscriber that has gone.
+            zmq.IMMEDIATE: 1,
+            # With backoff, a subscriber that starts later would miss its first seconds.
+            zmq.RECONNECT_IVL_MAX: 0,
+        }
+        config = SocketConfig(
+            zmq.XPUB,
+            connect=() if bind else endpoints,
+            bind=endpoints if bind else (),
+            options=options,
+            defaults=defaults,
+            max_frame_bytes=max_frame_bytes,
+        )
+        self._drive(self._machine, {SUBSCRIBERS: config}, context)
+
+    def publish(self, *frames: Any, copy: bool = True) -> None:
+        """Publish these frames without blocking. Subscriptions match the start of the first frame.
+
+        Args:
+            frames: Bytes or other buffers. With a codec, the last argument is a value, and any others are bytes.
+            copy: With False, a large array or memoryview is not copied, and you must not change it afterwards.
+        """
+        message: Frames
+        if self._codec.has_values:
+            check_frames(frames[:-1], self._codec.limit_bytes)
+            message = (*frames[:-1], *self._codec.encode(frames[-1:], copy))
+        else:
+            message = self._codec.encode(frames, copy)
+        self._driver.act(self._machine.publish, message)
+
+    def subscriptions(self, topic: bytes | None = None) -> int:
+        """Return how many subscriptions match ``topic``, or how many there are in all."""
+        if topic is not None:
+            check_frames([topic])
+        self._driver.receive_all()
+        return self._machine.count(topic)
+
+    def _condition(self, topic: bytes | None, count: int) -> Callable[[], bool]:
+        check_counts(count=count)
+        # This reads the unsubscriptions that have arrived, so that a subscriber that has gone does not count.
+        self.subscriptions(topic)
+        return lambda: self._machine.count(topic) >= count
+
+    def _describe_missing(self, topic: bytes | None, count: int) -> str:
+        matching = "" if topic is None else f" for {topic!r}"
+        return f"only {self._machine.count(topic)} of {count} subscriptions{matching} have arrived"
+
+
+@exported_from("zmesh.patterns")
+class PlainPublisher(_PlainPublisher, BlockingHandle[None]):
+    """Publishes your frames, and no others, to any SUB socket.
+
+    Example::
+
+        with PlainPublisher("tcp://*:5556") as publisher:
+            publisher.wait()
+            publisher.publish(b"door", b"opened")
+    """
+
+    def wait(self, topic: bytes | None = None, count: int = 1, timeout_s: float | None = WAIT_S) -> None:
+        """Wait for ``count`` subscriptions that match ``topic``, or for any. Raises ``RequestTimeout``."""
+        if not self._driver.wait_until(self._condition(topic, count), self._driver.end_of(timeout_s)):
+            raise self._driver.wait_error(timeout_s, self._describe_missing(topic, count))
+
+
+@exported_from("zmesh.patterns")
+class AsyncPlainPublisher(_PlainPublisher, AsyncHandle[None]):
+    """``PlainPublisher`` for asyncio. ``publish`` never waits, so it is not a coroutine."""
+
+    async def wait(self, topic: bytes | None = None, count: int = 1, timeout_s: float | None = WAIT_S) -> None:
+        """Wait for ``count`` subscriptions that match ``topic``, or for any. Raises ``RequestTimeout``."""
+        if not await self._driver.wait_until(self._condition(topic, count), self._driver.end_of(timeout_s)):
+            raise self._driver.wait_error(timeout_s, self._describe_missing(topic, count))
+
+
+class PlainPublisherMachine(PatternMachine[None]):
+    """Counts the subscriptions of an XPUB socket."""
+
+    def __init__(self) -> None:
+        self._prefixes: Counter[bytes] = Counter()
+
+    def start(self, now: float) -> list[Effect[None]]:
+        self._prefixes.clear()
+        return []
+
+    def publish(self, now: float, frames: Frames) -> list[Effect[None]]:
+        return [SendMessage(SUBSCRIBERS, frames)]
+
+    def count(self, topic: bytes | None) -> int:
+        """Count the matching subscriptions. Any thread may call this."""
+        prefixes = dict(self._prefixes)
+        return sum(count for prefix, count in prefixes.items() if topic is None or topic.startswith(prefix))
+
+    def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[None]]:
+        if len(frames) != 1 or not frames[0].startswith((SUBSCRIBE, UNSUBSCRIBE)):
+            self.refused += 1
+            return []
+        prefix = frames[0][1:]
+        if frames[0].startswith(SUBSCRIBE):
+            self._prefixes[prefix] += 1
+        elif self._prefixes[prefix] > 1:
+            self._prefixes[prefix] -= 1
+        else:
+            self._prefixes.pop(prefix, None)
+        return []
