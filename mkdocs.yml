@@ -175,6 +175,8 @@ nav:
       - patterns/titanic.md
       - patterns/binary-star.md
       - patterns/pipeline.md
+      - patterns/hub.md
+      - patterns/plain-publisher.md
       - patterns/plain-subscriber.md
       - patterns/gap-detection.md
       - patterns/last-value.md

@@ -167,6 +167,16 @@ def _parameters(function: griffe.Function) -> list[str]:
     return spelled
 
 
+def _constructor(target: griffe.Object) -> griffe.Object | None:
+    """A class's own constructor, or the one of a private base class, which has no entry to show it."""
+    found = target.all_members.get("__init__")
+    if found is None:
+        return None
+    constructor = _defined(found)
+    owner = constructor.parent
+    return constructor if owner is not None and (owner is target or owner.is_private) else None
+
+
 def _signature(name: str, target: griffe.Object, line_length: float = math.inf) -> str:
     """The declaration of an object. It has one parameter per line if it is longer than ``line_length``."""
     if isinstance(target, griffe.Attribute):
@@ -180,7 +190,7 @@ def _signature(name: str, target: griffe.Object, line_length: float = math.inf) 
         head = f"class {name}"
         tail = ""
         # The fields of a dataclass are listed as its members.
-        constructor = None if "dataclass" in target.labels else target.members.get("__init__")
+        constructor = None if "dataclass" in target.labels else _constructor(target)
         bases = target.bases if isinstance(target, griffe.Class) else []
         items = _parameters(constructor) if isinstance(constructor, griffe.Function) else list(map(str, bases))
         if not items:

@@ -24,6 +24,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, PeerError, PeerLost, Refused, UsageError
 from zmesh.patterns.machine.callers import name_of_caller
 from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.connections.stalls import MAX_OUTAGE_S
 from zmesh.patterns.machine.driver import LOG_AGAIN_S, logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, Handle, Listener, PollableHandle
@@ -149,10 +150,9 @@ class _BlockingTwoWayHandle(_TwoWayHandle, PollableHandle[None]):
     def _send(self, name: str, frames: Frames, timeout_s: float | None) -> None:
         driver = self._driver
         until = math.inf if timeout_s is None else driver.end_of(timeout_s)
-        driver.catch_up()
         while True:
             try:
-                return driver.act(self._machine.send, name, frames)
+                return driver.send(SOCKET, self._machine.accept, name, frames)
             except ReceiverFull:
                 pass
             if not driver.wait_until(partial(self._machine.may_send, name), until):
@@ -190,7 +190,7 @@ class _AsyncTwoWayHandle(_TwoWayHandle, AsyncHandle[None]):
         until = driver.end_of(timeout_s)
         while True:
             try:
-                driver.act(self._machine.send, name, frames)
+                driver.send(SOCKET, self._machine.accept, name, frames)
                 break
             except ReceiverFull:
                 pass
@@ -561,12 +561,15 @@ class TwoWayMachine(PatternMachine[None], ABC):
         self._log_at = -math.inf
 
     @abstractmethod
-    def send(self, now: float, name: str, body: Frames) -> Effects:
-        """Send or queue a message. Raises ``ReceiverFull`` if the sender must wait for ``may_send``."""
+    def accept(self, name: str, body: Frames) -> Frames:
+        """Accept a message, and return the frames to send. They are empty if the message waits for a connection.
+
+        Raises ``ReceiverFull`` if the sender must wait for ``may_send``.
+        """
 
     @abstractmethod
     def may_send(self, name: str) -> bool:
-        """Whether ``send`` would succeed or fail for good."""
+        """Whether ``accept`` would succeed or fail for good."""
 
     @abstractmethod
     def describe_full(self, name: str) -> str:
@@ -638,7 +641,7 @@ class HubMember:
         self.is_bare = peer_id is None
         self.heard_at = now
         self.is_silent = False
-        # This is set while the connection is closed. Until then, its last messages are read, and the peer may return.
+        # A closed connection sets this time. Until then, its last messages are read, and the peer may return.
         self.leaves_at: float | None = None
 
     def transmit(self, *messages: Frames) -> list[Effect[None]]:
@@ -683,7 +686,7 @@ class HubMachine(TwoWayMachine):
     def has_all(self, names: Iterable[str]) -> bool:
         return all(name in self._by_name and not self._by_name[name].is_silent for name in names)
 
-    def send(self, now: float, name: str, body: Frames) -> Effects:
+    def accept(self, name: str, body: Frames) -> Frames:
         if not isinstance(name, str):
             raise UsageError(f"the first argument must be the peer's name as a string, not {type(name).__name__}")
         member = self._by_name.get(name)
@@ -697,7 +700,7 @@ class HubMachine(TwoWayMachine):
             raise ReceiverFull
         if member.leaves_at is not None:
             return ()
-        return (SendMessage(SOCKET, (member.routing_id, *body)),)
+        return (member.routing_id, *body)
 
     def may_send(self, name: str) -> bool:
         member = self._by_name.get(name)
@@ -848,9 +851,15 @@ class HubMachine(TwoWayMachine):
 
     def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
         member = self._by_routing_id.get(routing_id)
-        if member is not None and member.leaves_at is None:
-            grace_s = self._pulse.heartbeat_s if member.is_bare else self._pulse.silence_s
-            member.leaves_at = now + grace_s
+        if member is None or member.leaves_at is not None:
+            return
+        if member.is_bare:
+            member.leaves_at = now + self._pulse.heartbeat_s
+        elif member.is_silent:
+            # In an outage, the old connection can end long before a new one succeeds.
+            member.leaves_at = max(now + self._pulse.silence_s, member.heard_at + MAX_OUTAGE_S)
+        else:
+            member.leaves_at = now + self._pulse.silence_s
 
     def unsent(self, now: float, socket: str, frames: Frames) -> Effects:
         routing_id, *body = frames
@@ -953,9 +962,9 @@ class HubPeerMachine(TwoWayMachine):
     def has_unread(self) -> bool:
         return bool(self.inbox) or self._refusal is not None
 
-    def send(self, now: float, name: str, body: Frames) -> Effects:
+    def accept(self, name: str, body: Frames) -> Frames:
         if self.is_connected:
-            return (SendMessage(SOCKET, self._session.add(body)),)
+            return self._session.add(body)
         self.check_admitted()
         self._session.add(body)
         return ()

@@ -18,7 +18,7 @@ from zmesh.patterns.machine.connections.backlog import drain_thread
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket
 from zmesh.patterns.machine.driver import CLOSED, SAMPLE_INTERVAL_S, Driver, P, close_sockets, logger
 from zmesh.patterns.machine.frames import NOBLOCK, POLLIN
-from zmesh.patterns.machine.protocol import DeliverItem, Effect, Item, PatternMachine, ReportError
+from zmesh.patterns.machine.protocol import DeliverItem, Effect, Frames, Item, PatternMachine, ReportError, SendMessage
 from zmesh.patterns.machine.sockets import Context, Socket, SocketConfigs
 from zmesh.patterns.machine.wakeup import WakeupDescriptor
 
@@ -249,6 +249,26 @@ class BlockingDriver(Driver[Item], Generic[Item]):
             if not self._sockets:
                 self._check_open()
             self.perform(step(time.monotonic(), *arguments, **keywords))
+        finally:
+            lock.release()
+
+    def send(self, socket: str, accept: Callable[[str, Frames], Frames], peer: str, body: Frames) -> None:
+        """Call ``accept(peer, body)``, a method of the state machine, and send any frames that it returns.
+
+        This is a fast path for ``catch_up`` and ``act``, which a hub needs to reach its goal in perf/patterns.py.
+        """
+        lock = self._socket_lock
+        if not lock.try_acquire():
+            lock.acquire()
+        try:
+            if not self._sockets or time.monotonic() >= self._caught_up_at + CATCH_UP_S:
+                self.catch_up()
+            if frames := accept(peer, body):
+                try:
+                    self._sockets[socket].send(frames)
+                except zmq.ZMQError:
+                    # Nothing was sent. The general path tries again, and handles the failure.
+                    self.perform([SendMessage(socket, frames)])
         finally:
             lock.release()
 

@@ -24,7 +24,7 @@ def named_routing_id(frame: zmq.Frame) -> bytes:
     """Convert the first frame of a ROUTER's message."""
     routing_id = NamedRoutingId(frame.bytes)
     try:
-        routing_id.name = str(frame.get("User-Id"))  # type: ignore[arg-type]  # pyzmq also accepts property names
+        routing_id.name = str(frame.get("User-Id"))
     except (zmq.ZMQError, UnicodeDecodeError):
         # The context has no authenticator, or one whose names are not strings.
         return frame.bytes

@@ -135,6 +135,43 @@ async def fetch_chunks(end):
             await end.handle(chunk)
 
 
+# -- two-way messages --------------------------------------------------------------------------------------------------
+
+
+async def send_from_hub(end):
+    async def send(payload):
+        await joined
+        await hub.send("peer", payload)
+
+    async with patterns.AsyncHub(end.sender_endpoint) as hub:
+        joined = asyncio.create_task(hub.wait("peer", timeout_s=None))
+        await end.send_all(send)
+
+
+async def send_to_hub(end):
+    async with patterns.AsyncHubPeer(end.receiver_endpoint, "peer") as peer:
+        await end.send_all(peer.send)
+
+
+async def read_as_hub(end):
+    async with patterns.AsyncHub(end.receiver_endpoint) as hub:
+        end.ready()
+        async for event in hub:
+            if isinstance(event, patterns.PeerMessage):
+                await end.handle(event.body[-1])
+
+
+async def read_as_dealer(end):
+    socket = new_socket(zmq.DEALER)
+    socket.routing_id = b"peer"
+    socket.connect(end.sender_endpoint)
+    await socket.send(b"")
+    end.ready()
+    while True:
+        if frame := await socket.recv():
+            await end.handle(frame)
+
+
 # -- publications ------------------------------------------------------------------------------------------------------
 
 
@@ -237,6 +274,12 @@ CASES = [
     requests("Majordomo", ask_majordomo, work_for_broker, may_repeat=True),
     requests("Titanic", submit_to_titanic, work_for_broker, may_repeat=True),
     Case("Transfer", serve_chunks, fetch_chunks, PUSH_PULL),
+    Case("hub to peer", send_from_hub, partial(read_blocking, partial(patterns.HubPeer, name="peer")), PUSH_PULL),
+    Case("hub to bare DEALER", send_from_hub, read_as_dealer, PUSH_PULL),
+    Case("peer to hub", send_to_hub, read_as_hub, PUSH_PULL),
+    Case(
+        "plain publisher", partial(publish_with, patterns.AsyncPlainPublisher), partial(read_socket, zmq.SUB), PUB_SUB
+    ),
     Case("plain subscriber", publish, partial(read_blocking, patterns.PlainSubscriber), PUB_SUB),
     Case(
         "gap detection",

@@ -152,6 +152,21 @@ def last_value_cache(link: Link) -> None:
         source.send_multipart([b"map", LARGE])
 
 
+def echoing_hub(link: Link) -> None:
+    def serve(hub: patterns.Hub) -> None:
+        assert hub.receive() == patterns.PeerJoined("rover")
+        hub.send("rover", *hub.receive().body)
+        hub.receive()
+
+    link.run(serve, patterns.Hub(link.at()))
+
+
+def hub_peer(link: Link) -> None:
+    with patterns.HubPeer(link.at(), "rover") as peer:
+        peer.send(LARGE)
+        link.arrived(peer.receive()[0])
+
+
 def ask(make: Callable[..., patterns.LazyPirateClient], arguments: tuple[str, ...], link: Link) -> None:
     link.arrived(make(link.at(), tries=1).request(*arguments, LARGE)[0])
 
@@ -169,6 +184,7 @@ CASES: dict[str, tuple[Callable[[Link], object], Callable[[Link], object]]] = {
     ),
     "pipeline": (pipeline, lambda link: patterns.ParanoidPirateWorker(link.at()).serve(slow_echo)),
     "paranoid_pirate": (queue_with_near_client, lambda link: patterns.ParanoidPirateWorker(link.at()).serve(echo)),
+    "hub": (echoing_hub, hub_peer),
     "ironhouse": (stonehouse, stonehouse_client),
     "last_value": (last_value_cache, lambda link: link.arrived(patterns.NumberedSubscriber(link.at()).receive().value)),
     "titanic": (broker_with_titanic_client, titanic_server),

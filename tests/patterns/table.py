@@ -59,7 +59,7 @@ class Stage:
         cls = self.find(name)
         if "pulse" in inspect.signature(cls).parameters:
             settings.setdefault("pulse", CALM)
-        if name.endswith(("Client", "Subscriber")):
+        if name.endswith(("Client", "Subscriber", "HubPeer")):
             settings |= self.client_settings
         made = cls(*arguments, **settings)
         if self.is_async:
@@ -258,6 +258,20 @@ async def proxy(stage: Stage) -> Exchange:
     return exchange
 
 
+async def hub(stage: Stage) -> Exchange:
+    center = await stage.open("Hub", stage.endpoint, codec=stage.codec)
+    peer = await stage.open("HubPeer", center.endpoint(), "rover", codec=stage.codec)
+
+    async def exchange(sent: Any) -> Any:
+        await stage.call(peer.send, sent)
+        while not isinstance(event := await stage.call(center.receive), zmesh.patterns.PeerMessage):
+            pass
+        await stage.call(center.send, event.name, event.body[0] if stage.codec is None else event.body)
+        return await stage.call(peer.receive)
+
+    return exchange
+
+
 # -- publications ------------------------------------------------------------------------------------------------------
 
 
@@ -308,6 +322,19 @@ async def plain_subscriber(stage: Stage) -> Exchange:
 
     async def exchange(sent: Any) -> Any:
         _timestamp, *frames = await publish(sent)
+        return frames if stage.codec is None else frames[-1]
+
+    return exchange
+
+
+async def plain_publisher(stage: Stage) -> Exchange:
+    publisher = await stage.open("PlainPublisher", stage.endpoint, codec=stage.codec)
+    subscriber = await stage.open("PlainSubscriber", publisher.endpoint(), codec=stage.codec)
+
+    async def exchange(sent: Any) -> Any:
+        await stage.call(publisher.wait, b"topic", 1, PATIENCE_S)
+        publisher.publish(b"topic", sent)
+        _topic, *frames = await stage.call(subscriber.receive)
         return frames if stage.codec is None else frames[-1]
 
     return exchange
@@ -425,6 +452,7 @@ PATTERNS = [
     Pattern(espresso, NO_HANDLER | ONE_WAY | NO_DEADLINES),
     Pattern(freelance),
     Pattern(gap_detection, NO_HANDLER | ONE_WAY),
+    Pattern(hub, NO_HANDLER | {REQUESTS: "its messages have no replies"}),
     Pattern(ironhouse),
     Pattern(last_value, FORWARDS | ONE_WAY),
     Pattern(lazy_pirate),
@@ -437,6 +465,7 @@ PATTERNS = [
         ),
     ),
     Pattern(pipeline, NO_CLIENT),
+    Pattern(plain_publisher, NO_HANDLER | ONE_WAY | NO_DEADLINES),
     Pattern(plain_subscriber, NO_HANDLER | ONE_WAY | NO_DEADLINES),
     Pattern(proxy, FORWARDS | NO_CLIENT | NO_DEADLINES),
     Pattern(shared_client),

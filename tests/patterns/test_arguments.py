@@ -151,6 +151,8 @@ def _classes() -> Iterator[type]:
 
 def _fitting(cls: type, tmp_path: Path) -> dict[str, Any]:
     """What the class can be made with."""
+    if cls.__name__ == "HubPeer":
+        return {"endpoint": free_endpoint(), "name": "rover"}
     listens = not cls.__name__.endswith(("Client", "Worker", "Subscriber")) and cls.__name__ != "TitanicServer"
     nobody = free_endpoint()
     fitting = {

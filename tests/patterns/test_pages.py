@@ -52,9 +52,14 @@ def test_the_diagram_in_the_specification_is_the_codes_table(pattern: str) -> No
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", sorted({path.name for path in PAGES.glob("*.md")} - {"README.md", "connections.md"}))
+@pytest.mark.parametrize(
+    "page", sorted({path.name for path in PAGES.glob("*.md")} - {"README.md", "connections.md", "hub.md"})
+)
 def test_the_programs_of_a_page_run_as_they_stand(page: str, tmp_path: Path) -> None:
-    """All at the same time, in an empty directory, on ports that are free. The last one prints something."""
+    """All at the same time, in an empty directory, on ports that are free. The last one prints something.
+
+    The programs of the hub take arguments, so ``test_hub.py`` runs them.
+    """
     first_port = free_port(10)
     ports = {port: first_port + at for at, port in enumerate(("5555", "5556", "5557", "5558", "6000", "6001"))}
     programs = re.findall(
@@ -115,3 +120,10 @@ def test_exported_names_are_documented_and_errors_are_network_errors() -> None:
         exported = getattr(zmesh.patterns, name)
         assert exported.__doc__
         assert not issubclass(exported, Exception) or issubclass(exported, NetworkError)
+
+
+def test_the_reference_shows_the_constructor_of_every_class_with_sockets() -> None:
+    page = (ROOT / "docs/reference/api/patterns.md").read_text(encoding="utf-8")
+    for name in zmesh.patterns.__all__:
+        if hasattr(getattr(zmesh.patterns, name), "close") or name.startswith("Async"):
+            assert re.search(rf"^class {name}\(\s*\w+: ", page, re.MULTILINE), name

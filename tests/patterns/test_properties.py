@@ -23,6 +23,7 @@ from typing import Any
 import numpy
 import pytest
 import zmq
+from msgspec import Struct
 
 import zmesh.patterns
 from tests.patterns import slow_link
@@ -83,7 +84,7 @@ async def every_class_is_in_the_table(pattern: Pattern, start: Start, log: pytes
 
 def _is_role(cls: Any, module: ModuleType) -> bool:
     """Whether the module defines this class, and it is a client, a server or the like instead of data."""
-    if cls is None or issubclass(cls, tuple | Exception) or is_dataclass(cls):
+    if cls is None or issubclass(cls, tuple | Struct | Exception) or is_dataclass(cls):
         return False
     return re.search(rf"^class {cls.__name__}\b", inspect.getsource(module), re.MULTILINE) is not None
 
