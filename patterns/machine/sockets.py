@@ -53,6 +53,9 @@ _DEFAULT_OPTIONS: Final[Options] = {
 # With ``zmq.TCP_MAXRT`` set to this value, the kernel closes a connection that accepts no data for so long. That drops
 # the queue of a slow peer too, so it suits only sockets whose messages are sent again. See connections/stalls.py.
 STALL_TIMEOUT_MS: Final = 5000
+# Without an authenticator, an Ironhouse server's handshakes stall. Its clients must time out first, because a handshake
+# that the server closes looks like a wrong server key.
+IRONHOUSE_HANDSHAKE_MS: Final = 5000
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,6 +101,11 @@ class SocketConfig:
         return bool(options.get(zmq.CURVE_SERVER) or options.get(zmq.PLAIN_SERVER))
 
     @property
+    def needs_door(self) -> bool:
+        """Whether this socket admits nobody unless its context has an authenticator."""
+        return self.authenticates and bool((self.options or {}).get(zmq.ZAP_ENFORCE_DOMAIN))
+
+    @property
     def longest_frame(self) -> float:
         """The size limit of incoming frames. It is infinite if the user has disabled it or set ``zmq.MAXMSGSIZE``."""
         is_theirs = self.max_frame_bytes < 0 or zmq.MAXMSGSIZE in (self.options or {})
@@ -116,6 +124,8 @@ class SocketConfig:
             options[zmq.SNDHWM] = 0
             # Reconnect without backoff, or a subscriber would miss the first seconds of a publisher that starts later.
             options[zmq.RECONNECT_IVL_MAX] = 0
+        if self.needs_door:
+            options[zmq.HANDSHAKE_IVL] = IRONHOUSE_HANDSHAKE_MS
         # The routing id has a random part, because a ROUTER ignores a connection whose id is already in use.
         if self.accepts_errors:
             options[zmq.ROUTING_ID] = ACCEPTS_ERRORS + secrets.token_hex(10).encode()

@@ -11,6 +11,7 @@ from tests.patterns.peers import free_endpoint, on_event_loop
 from tests.patterns.table import ANYWHERE, PATIENCE_S, staged
 from tests.support.real_meshes import until
 from zmesh.patterns import Certificate, Pulse, UsageError
+from zmesh.patterns.machine.sockets import SocketConfig
 
 OWN = Certificate.generate()
 CLIENTS = {"ann": Certificate.generate(), "bob": Certificate.generate()}
@@ -85,6 +86,16 @@ async def test_both_sides_name_a_forgotten_context(tmp_path, caplog):
         await protected(stage)
         server = await stage.open("FreelanceServer", ANYWHERE, options=OWN.ironhouse_options())
         assert "pass the context of the IronhouseDoor as context=" in caplog.text
-        options = {**CLIENTS["ann"].client_options(OWN.public), zmq.LINGER: 0}
+        options = {**CLIENTS["ann"].client_options(OWN.public), zmq.LINGER: 0, zmq.HANDSHAKE_IVL: 50}
         await stage.open("LazyPirateClient", server.endpoint(), options=options)
-        await until(lambda: "has its door's context=" in caplog.text, "the client logs the cause")
+        await until(lambda: "needs its door's context=" in caplog.text, "the client logs the cause")
+        assert "public key" not in caplog.text
+
+
+def test_a_client_gives_up_a_stalled_handshake_before_an_ironhouse_server_does():
+    with (
+        zmq.Context() as context,
+        SocketConfig(zmq.ROUTER, options=OWN.ironhouse_options()).open(context) as server,
+        SocketConfig(zmq.DEALER, options=OWN.client_options(OWN.public)).open(context) as client,
+    ):
+        assert client.get(zmq.HANDSHAKE_IVL) < server.get(zmq.HANDSHAKE_IVL)

@@ -111,6 +111,22 @@ async def test_a_bare_dealer_joins_returns_after_a_reboot_and_leaves(is_async, t
         assert await stage.call(hub.receive) == PeerLeft("drone")
 
 
+@both_forms
+@on_event_loop
+async def test_a_peer_reconnects_to_a_restarted_hub_without_repeating_a_message(is_async, tmp_path):
+    endpoint = free_endpoint()
+    async with staged(is_async, tmp_path) as stage:
+        peer = await stage.open("HubPeer", endpoint, "rover", pulse=QUICK)
+        for report in (b"first", b"second", b"third"):
+            await stage.call(peer.send, report)
+            async with staged(is_async, tmp_path) as run:
+                hub = await run.open("Hub", endpoint, options={zmq.LINGER: PATIENCE_MS})
+                assert await run.call(hub.receive) == PeerJoined("rover")
+                assert await run.call(hub.receive) == PeerMessage("rover", [report])
+                await run.call(hub.send, "rover", report)
+            assert await stage.call(peer.receive) == [report]
+
+
 @on_event_loop
 async def test_a_blocking_peer_and_hub_send_heartbeats_between_calls(tmp_path):
     async with staged(False, tmp_path) as stage:

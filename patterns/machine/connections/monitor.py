@@ -29,12 +29,15 @@ class ConnectionFault(enum.Enum):
     REFUSED = "the connection was refused, or the host is unreachable (check the address, and that the peer runs)"
     LOST = "the connection was lost"
     HANDSHAKE_TIMEOUT = "the handshake timed out (the peer is frozen, or is not a ZeroMQ socket)"
+    CURVE_TIMEOUT = (
+        "the handshake timed out (an Ironhouse server needs its door's context=; otherwise the peer is frozen, or is "
+        "not a ZeroMQ socket)"
+    )
     HANDSHAKE_CLOSED = (
         "the handshake failed: the peer closed the connection (it may require a key, or use another protocol)"
     )
     SERVER_KEY = (
-        "the CURVE handshake failed: the peer closed the connection (check that an Ironhouse server has its door's "
-        "context=; otherwise check the server's public key, and its pattern)"
+        "the CURVE handshake failed: the peer closed the connection (check the server's public key, and its pattern)"
     )
     MECHANISM = "the handshake failed: the security mechanisms differ (use CURVE keys on both sides, or on neither)"
     REJECTED = "the handshake failed: the server rejected the client's key or credentials (authorize them there)"
@@ -51,6 +54,7 @@ class ConnectionFault(enum.Enum):
 _LOG_AFTER: Final = {
     ConnectionFault.HANDSHAKE_CLOSED: 3,
     ConnectionFault.SERVER_KEY: 3,
+    ConnectionFault.CURVE_TIMEOUT: 3,
     ConnectionFault.MECHANISM: 1,
     ConnectionFault.REJECTED: 1,
     ConnectionFault.PROTOCOL: 1,
@@ -82,7 +86,7 @@ def handshake_fault(event: int, value: int, *, has_server_key: bool) -> Connecti
         return ConnectionFault.MECHANISM
     if event == zmq.Event.HANDSHAKE_FAILED_NO_DETAIL:
         if value == errno.EAGAIN:
-            return ConnectionFault.HANDSHAKE_TIMEOUT
+            return ConnectionFault.CURVE_TIMEOUT if has_server_key else ConnectionFault.HANDSHAKE_TIMEOUT
         return ConnectionFault.SERVER_KEY if has_server_key else ConnectionFault.HANDSHAKE_CLOSED
     # If the peer has the wrong socket type, libzmq reports only a disconnect, and no handshake failure.
     return ConnectionFault.PROTOCOL
@@ -164,7 +168,7 @@ class EndpointStatus:
         if self.fault is None and self._phase is _Phase.CONNECTING:
             self.fault = ConnectionFault.NO_RESPONSE
         elif self.fault is None and self._phase is _Phase.HANDSHAKING:
-            self.fault = ConnectionFault.HANDSHAKE_TIMEOUT
+            self.fault = ConnectionFault.CURVE_TIMEOUT if self._has_server_key else ConnectionFault.HANDSHAKE_TIMEOUT
 
     def _fault_of(self, event: int, value: int) -> ConnectionFault:
         if event == zmq.Event.DISCONNECTED and self._phase is _Phase.ESTABLISHED:
