@@ -11,7 +11,6 @@ By default, each member of a group gets every message. In a *queue group*, each 
 - ``memberships``: joining and leaving.
 - ``publisher``: all published topics, and their subscribers.
 - ``topics``: one published topic, from ``append`` to the frame, and its rate.
-- ``position_requests``: how a waiting publisher gets prompt acknowledgements.
 - ``broadcast_topic``: the topic of broadcasts, with its history.
 - ``subscriber``: the subscriptions to peers, and the replay of retained messages.
 - ``interests``: which nodes connect to which publishers, and how a late subscriber catches up.

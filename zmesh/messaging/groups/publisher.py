@@ -12,6 +12,7 @@ from zmesh.base.model import MessageState
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import is_pattern, name_error
 from zmesh.errors import NetworkError
+from zmesh.messaging.groups.backpressure.position_requests import PositionRequests
 from zmesh.messaging.groups.backpressure.throttles import Throttles
 from zmesh.messaging.groups.broadcast_topic import BroadcastTopic
 from zmesh.messaging.groups.broadcast_trees import BroadcastTrees
@@ -29,7 +30,6 @@ from zmesh.messaging.groups.local_members import (
     topic_of,
 )
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
-from zmesh.messaging.groups.position_requests import PositionRequests
 from zmesh.messaging.groups.retention import NEARLY_FULL, report_retained_topics
 from zmesh.messaging.groups.topics import PatternSubscribers, PublishedTopic, TopicFlusher, TopicParts
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel

@@ -30,6 +30,7 @@ from zmesh.base.model import Encoding, MessageType, clean
 from zmesh.base.process.timers import TimerGroup
 from zmesh.base.wildcards import WildcardIndex, matches
 from zmesh.errors import NetworkError, UsageError
+from zmesh.messaging.groups.backpressure.position_requests import PositionRequests
 from zmesh.messaging.groups.backpressure.slow_consumers import BEHIND_S, REMEDIES, ConsumerCredit
 from zmesh.messaging.groups.backpressure.throttles import Throttles
 from zmesh.messaging.groups.conflating_publisher import ConflatingPublisher
@@ -45,7 +46,6 @@ from zmesh.messaging.groups.local_members import (
     opened_records,
 )
 from zmesh.messaging.groups.observer_feeds import ObserverFeeds
-from zmesh.messaging.groups.position_requests import PositionRequests
 from zmesh.messaging.groups.retention import OnRetained
 from zmesh.messaging.groups.unicast import LargeMessages, UnicastChannel
 from zmesh.messaging.links.link_table import LinkTable

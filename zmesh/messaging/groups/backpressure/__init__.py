@@ -1,5 +1,6 @@
 """Decides when a publisher waits for its subscribers, and when it continues without them.
 
+- ``position_requests``: how a waiting publisher gets prompt acknowledgements.
 - ``slow_consumers``: keeps one stalled agent from blocking a group.
 - ``throttles``: publishes at the pace of a slow subscriber, unless that holds back a faster one.
 - ``throttle_requests``: the subscriber's side of that, which reports progress and backlogs.
