@@ -27,6 +27,7 @@ FINAL: Final = b"\x03"
 ERROR: Final = b"\xffzmesh-error\xff"  # The socket patterns mark errors in the same way.
 MAX_ENVELOPE_FRAMES: Final = 8
 MAX_NAME_BYTES: Final = 255  # This limits a service name, and each frame of an envelope.
+REQUEST_ID_BYTES: Final = 8  # In the first frame of an envelope, the name of a lane follows these bytes.
 FORMATS: Final = {encoding: encoding.name.lower() for encoding in Encoding}
 USAGE: Final = "send the frames 'MDPC01' (6 bytes), the service name, the arguments, and optionally the options"
 
@@ -58,6 +59,15 @@ class MajordomoRequest(msgspec.Struct, frozen=True, gc=False):
     def has_parts(self) -> bool:
         """Whether the client accepts a reply in several parts."""
         return self.head[-1] == CLIENT_2
+
+    @property
+    def envelope(self) -> tuple[bytes, ...]:
+        return self.head[:-1]
+
+    @property
+    def lane(self) -> bytes:
+        """The name of a write's lane, if its connection uses lanes. It is empty without an envelope."""
+        return self.head[0][REQUEST_ID_BYTES:]
 
     @property
     def size_bytes(self) -> int:

@@ -65,11 +65,13 @@ if TYPE_CHECKING:
     from zmesh.gateway.services.gateway import Gateway
 
 ACK: Final = b"zmesh.ack"
+LANES: Final = b"zmesh.lanes"
+ABANDON: Final = b"zmesh.abandon"
 SUBSCRIBE: Final = b"zmesh.subscribe"
 REGISTER: Final = b"zmesh.register"
 WATCH: Final = b"zmesh.watch"
 SUBSCRIPTIONS: Final = frozenset({SUBSCRIBE, REGISTER, WATCH})  # These requests never finish.
-# These requests of a connection run in order, and still run after it has closed.
+# These requests of a connection, or of one of its lanes, run in order. They still run after it has closed.
 WRITES: Final = frozenset(
     {b"zmesh.publish", b"zmesh.send", b"zmesh.broadcast", b"zmesh.put", b"zmesh.add", b"zmesh.delete", b"zmesh.spawn"}
     | {b"zmesh.clear_retained"}
@@ -340,6 +342,9 @@ class MajordomoOperations:
             with functions.suggesting_names(self._caller, to, options.timeout_s):
                 raise
 
+    async def _confirm(self, _: _Arguments, __: Encoding) -> None:
+        """Answer a request that the session has carried out on its arrival."""
+
     async def _functions(self, _: _Arguments, __: Encoding) -> object:
         return await functions.functions_for(self._caller)
 
@@ -540,6 +545,7 @@ _SERVICES: Final[dict[str, tuple[type, Callable[[MajordomoOperations, Any, Encod
     "zmesh.broadcast": (_Broadcast, MajordomoOperations._send),
     "zmesh.request": (_Request, MajordomoOperations._request),
     "zmesh.ack": (_Ack, MajordomoOperations._ack),
+    "zmesh.lanes": (_Arguments, MajordomoOperations._confirm),
     "zmesh.spawn": (_Spawn, MajordomoOperations._spawn),
     "zmesh.status": (_JobId, MajordomoOperations._status),
     "zmesh.result": (_JobResult, MajordomoOperations._result),

@@ -15,7 +15,15 @@ from zmesh.frontend.errors import GONE, Overloaded
 from zmesh.gateway.limits import MIB
 from zmesh.gateway.zeromq import messages
 from zmesh.gateway.zeromq.messages import MajordomoRequest, error_body
-from zmesh.gateway.zeromq.operations import ACK, SUBSCRIPTIONS, SURVIVE_CLOSE, WRITES, MajordomoOperations
+from zmesh.gateway.zeromq.operations import (
+    ABANDON,
+    ACK,
+    LANES,
+    SUBSCRIPTIONS,
+    SURVIVE_CLOSE,
+    WRITES,
+    MajordomoOperations,
+)
 from zmesh.gateway.zeromq.workers import WorkerEndpoint
 from zmesh.transport.curve_router import SEND_RETRIES
 
@@ -27,15 +35,30 @@ logger = logging.getLogger("zmesh.gateway")
 
 MAX_REQUEST_BYTES: Final = 16 * MIB
 MAX_RUNNING: Final = 256  # Further requests of a connection wait in its queue.
+MAX_RUNNING_WITH_LANES: Final = 2 * MAX_RUNNING  # Calls that wait for a busy agent must leave slots for writes.
 # Acknowledgements bypass the queue, because the running requests may wait for the mailbox that they would empty.
 MAX_EXTRA_ACKS: Final = 4096
 MAX_SUBSCRIPTIONS: Final = MAX_RUNNING // 2  # Subscriptions never finish, so they must leave room for other requests.
 MAX_QUEUED: Final = 50_000  # A connection with more unanswered requests is closed.
 MAX_HELD_BYTES: Final = 64 * MIB  # One connection must not use up ``Limits.body_bytes``, which all of them share.
+MAX_HELD_BYTES_WITH_LANES: Final = (
+    2 * MAX_HELD_BYTES
+)  # A lane that holds ``MAX_HELD_BYTES`` leaves room for the others.
+ABANDONED_CHECK_S: Final = 0.1  # The check visits every open request, so it must not run for each abandoned one.
 REVOCATION_GRACE_S: Final = 0.5  # The errors of a revoked key's requests are sent before its connection is closed.
 
 # A request that was rejected on arrival waits with its error, and without its body.
 Requests = deque[tuple[MajordomoRequest, NetworkError | None]]
+
+
+class WriteLane(Requests):
+    """A batch of writes that wait for each other, but for no other write. Only the first one uses a running slot."""
+
+    def __init__(self, name: bytes) -> None:
+        super().__init__()
+        self.name = name
+        self.size_bytes = 0
+        self.is_first_cancelled = False
 
 
 class MajordomoSession:
@@ -47,6 +70,9 @@ class MajordomoSession:
     Requests start in the order of their arrival. Each task performs one *batch*: a single request, or consecutive
     writes, or consecutive acknowledgements. So a burst of sends reaches the node in one tick of the event loop, and
     the node and ZeroMQ can batch it too.
+
+    All writes run in order, so one that waits for a busy receiver delays the rest. A client avoids that with
+    ``zmesh.lanes``, after which it names a ``WriteLane`` for each write.
     """
 
     def __init__(
@@ -72,6 +98,12 @@ class MajordomoSession:
         self._held_bytes = 0
         self._is_reachable = True
         self._writing = asyncio.Lock()
+        self._uses_lanes = False
+        self._lanes: dict[bytes, WriteLane] = {}
+        self._lane_queue: Requests = deque()  # Writes wait here for a slot, and not behind the calls in ``_queue``.
+        self._waiting_in_lanes = 0
+        self._abandoned: set[tuple[bytes, ...]] = set()  # These are the envelopes of requests that nobody waits for.
+        self._abandoned_check: asyncio.Handle | None = None
         self._stop_listening = caller.listen(self._check_key)
 
     def _check_key(self) -> None:
@@ -92,7 +124,7 @@ class MajordomoSession:
         if head[-1] in (messages.WORKER_1, messages.WORKER_2):
             self._worker.receive(head, rest)
             return
-        if len(self._queue) >= MAX_QUEUED:
+        if len(self._queue) + len(self._lane_queue) + self._waiting_in_lanes >= MAX_QUEUED:
             text = "disconnected the ZeroMQ client %r, which has %d unanswered requests: it must wait for its replies"
             logger.warning(text, self._caller.name, MAX_QUEUED)
             self._connection.cut()
@@ -100,11 +132,16 @@ class MajordomoSession:
         request = None
         try:
             request = messages.parse_request(head, rest)
+            if request.service == ABANDON:
+                self._abandon(request.envelope)
+                return
+            if request.service == LANES:
+                self._uses_lanes = True
             self._enqueue(request)
         except NetworkError as error:
-            self._queue.append(
-                (MajordomoRequest(head, request.service if request else b""), error.with_traceback(None))
-            )
+            rejected = MajordomoRequest(head, request.service if request else b"")
+            queue = self._lane_queue if self._uses_lanes and rejected.service in WRITES else self._queue
+            queue.append((rejected, error.with_traceback(None)))
             self._start_queued()
 
     def _enqueue(self, request: MajordomoRequest) -> None:
@@ -122,6 +159,9 @@ class MajordomoSession:
             raise Overloaded(
                 f"a connection can have {MAX_SUBSCRIPTIONS} subscriptions, agents and watches: use wildcards", 429
             )
+        if self._uses_lanes and request.service in WRITES:
+            self._enqueue_for_lane(request, size_bytes)
+            return
         self._hold(size_bytes)
         if is_subscription:
             self._subscriptions.add(request)
@@ -131,8 +171,20 @@ class MajordomoSession:
         else:
             self._queue.append((request, None))
 
-    def _hold(self, size_bytes: int) -> None:
+    def _enqueue_for_lane(self, request: MajordomoRequest, size_bytes: int) -> None:
         if self._held_bytes >= MAX_HELD_BYTES:
+            lane = self._lanes.get(request.lane)
+            if lane is not None and lane.size_bytes >= MAX_HELD_BYTES:
+                raise Overloaded(f"{lane.size_bytes} bytes are queued before this write: wait for their replies", 429)
+        self._hold(size_bytes)
+        if self._running < MAX_RUNNING_WITH_LANES and not self._lane_queue:
+            self._add_to_lane(request, None)
+        else:
+            self._lane_queue.append((request, None))
+
+    def _hold(self, size_bytes: int) -> None:
+        limit_bytes = MAX_HELD_BYTES_WITH_LANES if self._uses_lanes else MAX_HELD_BYTES
+        if self._held_bytes >= limit_bytes:
             raise Overloaded(f"this connection has {self._held_bytes} bytes in progress: wait for its replies", 429)
         self._gateway.load.reserve(size_bytes)
         self._held_bytes += size_bytes
@@ -142,12 +194,20 @@ class MajordomoSession:
         self._held_bytes -= size_bytes
 
     def _start_queued(self) -> None:
-        while self._queue and self._running < MAX_RUNNING:
-            request, error = self._queue.popleft()
+        if self._lane_queue:
+            self._start_from(self._lane_queue, MAX_RUNNING_WITH_LANES, self._add_to_lane)
+        if self._queue:
+            self._start_from(self._queue, MAX_RUNNING, self._start)
+
+    def _start_from(
+        self, queue: Requests, max_running: int, start: Callable[[MajordomoRequest, NetworkError | None], None]
+    ) -> None:
+        while queue and self._running < max_running:
+            request, error = queue.popleft()
             if self._connection.was_cut or self._gateway.closing.done():
                 self._release(request.size_bytes)
                 continue
-            self._start(request, error)
+            start(request, error)
 
     def _start(self, request: MajordomoRequest, rejection: NetworkError | None) -> None:
         self._running += 1
@@ -155,10 +215,79 @@ class MajordomoSession:
         if not (self._latest and service in self._joinable):
             self._latest = deque()
             self._joinable = WRITES if service in WRITES else (ACK,) if service == ACK else ()
-            task = self._gateway.tasks.spawn(self._answer(service, self._latest), "a ZeroMQ request")
-            self._batches[task] = service, self._latest
-            task.add_done_callback(self._finish)
+            self._spawn(service, self._latest)
         self._latest.append((request, rejection))
+
+    def _spawn(self, service: bytes, batch: Requests) -> None:
+        task = self._gateway.tasks.spawn(self._answer(service, batch), "a ZeroMQ request")
+        self._batches[task] = service, batch
+        task.add_done_callback(self._finish)
+
+    def _add_to_lane(self, request: MajordomoRequest, rejection: NetworkError | None) -> None:
+        lane = self._lanes.get(request.lane)
+        if lane is None:
+            lane = self._lanes[request.lane] = WriteLane(request.lane)
+            self._running += 1
+            self._spawn(request.service, lane)
+        else:
+            self._waiting_in_lanes += 1
+        lane.append((request, rejection))
+        lane.size_bytes += request.size_bytes
+
+    def _advance_lane(self, lane: WriteLane, finished: MajordomoRequest) -> None:
+        lane.size_bytes -= finished.size_bytes
+        lane.is_first_cancelled = False
+        if lane:
+            self._waiting_in_lanes -= 1
+            self._running += 1
+        else:
+            del self._lanes[lane.name]
+
+    def _abandon(self, envelope: tuple[bytes, ...]) -> None:
+        if not self._abandoned:
+            self._abandoned_check = self._loop.call_later(ABANDONED_CHECK_S, self._check_abandoned)
+        self._abandoned.add(envelope)
+
+    def _check_abandoned(self) -> None:
+        """Let the abandoned requests run, until others need their slots or their memory."""
+        is_full = self._held_bytes >= MAX_HELD_BYTES or self._waiting_in_lanes >= MAX_QUEUED // 2
+        if is_full or self._queue or self._lane_queue:
+            self._cancel_abandoned()
+            self._abandoned.clear()
+            return
+        self._abandoned &= {request.envelope for _, batch in self._batches.values() for request, _ in batch}
+        if self._abandoned:
+            self._abandoned_check = self._loop.call_later(ABANDONED_CHECK_S, self._check_abandoned)
+
+    def _cancel_abandoned(self) -> None:
+        self._remove_abandoned(self._queue)
+        self._remove_abandoned(self._lane_queue)
+        for task, (_, batch) in self._batches.items():
+            if batch and isinstance(batch, WriteLane):
+                first, rejection = batch.popleft()
+                removed = self._remove_abandoned(batch)
+                batch.appendleft((first, rejection))
+                self._waiting_in_lanes -= len(removed)
+                batch.size_bytes -= sum(request.size_bytes for request in removed)
+                if self._may_cancel(first):
+                    batch.is_first_cancelled = True
+                    task.cancel()
+            elif any(self._may_cancel(request) and request.service not in WRITES for request, _ in batch):
+                task.cancel()
+
+    def _may_cancel(self, request: MajordomoRequest) -> bool:
+        return request.envelope in self._abandoned and request.service != ACK and request.service not in SUBSCRIPTIONS
+
+    def _remove_abandoned(self, waiting: Requests) -> list[MajordomoRequest]:
+        removed = []
+        for _ in range(len(waiting)):
+            request, rejection = waiting.popleft()
+            if self._may_cancel(request):
+                self._release(request.size_bytes)
+                removed.append(request)
+            else:
+                waiting.append((request, rejection))
+        return removed
 
     async def _last_writes(self) -> None:
         """If the connection has closed, wait for the requests that survive it."""
@@ -170,12 +299,18 @@ class MajordomoSession:
             await asyncio.wait(tasks)
 
     def _finish(self, task: asyncio.Task[None]) -> None:
-        _, cancelled = self._batches.pop(task)
+        service, cancelled = self._batches.pop(task)
+        if isinstance(cancelled, WriteLane) and cancelled.is_first_cancelled and not self._gateway.closing.done():
+            self._reply(cancelled, None)
+            if cancelled:
+                self._spawn(service, cancelled)
+            return
         while cancelled:
             self._reply(cancelled, None)
 
     async def _answer(self, service: bytes, batch: Requests) -> None:
-        async with self._writing if service in WRITES else nullcontext():
+        needs_lock = service in WRITES and not isinstance(batch, WriteLane)
+        async with self._writing if needs_lock else nullcontext():
             while batch:
                 try:
                     await self._answer_until_error(batch)
@@ -191,11 +326,13 @@ class MajordomoSession:
         with AuthorizedRequest(self._caller) as authorized:
             while batch:
                 request, rejection = batch[0]
+                authorized.checks.clear()
+                if self._waiting_in_lanes and len(batch) % MAX_RUNNING == 0:
+                    await asyncio.sleep(0)  # A lane can be long enough to block the event loop.
                 if rejection is not None:
                     raise rejection
                 body = None
                 if self._connection.is_open or request.service in SURVIVE_CLOSE:
-                    authorized.checks.clear()
                     body = await self._operations.perform(request, self._send_parts)
                 if body is not None:
                     self._caller.check_valid()
@@ -218,6 +355,8 @@ class MajordomoSession:
                 self._hold(extra_bytes)
                 size_bytes += extra_bytes
         batch.popleft()
+        if isinstance(batch, WriteLane):
+            self._advance_lane(batch, request)
         if request.service in SUBSCRIPTIONS:
             self._subscriptions.discard(request)
         self._replies.append((frames, size_bytes))
@@ -272,7 +411,7 @@ class MajordomoSession:
         """Answer all requests with an error, because the node shuts down."""
         body = error_body(NotJoined("the gateway's node is shutting down: repeat the request when it has restarted"))
         cancelled = [batch for task, (_, batch) in self._batches.items() if task.cancel()]
-        failed = [request for batch in (*cancelled, self._queue) for request, _ in batch]
+        failed = [request for batch in (*cancelled, self._queue, self._lane_queue) for request, _ in batch]
         self._flush()
         for request in failed:
             self._connection.try_send(request.reply(*body))
@@ -281,6 +420,8 @@ class MajordomoSession:
         """Handle the end of the connection. Writes still finish, so that a program can publish and exit."""
         self._stop_listening()
         self._worker.close()
+        if self._abandoned_check is not None:
+            self._abandoned_check.cancel()
         for task, (service, _) in self._batches.items():
             if service not in SURVIVE_CLOSE:
                 task.cancel()
