@@ -82,6 +82,7 @@ system-packages:
 	[ -e /usr/include/zmq.h ] || missing+=(libzmq3-dev); \
 	compgen -G '$(DEBIAN_CRATES)/zmq-0*' >/dev/null || missing+=(librust-zmq-dev); \
 	compgen -G '$(DEBIAN_CRATES)/serde_json-1*' >/dev/null || missing+=(librust-serde-json-dev); \
+	compgen -G '$(DEBIAN_CRATES)/serde_derive-1*' >/dev/null || missing+=(librust-serde-derive-dev); \
 	compgen -G '$(DEBIAN_CRATES)/base64-0*' >/dev/null || missing+=(librust-base64-dev); \
 	if [ $${#missing[@]} -gt 0 ]; then \
 	  if [ "$$(id -u)" -eq 0 ] && command -v apt-get >/dev/null; then \

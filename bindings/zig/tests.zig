@@ -158,3 +158,103 @@ test "joining tells rejected keys from an absent node" {
     var network = try join(try config(&.{ "NOBODY", "NODE" }));
     network.leaveNetwork();
 }
+
+test "a busy receiver blocks no other write" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    network.config.concurrency = 1;
+    for ([_]u64{ 44, 45 }) |id| _ = try network.registerAgent(id, &.{}, .{});
+    const picture: [50_000]u8 = @splat(0);
+    network.config.timeout_ms = 1000;
+    while (true) network.sendMessage(.{ .to_agent = 45, .payload = .{ .bytes = &picture } }) catch break;
+    try expectError(error.Timeout, network.call(struct {}, arena, "zmesh.send", .{ .to = 45, .value = 0 }, false));
+    network.config.timeout_ms = patience_ms;
+    try network.publish("zig.alarms", .{ .bytes = "slow" }, .{});
+    _ = try network.syncState(arena, .{ .state_id = "zig.mode", .data = "safe" });
+    try network.sendMessage(.{ .to_agent = 44, .payload = .{ .bytes = "hello" } });
+}
+
+test "calls that have timed out free their slots" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    _ = try network.registerAgent(46, &.{}, .{});
+    network.config.timeout_ms = 1;
+    for (0..300) |_| try expectError(error.Timeout, network.call(u8, arena, "zmesh.request", .{ .to = 46, .value = 0, .timeout_s = 600 }, false));
+    network.config.timeout_ms = patience_ms;
+    _ = try network.agents(arena);
+}
+
+test "an agent without a fixed id sends and acknowledges after reconnections" {
+    var network = try join(try config(&.{"PROXY"}));
+    defer network.leaveNetwork();
+    network.config.concurrency = 1;
+    const id = try network.registerAgent(0, &.{}, .{});
+    var deliveries: [2]zmesh.Delivery = undefined;
+    for (&deliveries, [_][]const u8{ "zig first id", "zig second id" }) |*delivery, name| {
+        _ = try network.call(u8, arena, "cut", .{ .name = name }, true);
+        const new_id = (try network.syncState(arena, .{ .state_id = name, .agent_id = id, .data = "a" })).agent_id;
+        try expect(new_id != id);
+        for (0..2) |_| try network.sendMessage(.{ .from_agent = id, .to_agent = new_id, .payload = .{ .bytes = "hi" } });
+        delivery.* = try network.receive(arena, patience_ms);
+        try expectEqual(new_id, delivery.item.message.from_agent);
+    }
+    try expectError(error.ConnectionLost, network.ackAll(&deliveries));
+    _ = try network.receive(arena, patience_ms);
+}
+
+test "a subscriber that makes no call has bounded memory, loses no message of its agent, and is told of the gap" {
+    var viewer = try join(try config(&.{"NODE"}));
+    defer viewer.leaveNetwork();
+    var camera = try join(try config(&.{"NODE"}));
+    defer camera.leaveNetwork();
+    try expectEqual(64 << 20, viewer.dealer.max_held_bytes);
+    viewer.dealer.max_held_bytes = 64 << 16;
+    try viewer.subscribe("zig.camera", .{});
+    _ = try viewer.registerAgent(47, &.{}, .{});
+    const picture = try arena.alloc(u8, 48 << 10); // In base64, this is 64 KiB.
+    @memset(picture, 0);
+    for (0..65) |_| try camera.publish("zig.camera", .{ .bytes = picture }, .{});
+    // Any call of the viewer would read its socket, so only its private state shows that the thread does.
+    for (0..patience_ms / 10) |_| {
+        if (@atomicLoad(u32, &viewer.dealer.gaps.size, .monotonic) > 0) break;
+        try testing.io.sleep(.fromMilliseconds(10), .awake);
+    } else return error.NothingDropped;
+    try viewer.sendMessage(.{ .to_agent = 47, .payload = .{ .bytes = "kept" } });
+    _ = try viewer.agents(arena);
+
+    for (0..64) |_| try expect(!(try viewer.receive(arena, patience_ms)).after_gap);
+    try expectString("kept", (try viewer.receive(arena, patience_ms)).item.message.payload.bytes);
+    try camera.publish("zig.camera", .{ .bytes = "next" }, .{});
+    try expect((try viewer.receive(arena, patience_ms)).after_gap);
+}
+
+test "values arrive as the README says" {
+    var network = try join(try config(&.{"NODE"}));
+    defer network.leaveNetwork();
+    errdefer std.debug.print("{s}\n", .{network.lastError()});
+    const Text = []const u8;
+    const Values = struct { ?u8, u128, Text, []u8, std.json.ArrayHashMap(bool), struct { x: i64 }, enum { random }, Text, Text, Text, ?f64 };
+    const values = try network.call(Values, arena, "values", .{}, true);
+    try expectEqual(1 << 64, values[1]);
+    const floats = try network.call([]f64, arena, "floats", .{}, true);
+    try expectEqual(0, try network.call(u32, arena, "changed_floats", .{ .values = floats }, true));
+}
+
+test "joining waits for a node behind a proxy" {
+    var direct = try join(try config(&.{"NODE"}));
+    defer direct.leaveNetwork();
+    _ = try direct.call(u8, arena, "refuse", .{ .connections = 7 }, true);
+    var network = try join(try config(&.{"PROXY"}));
+    network.leaveNetwork();
+}
+
+test "an endpoint can have IPv6" {
+    var given = config(&.{"PROXY_IPV6"}) catch return error.SkipZigTest;
+    const port = given.endpoints[0]["tcp://[::1]:".len..];
+    // Without its brackets, the address is treated like a name that has no IPv4 address.
+    for ([_][]const u8{ "[::1]", "::1" }) |host| {
+        given.endpoints = &.{try std.fmt.allocPrintSentinel(arena, "tcp://{s}:{s}", .{ host, port }, 0)};
+        var network = try join(given);
+        network.leaveNetwork();
+    }
+}

@@ -26,7 +26,8 @@ pub const Error = error{
 pub const NodeError = error{ Refused, UnknownAgent, UnknownFunction, AgentExists, InvalidArguments, HandlerFailed, NoSuchKey, ValueChanged, TooMuch, RequestFailed };
 
 pub const NetworkConfig = struct {
-    /// One node is used at a time, as in "tcp://desk:5555". The strings of a config must outlive the network.
+    /// One node is used at a time, as in "tcp://desk:5555" or "tcp://[::1]:5555". The strings of a config must
+    /// outlive the network.
     endpoints: []const [:0]const u8,
     /// Each key is in Z85: one for all endpoints, or one for each, separated by spaces. The default is the
     /// variable that 'zmesh token NAME --curve' prints.
@@ -125,13 +126,17 @@ pub const AgentNetwork = struct {
     io: std.Io,
     config: NetworkConfig,
     context: *anyopaque,
-    socket: ?*anyopaque = null,
+    dealer: *Dealer,
+    /// The events of the dealer's socket, or null while there is none.
     monitor: ?*anyopaque = null,
     is_connected: bool = false,
     /// The number of sockets that have been closed. It selects the endpoint.
     session: u64 = 0,
     /// For each endpoint, how often it has closed the handshake, or `accepted`, or at least `rejected`.
     rejections: []i8,
+    /// For each endpoint, whether its name has no IPv4 address. With IPv6, ZeroMQ ignores the IPv4 address of a name
+    /// that has both, where a node usually listens.
+    lacks_ipv4: []bool,
     backoff_ms: i64 = 0,
     /// When the next socket is opened, or the next probe is sent.
     due_at: i64 = 0,
@@ -139,14 +144,15 @@ pub const AgentNetwork = struct {
     last_id: u64 = 0,
     streams: std.ArrayList(Stream) = .empty,
     inbox: std.Deque(Waiting) = .empty,
-    inbox_bytes: usize = 0,
+    /// The stream for each id that an agent has had, because the program may have kept any of them.
+    agent_streams: std.AutoHashMapUnmanaged(u64, u64) = .empty,
     error_text: std.ArrayList(u8) = .empty,
 
     const probe_interval_ms = 1000;
-    const max_inbox_bytes = 64 << 20; // Beyond this, items that need no acknowledgement are dropped.
     const batch_size = 500; // The node closes a connection with too many waiting requests.
     const accepted = -1;
     const rejected = 3; // A node closes the handshake of a wrong server key, but so does one that crashes.
+    const rejection_time_ms = 10_000; // A busy node closes any handshake after 12 s.
 
     /// An agent, a subscription or a watch. Its request is sent again on each connection.
     const Stream = struct {
@@ -165,6 +171,8 @@ pub const AgentNetwork = struct {
         /// Each is sent with the same request id, and the first final reply ends the call.
         bodies: []const []const u8,
         options: ?[]const u8 = null,
+        /// A write waits only for the earlier writes of its lane, which have timed out.
+        lane: u64 = 0,
         is_safe_to_repeat: bool = false,
         from_agent: u64 = 0,
         /// The only session in which an acknowledgement is valid.
@@ -177,19 +185,28 @@ pub const AgentNetwork = struct {
     /// Connects to the first endpoint that accepts the keys.
     pub fn joinNetwork(gpa: Allocator, io: std.Io, config: NetworkConfig) Error!AgentNetwork {
         if (config.endpoints.len == 0) return error.InvalidConfig;
-        const rejections = try gpa.alloc(i8, config.endpoints.len);
-        @memset(rejections, 0);
-        var self: AgentNetwork = .{ .gpa = gpa, .io = io, .config = config, .rejections = rejections, .context = zmq_ctx_new() };
+        var self = try init(gpa, io, config);
         errdefer self.leaveNetwork();
         const deadline = self.now() + config.timeout_ms;
         while (!self.is_connected) if (!try self.step(deadline, null)) {
-            return if (std.mem.max(i8, rejections) >= rejected) error.KeysRejected else error.NotConnected;
+            return if (std.mem.max(i8, self.rejections) >= rejected) error.KeysRejected else error.NotConnected;
         };
         return self;
     }
 
-    /// Creates an agent, and returns its id. With the id 0, each node that it uses chooses one.
-    /// `metadata` is a struct of strings.
+    fn init(gpa: Allocator, io: std.Io, config: NetworkConfig) Error!AgentNetwork {
+        const rejections = try gpa.alloc(i8, config.endpoints.len);
+        errdefer gpa.free(rejections);
+        @memset(rejections, 0);
+        const lacks_ipv4 = try gpa.alloc(bool, config.endpoints.len);
+        errdefer gpa.free(lacks_ipv4);
+        @memset(lacks_ipv4, false);
+        const dealer = try Dealer.create();
+        return .{ .gpa = gpa, .io = io, .config = config, .rejections = rejections, .lacks_ipv4 = lacks_ipv4, .dealer = dealer, .context = zmq_ctx_new() };
+    }
+
+    /// Creates an agent, and returns its id. With the id 0, each node that it uses chooses one, and the earlier ones
+    /// remain valid as `from_agent`. `metadata` is a struct of strings.
     pub fn registerAgent(self: *AgentNetwork, id: u64, capabilities: []const []const u8, metadata: anytype) Error!u64 {
         const about = if (@TypeOf(metadata) == @TypeOf(.{})) @as(?u8, null) else metadata;
         const given = .{ .id = nonZero(id), .capabilities = capabilities, .metadata = about, .concurrency = self.config.concurrency, .replaceable = true };
@@ -206,6 +223,8 @@ pub const AgentNetwork = struct {
         var scratch: std.heap.ArenaAllocator = .init(self.gpa);
         defer scratch.deinit();
         var bodies: std.ArrayList([]const u8) = .empty;
+        var lanes: std.AutoHashMapUnmanaged(u64, void) = .empty;
+        var batch_lane: u64 = 0;
         for (messages, 1..) |message, next| {
             const service = serviceOf(message);
             const is_last = next == messages.len or bodies.items.len == batch_size or
@@ -213,9 +232,14 @@ pub const AgentNetwork = struct {
             const durable = if (message.durable) @as(?bool, true) else null;
             const more = .{ .message_type = @backingInt(message.message_type), .ttl_ms = message.ttl, .durable = durable, .reply = is_last };
             try bodies.append(scratch.allocator(), try encodeMessage(scratch.allocator(), message, more));
+            // A batch for several receivers has its own lane, so that a busy one delays no send to the others.
+            const lane = laneOfMessage(message);
+            if (try lanes.fetchPut(scratch.allocator(), lane, {}) == null) batch_lane +%= lane;
             if (!is_last) continue;
-            _ = try self.perform(scratch.allocator(), .{ .service = service, .bodies = bodies.items, .from_agent = message.from_agent });
+            _ = try self.perform(scratch.allocator(), .{ .service = service, .bodies = bodies.items, .lane = batch_lane, .from_agent = message.from_agent });
             bodies = .empty;
+            lanes = .empty;
+            batch_lane = 0;
             _ = scratch.reset(.retain_capacity);
         }
     }
@@ -230,7 +254,7 @@ pub const AgentNetwork = struct {
         // A state that was read may name another program's agent.
         const writer = if (self.streamOf(state.agent_id) != null) state.agent_id else 0;
         const seen = if (state.vector_clock.map.count() > 0) state.vector_clock else null;
-        const given = .{ .key = state.state_id, .consistency = state.consistency_level, .seen = seen, .from = nonZero(writer), .details = true };
+        const given = .{ .key = state.state_id, .consistency = state.consistency_level, .seen = seen, .details = true };
         const body = try encode(arena, .{given}, .{ .bytes = state.data });
         const result = try self.perform(arena, .{ .service = "zmesh.put", .bodies = &.{body}, .from_agent = writer });
         return (try parse(Item, arena, result)).state(arena, state.state_id, state.consistency_level);
@@ -241,11 +265,14 @@ pub const AgentNetwork = struct {
         self.close();
         _ = zmq_ctx_term(self.context);
         for (self.streams.items) |stream| self.gpa.free(stream.body);
-        while (self.inbox.popFront()) |waiting| self.gpa.free(waiting.body);
+        while (self.inbox.popFront()) |waiting| self.dealer.free(waiting.body);
+        self.dealer.destroy();
+        self.agent_streams.deinit(self.gpa);
         self.streams.deinit(self.gpa);
         self.inbox.deinit(self.gpa);
         self.error_text.deinit(self.gpa);
         self.gpa.free(self.rejections);
+        self.gpa.free(self.lacks_ipv4);
     }
 
     /// Asks an agent, and returns its reply. An `idempotent` request may be handled twice.
@@ -259,8 +286,9 @@ pub const AgentNetwork = struct {
     /// is the array of its items. An `idempotent` call may run twice.
     pub fn call(self: *AgentNetwork, T: type, arena: Allocator, name: []const u8, arguments: anytype, idempotent: bool) Error!T {
         const options = if (std.mem.startsWith(u8, name, "zmesh.")) null else try encode(arena, .{self.callOptions(idempotent)}, null);
-        const body = if (@TypeOf(arguments) == @TypeOf(.{})) "{}" else try std.json.Stringify.valueAlloc(arena, arguments, .{});
-        return parse(T, arena, try self.perform(arena, .{ .service = name, .bodies = &.{body}, .options = options, .is_safe_to_repeat = idempotent }));
+        const body = if (@TypeOf(arguments) == @TypeOf(.{})) "{}" else try encodeArguments(arena, arguments);
+        const lane = laneOfCall(arena, name, body);
+        return parse(T, arena, try self.perform(arena, .{ .service = name, .bodies = &.{body}, .options = options, .lane = lane, .is_safe_to_repeat = idempotent }));
     }
 
     pub fn agents(self: *AgentNetwork, arena: Allocator) Error![]AgentNode {
@@ -285,11 +313,11 @@ pub const AgentNetwork = struct {
     }
 
     pub fn publish(self: *AgentNetwork, topic: []const u8, payload: Payload, options: PublishOptions) Error!void {
-        return self.write("zmesh.publish", .{ .{ .topic = topic }, options }, payload, null);
+        return self.write("zmesh.publish", .{ .{ .topic = topic }, options }, payload, .{ .lane = laneOf(.topic, topic) });
     }
 
     pub fn clearRetained(self: *AgentNetwork, topic: []const u8, key: []const u8) Error!void {
-        return self.write("zmesh.clear_retained", .{.{ .topic = topic, .key = key }}, null, null);
+        return self.write("zmesh.clear_retained", .{.{ .topic = topic, .key = key }}, null, .{ .lane = laneOf(.topic, topic) });
     }
 
     /// Makes `receive` deliver the events of a topic or a pattern, such as "sensors.>".
@@ -310,8 +338,7 @@ pub const AgentNetwork = struct {
             const waiting = self.inbox.popFront() orelse {
                 if (try self.step(deadline, null) or self.inbox.len > 0) continue else return error.Timeout;
             };
-            self.inbox_bytes -= waiting.body.len;
-            defer self.gpa.free(waiting.body);
+            defer self.dealer.free(waiting.body);
             // The node has failed the unacknowledged items of a lost session, and delivers the durable ones again.
             if (waiting.id != null and waiting.session != self.session) continue;
             const item = try parse(Item, arena, waiting.body);
@@ -328,22 +355,23 @@ pub const AgentNetwork = struct {
     pub fn ackAll(self: *AgentNetwork, deliveries: []const Delivery) Error!void {
         var ids: std.ArrayList(u64) = .empty;
         defer ids.deinit(self.gpa);
-        var session = self.session;
+        var is_any_lost = false;
         for (deliveries) |delivery| {
-            try ids.append(self.gpa, delivery.id orelse continue);
-            session = @min(session, delivery.session);
+            const id = delivery.id orelse continue;
+            if (delivery.session == self.session) try ids.append(self.gpa, id) else is_any_lost = true;
         }
-        if (ids.items.len > 0) try self.write("zmesh.ack", .{.{ .id = ids.items }}, null, session);
+        if (ids.items.len > 0) try self.write("zmesh.ack", .{.{ .id = ids.items }}, null, .{ .session = self.session });
+        if (is_any_lost) return error.ConnectionLost;
     }
 
     /// Answers a request, and acknowledges it.
     pub fn reply(self: *AgentNetwork, delivery: Delivery, payload: Payload) Error!void {
-        return self.write("zmesh.ack", .{.{ .id = delivery.id orelse return }}, payload, delivery.session);
+        return self.write("zmesh.ack", .{.{ .id = delivery.id orelse return }}, payload, .{ .session = delivery.session });
     }
 
     /// Reports that an item could not be handled. A durable one is delivered again.
     pub fn fail(self: *AgentNetwork, delivery: Delivery, reason: []const u8) Error!void {
-        return self.write("zmesh.ack", .{.{ .id = delivery.id orelse return, .@"error" = reason }}, null, delivery.session);
+        return self.write("zmesh.ack", .{.{ .id = delivery.id orelse return, .@"error" = reason }}, null, .{ .session = delivery.session });
     }
 
     /// The name and the message of the node's last error. They are valid until the next call.
@@ -355,11 +383,11 @@ pub const AgentNetwork = struct {
         return .{ .timeout_s = @as(f64, @floatFromInt(self.config.timeout_ms)) / 1000, .idempotent = idempotent };
     }
 
-    fn write(self: *AgentNetwork, service: []const u8, parts: anytype, payload: ?Payload, session: ?u64) Error!void {
+    fn write(self: *AgentNetwork, service: []const u8, parts: anytype, payload: ?Payload, route: struct { lane: u64 = 0, session: ?u64 = null }) Error!void {
         var scratch: std.heap.ArenaAllocator = .init(self.gpa);
         defer scratch.deinit();
         const body = try encode(scratch.allocator(), parts, payload);
-        _ = try self.perform(scratch.allocator(), .{ .service = service, .bodies = &.{body}, .session = session });
+        _ = try self.perform(scratch.allocator(), .{ .service = service, .bodies = &.{body}, .lane = route.lane, .session = route.session });
     }
 
     fn perform(self: *AgentNetwork, arena: Allocator, given: Call) Error![]const u8 {
@@ -378,13 +406,31 @@ pub const AgentNetwork = struct {
                 self.last_id += 1;
                 running.id = self.last_id;
                 running.reply.clearRetainingCapacity();
-                for (running.bodies) |body| self.send(running.id, running.service, body, running.options);
+                try self.sendCall(running);
             }
             const has_time = try self.step(deadline, &running);
-            if (!has_time and running.result == null) return if (sent_in == null) error.NotConnected else error.Timeout;
+            if (has_time or running.result != null) continue;
+            if (sent_in == self.session) self.dealer.send(.{ .id = running.id, .lane = running.lane }, "zmesh.abandon", "{}", null);
+            return if (sent_in == null) error.NotConnected else error.Timeout;
         }
         try running.result.?;
         return arena.dupe(u8, running.reply.items);
+    }
+
+    /// The sender is added only now, because a reconnection can change its id.
+    fn sendCall(self: *AgentNetwork, given: Call) Error!void {
+        const from = if (self.streamOf(given.from_agent)) |sender| sender.agent_id else given.from_agent;
+        var text: std.ArrayList(u8) = .empty;
+        defer text.deinit(self.gpa);
+        for (given.bodies) |body| {
+            var arguments = body;
+            if (from != 0) {
+                text.clearRetainingCapacity();
+                try text.print(self.gpa, "{{\"from\":{d},{s}", .{ from, body[1..] });
+                arguments = text.items;
+            }
+            self.dealer.send(.{ .id = given.id, .lane = given.lane }, given.service, arguments, given.options);
+        }
     }
 
     fn open(self: *AgentNetwork, service: []const u8, arguments: anytype) Error!u64 {
@@ -393,7 +439,7 @@ pub const AgentNetwork = struct {
         self.streams.appendAssumeCapacity(.{ .id = self.last_id, .service = service, .body = try encode(self.gpa, .{arguments}, null) });
         errdefer self.gpa.free(self.streams.pop().?.body);
         const stream = &self.streams.items[self.streams.items.len - 1];
-        if (self.is_connected) self.send(stream.id, service, stream.body, null);
+        if (self.is_connected) self.dealer.send(.{ .id = stream.id }, service, stream.body, null);
         const deadline = self.now() + self.config.timeout_ms;
         while (!stream.has_begun) {
             if (stream.failure) |failure| return failure;
@@ -406,25 +452,29 @@ pub const AgentNetwork = struct {
     }
 
     fn streamOf(self: *AgentNetwork, agent_id: u64) ?*Stream {
-        for (self.streams.items) |*stream| if (agent_id != 0 and stream.agent_id == agent_id) return stream;
+        return self.streamWithId(self.agent_streams.get(agent_id) orelse return null);
+    }
+
+    fn streamWithId(self: *AgentNetwork, id: u64) ?*Stream {
+        for (self.streams.items) |*stream| if (stream.id == id) return stream;
         return null;
     }
 
     /// Handles one reply, event or timer of the connection. Returns false if the deadline has passed.
     fn step(self: *AgentNetwork, deadline: i64, running: ?*Call) Error!bool {
-        if (self.socket == null and self.now() >= self.due_at) try self.connect();
+        if (self.monitor == null and self.now() >= self.due_at) try self.connect();
         const wait_ms = std.math.clamp(@min(deadline, self.due_at) - self.now(), 0, probe_interval_ms);
-        _ = wait(if (self.socket == null) &.{} else &.{ self.socket, self.monitor }, wait_ms);
-        if (self.socket == null) return self.now() < deadline;
+        self.dealer.waitWith(self.monitor, wait_ms);
+        if (self.monitor == null) return self.now() < deadline;
         var event: [6]u8 = undefined;
         const has_event = zmq_recv(self.monitor, &event, event.len, zmq.DONTWAIT) == event.len;
         if (has_event) _ = zmq_recv(self.monitor, &event, 0, 0);
         // The replies that came before a disconnection still count.
         var has_news = has_event;
-        while (self.socket != null and (has_event or !has_news) and try self.readReply(running)) has_news = true;
-        if (self.socket == null) return true;
+        while (self.monitor != null and (has_event or !has_news) and try self.readReply(running)) has_news = true;
+        if (self.monitor == null) return true;
         if (has_event) {
-            try self.handleEvent(std.mem.bytesToValue(u16, event[0..2]), std.mem.bytesToValue(u32, event[2..]));
+            try self.handleEvent(std.mem.bytesToValue(u16, event[0..2]), std.mem.bytesToValue(u32, event[2..]), deadline);
         } else if (self.now() - (self.unanswered_since orelse self.now()) >= self.config.silence_timeout_ms) {
             self.close();
         } else if (self.now() >= self.due_at) {
@@ -438,63 +488,74 @@ pub const AgentNetwork = struct {
         self.due_at = self.now() + probe_interval_ms;
         if (!self.is_connected) return;
         self.unanswered_since = self.unanswered_since orelse self.now();
-        self.send(0, "zmesh.ack", "{\"id\":0}", null);
+        self.dealer.send(.{}, "zmesh.ack", "{\"id\":0}", null);
         for (self.streams.items) |stream| {
-            if (!stream.is_live and stream.failure == null) self.send(stream.id, stream.service, stream.body, null);
+            if (!stream.is_live and stream.failure == null) self.dealer.send(.{ .id = stream.id }, stream.service, stream.body, null);
         }
     }
 
-    fn handleEvent(self: *AgentNetwork, event: u16, value: u32) Error!void {
-        const count = &self.rejections[self.session % self.rejections.len];
+    fn handleEvent(self: *AgentNetwork, event: u16, value: u32, deadline: i64) Error!void {
+        const index = self.session % self.config.endpoints.len;
+        const count = &self.rejections[index];
         if (event == zmq.HANDSHAKE_SUCCEEDED) {
             count.* = accepted;
             self.is_connected = true;
             self.backoff_ms = 0;
             self.unanswered_since = null;
+            self.dealer.send(.{}, "zmesh.lanes", "{}", null); // A node of 0.8 refuses this, and runs all writes in order.
             return self.probe();
         }
         if (event == zmq.HANDSHAKE_FAILED_AUTH and value == 400) {
             count.* = rejected;
         } else if (count.* != accepted) {
-            count.* = if (event == zmq.DISCONNECTED) count.* +| 1 else 0;
+            const may_be_rejected = event == zmq.DISCONNECTED and self.now() - (self.unanswered_since orelse 0) < rejection_time_ms;
+            count.* = if (may_be_rejected and self.isGreeted(index, deadline)) count.* +| 1 else 0;
         }
+        // ZeroMQ retries without an earlier event only if the host has no address in the chosen version of IP.
+        if (event == zmq.CONNECT_RETRIED) self.lacks_ipv4[index] = !self.lacks_ipv4[index];
+        if (event == zmq.CLOSED) self.lacks_ipv4[index] = false;
         self.close();
         if (std.mem.min(i8, self.rejections) >= rejected) return error.KeysRejected;
     }
 
-    /// Returns false if no reply is waiting. An error has seven frames, and any other reply has five.
-    fn readReply(self: *AgentNetwork, running: ?*Call) Error!bool {
-        var frames: [7]Frame = undefined;
-        var parts: [7][]const u8 = @splat("");
-        for (&frames) |*frame| _ = zmq_msg_init(frame);
-        defer for (&frames) |*frame| {
-            _ = zmq_msg_close(frame);
-        };
-        for (&frames, &parts) |*frame, *part| {
-            const size = zmq_msg_recv(frame, self.socket, zmq.DONTWAIT);
-            if (size < 0) return false;
-            if (size > 0) part.* = zmq_msg_data(frame)[0..@intCast(size)];
-            if (zmq_msg_more(frame) == 0) break;
+    /// Whether ZeroMQ's greeting comes from an endpoint. A proxy whose node has not started closes without one.
+    fn isGreeted(self: *AgentNetwork, index: usize, deadline: i64) bool {
+        const socket = self.newSocket(zmq.STREAM, index);
+        defer _ = zmq_close(socket);
+        if (zmq_connect(socket, self.config.endpoints[index]) != 0) return false;
+        // Each message is a routing id and data. The first one only reports the connection.
+        var data: [1]u8 = undefined;
+        var size: c_int = 0;
+        for (0..2) |_| {
+            if (!wait(&.{socket}, std.math.clamp(deadline - self.now(), 0, self.config.silence_timeout_ms))) return false;
+            _ = zmq_recv(socket, &data, 0, 0);
+            size = zmq_recv(socket, &data, data.len, 0);
         }
+        return size > 0 and data[0] == 0xff;
+    }
+
+    /// Returns false if no reply is waiting.
+    fn readReply(self: *AgentNetwork, running: ?*Call) Error!bool {
+        var taken = try self.dealer.take() orelse return false;
+        defer self.dealer.free(taken.error_name);
+        defer self.dealer.free(taken.body);
         self.unanswered_since = null;
-        const id = if (parts[0].len == 8) std.mem.bytesToValue(u64, parts[0]) else return true;
-        const name = parts[5];
-        const body = parts[4];
-        const stream = for (self.streams.items) |*each| {
-            if (each.id == id) break each;
-        } else null;
+        const id = taken.id;
+        const name = taken.error_name;
+        const body = taken.body;
+        const stream = self.streamWithId(id);
         if (eql(u8, name, "NotJoined") or (stream != null and eql(u8, name, "NotLetIn"))) {
             self.close();
         } else if (stream) |found| {
-            if (name.len == 0) try self.handleItem(found, body);
+            if (name.len == 0) try self.handleItem(found, &taken);
             // After a failover, the mesh may not have noticed yet that the agent's previous node is gone.
-            if (name.len > 0 and !(found.has_begun and eql(u8, name, "AgentExists"))) found.failure = self.noteError(name, parts[6]);
+            if (name.len > 0 and !(found.has_begun and eql(u8, name, "AgentExists"))) found.failure = self.noteError(name, body);
         } else if (running) |open_call| {
             if (id == 0 or id != open_call.id or open_call.result != null) return true;
             const text = &open_call.reply;
             if (name.len > 0) {
-                open_call.result = self.noteError(name, parts[6]);
-            } else if (eql(u8, parts[2], "\x02")) {
+                open_call.result = self.noteError(name, body);
+            } else if (taken.is_partial) {
                 try text.print(self.gpa, "{s}{s}", .{ if (text.items.len == 0) "[" else ",", body });
             } else {
                 try text.appendSlice(self.gpa, if (body.len > 0) body else if (text.items.len > 0) "]" else "[]");
@@ -504,24 +565,24 @@ pub const AgentNetwork = struct {
         return true;
     }
 
-    fn handleItem(self: *AgentNetwork, stream: *Stream, body: []const u8) Error!void {
+    /// The body of an item for the program is moved to the inbox.
+    fn handleItem(self: *AgentNetwork, stream: *Stream, item: *Dealer.Reply) Error!void {
         var scratch: std.heap.ArenaAllocator = .init(self.gpa);
         defer scratch.deinit();
-        const Head = struct { registered: ?u64 = null, subscribed: ?Value = null, watching: ?Value = null, heartbeat: bool = false, missed: u64 = 0, id: ?u64 = null, other: ?Value = null, seen: ?Value = null };
-        const head = try parse(Head, scratch.allocator(), body);
+        if (item.after_gap) stream.has_gap = true;
+        const head = try parse(ItemHead, scratch.allocator(), item.body);
         if (head.other != null and head.seen == null) return; // A key that has only a CRDT would look deleted.
-        if (head.registered != null or head.subscribed != null or head.watching != null) {
+        if (head.beginsStream()) {
+            if (head.registered) |agent_id| try self.agent_streams.put(self.gpa, agent_id, stream.id);
             stream.has_gap = stream.has_begun;
             stream.has_begun = true;
             stream.is_live = true;
             stream.agent_id = head.registered orelse 0;
-        } else if (head.missed > 0 or (self.inbox_bytes > max_inbox_bytes and head.id == null and !head.heartbeat)) {
+        } else if (head.missed > 0) {
             stream.has_gap = true;
         } else if (!head.heartbeat) {
-            try self.inbox.ensureUnusedCapacity(self.gpa, 1);
-            const copy = try self.gpa.dupe(u8, body);
-            self.inbox.pushBackAssumeCapacity(.{ .body = copy, .agent_id = stream.agent_id, .after_gap = stream.has_gap, .id = head.id, .session = self.session });
-            self.inbox_bytes += body.len;
+            try self.inbox.pushBack(self.gpa, .{ .body = item.body, .agent_id = stream.agent_id, .after_gap = stream.has_gap, .id = head.id, .session = self.session });
+            item.body = "";
             stream.has_gap = false;
         }
     }
@@ -536,43 +597,39 @@ pub const AgentNetwork = struct {
         return error.RequestFailed;
     }
 
-    /// The socket has no high-water mark, so it accepts every frame.
-    fn send(self: *AgentNetwork, id: u64, service: []const u8, body: []const u8, options: ?[]const u8) void {
-        const frames = [_][]const u8{ std.mem.asBytes(&id), "MDPC02", "\x01", service, body, options orelse "" };
-        const count: usize = if (options == null) 5 else 6;
-        for (frames[0..count], 1..) |frame, number| {
-            _ = zmq_send(self.socket, frame.ptr, frame.len, if (number < count) zmq.DONTWAIT | zmq.SNDMORE else zmq.DONTWAIT);
+    fn newSocket(self: *AgentNetwork, kind: c_int, index: usize) ?*anyopaque {
+        const socket = zmq_socket(self.context, kind);
+        const uses_ipv6 = self.lacks_ipv4[index] or std.mem.findScalar(u8, self.config.endpoints[index], '[') != null;
+        // ZeroMQ's own reconnection would hide that calls were lost.
+        for ([_][2]c_int{ .{ zmq.RECONNECT_IVL, 3_600_000 }, .{ zmq.LINGER, 0 }, .{ zmq.SNDHWM, 0 }, .{ zmq.RCVHWM, 0 }, .{ zmq.IPV6, @intFromBool(uses_ipv6) } }) |option| {
+            _ = zmq_setsockopt(socket, option[0], &option[1], @sizeOf(c_int));
         }
+        return socket;
     }
 
     fn connect(self: *AgentNetwork) Error!void {
         const index = self.session % self.config.endpoints.len;
-        self.socket = zmq_socket(self.context, zmq.DEALER);
+        const socket = self.newSocket(zmq.DEALER, index);
         self.monitor = zmq_socket(self.context, zmq.PAIR);
         errdefer self.close();
-        // ZeroMQ's own reconnection would hide that calls were lost.
-        for ([_][2]c_int{ .{ zmq.RECONNECT_IVL, 3_600_000 }, .{ zmq.LINGER, 0 }, .{ zmq.SNDHWM, 0 }, .{ zmq.RCVHWM, 0 } }) |option| {
-            _ = zmq_setsockopt(self.socket, option[0], &option[1], @sizeOf(c_int));
-        }
+        defer self.dealer.adopt(socket);
         inline for (curve_keys) |option| {
             const keys = @field(self.config, option[1]) orelse std.mem.span(std.c.getenv(option[2]) orelse return error.InvalidConfig);
             const key = if (keys.len >= 41 * index + 40) keys[41 * index ..] else keys;
-            if (key.len < 40 or zmq_setsockopt(self.socket, option[0], key.ptr, 40) != 0) return error.InvalidConfig;
+            if (key.len < 40 or zmq_setsockopt(socket, option[0], key.ptr, 40) != 0) return error.InvalidConfig;
         }
         var name: [48:0]u8 = @splat(0);
         _ = std.fmt.bufPrint(&name, "inproc://monitor-{d}", .{self.session}) catch unreachable;
-        const events = zmq.CLOSED | zmq.DISCONNECTED | zmq.HANDSHAKE_SUCCEEDED | zmq.HANDSHAKE_FAILED_AUTH;
-        if (zmq_socket_monitor(self.socket, &name, events) != 0 or zmq_connect(self.monitor, &name) != 0) return error.NotConnected;
-        if (zmq_connect(self.socket, self.config.endpoints[index]) != 0) return error.InvalidConfig;
+        const events = zmq.CLOSED | zmq.CONNECT_RETRIED | zmq.DISCONNECTED | zmq.HANDSHAKE_SUCCEEDED | zmq.HANDSHAKE_FAILED_AUTH;
+        if (zmq_socket_monitor(socket, &name, events) != 0 or zmq_connect(self.monitor, &name) != 0) return error.NotConnected;
+        if (zmq_connect(socket, self.config.endpoints[index]) != 0) return error.InvalidConfig;
         self.unanswered_since = self.now();
     }
 
     /// The next endpoint is tried with exponential backoff of up to a second.
     fn close(self: *AgentNetwork) void {
-        _ = zmq_socket_monitor(self.socket, null, 0); // ZeroMQ's own thread would block on an event that nobody reads.
-        _ = zmq_close(self.socket);
+        self.dealer.close();
         _ = zmq_close(self.monitor);
-        self.socket = null;
         self.monitor = null;
         self.is_connected = false;
         self.session += 1;
@@ -583,6 +640,194 @@ pub const AgentNetwork = struct {
 
     fn now(self: *AgentNetwork) i64 {
         return std.Io.Clock.awake.now(self.io).toMilliseconds();
+    }
+};
+
+/// The socket to the node, and the replies that the program has not read.
+///
+/// ZeroMQ can limit its queue only by the number of messages, and the node disconnects a client that accepts no data.
+/// So a thread empties that queue while the program is busy, and drops the items beyond a limit in bytes.
+const Dealer = struct {
+    mutex: std.c.pthread_mutex_t = .{},
+    thread: ?*anyopaque = null,
+    is_stopping: bool = false,
+    socket: ?*anyopaque = null,
+    replies: std.Deque(Reply) = .empty,
+    /// The size of the replies that have not been passed to `free`.
+    held_bytes: usize = 0,
+    /// Beyond this, items that need no acknowledgement are dropped.
+    max_held_bytes: usize = 64 << 20,
+    /// The streams whose latest item was dropped.
+    gaps: std.AutoHashMapUnmanaged(u64, void) = .empty,
+    /// An error of the thread, which `take` returns.
+    failure: ?Error = null,
+
+    const allocator = std.heap.c_allocator; // The program's allocator may not be thread-safe.
+    const drain_interval_ms = 50;
+    const reads_per_turn = 16; // The thread releases the mutex after this many.
+
+    const Envelope = extern struct { id: u64 = 0, lane: u64 = 0 };
+    /// The `body` of an error is its message.
+    const Reply = struct { id: u64, is_partial: bool, after_gap: bool, error_name: []const u8, body: []const u8 };
+
+    fn create() Error!*Dealer {
+        const self = try allocator.create(Dealer);
+        self.* = .{};
+        self.thread = zmq_threadstart(drain, self); // Unlike std.Thread, this also works with -fsingle-threaded.
+        return self;
+    }
+
+    fn destroy(self: *Dealer) void {
+        self.lock();
+        self.is_stopping = true;
+        self.unlock();
+        zmq_threadclose(self.thread);
+        self.replies.deinit(allocator);
+        self.gaps.deinit(allocator);
+        allocator.destroy(self);
+    }
+
+    fn adopt(self: *Dealer, socket: ?*anyopaque) void {
+        self.lock();
+        defer self.unlock();
+        self.socket = socket;
+    }
+
+    /// Closes the socket, and drops the replies that were not taken.
+    fn close(self: *Dealer) void {
+        self.lock();
+        _ = zmq_socket_monitor(self.socket, null, 0); // ZeroMQ's own thread would block on an event that nobody reads.
+        _ = zmq_close(self.socket);
+        self.socket = null;
+        self.unlock();
+        self.gaps.clearRetainingCapacity();
+        while (self.replies.popFront()) |unread| {
+            self.free(unread.error_name);
+            self.free(unread.body);
+        }
+    }
+
+    /// The socket has no high-water mark, so it accepts every frame.
+    fn send(self: *Dealer, envelope: Envelope, service: []const u8, body: []const u8, options: ?[]const u8) void {
+        self.lock();
+        defer self.unlock();
+        const frames = [_][]const u8{ std.mem.asBytes(&envelope), "MDPC02", "\x01", service, body, options orelse "" };
+        const count: usize = if (options == null) 5 else 6;
+        for (frames[0..count], 1..) |frame, number| {
+            _ = zmq_send(self.socket, frame.ptr, frame.len, if (number < count) zmq.DONTWAIT | zmq.SNDMORE else zmq.DONTWAIT);
+        }
+    }
+
+    /// Waits for a reply, or for an event of the monitor.
+    fn waitWith(self: *Dealer, monitor: ?*anyopaque, timeout_ms: i64) void {
+        self.lock();
+        defer self.unlock();
+        if (self.replies.len == 0) _ = wait(if (self.socket == null) &.{} else &.{ self.socket, monitor }, timeout_ms);
+    }
+
+    /// The caller passes both strings of the reply to `free`.
+    fn take(self: *Dealer) Error!?Reply {
+        self.lock();
+        defer self.unlock();
+        _ = self.readSome();
+        defer self.failure = null;
+        if (self.failure) |failure| return failure;
+        return self.replies.popFront();
+    }
+
+    fn free(self: *Dealer, text: []const u8) void {
+        self.lock();
+        defer self.unlock();
+        self.held_bytes -= text.len;
+        allocator.free(text);
+    }
+
+    fn drain(argument: *anyopaque) callconv(.c) void {
+        const self: *Dealer = @ptrCast(@alignCast(argument));
+        var is_stopping = false;
+        while (!is_stopping) {
+            self.lock();
+            const has_more = self.readSome();
+            is_stopping = self.is_stopping;
+            self.unlock();
+            if (!has_more and !is_stopping) _ = wait(&.{}, drain_interval_ms);
+        }
+    }
+
+    /// Returns whether ZeroMQ may have more replies.
+    fn readSome(self: *Dealer) bool {
+        if (self.socket == null) return false;
+        for (0..reads_per_turn) |_| {
+            const has_read = self.readOne() catch |failure| {
+                self.failure = failure;
+                return false;
+            };
+            if (!has_read) return false;
+        }
+        return true;
+    }
+
+    /// Returns false if no reply is waiting. An error has seven frames, and any other reply has five.
+    fn readOne(self: *Dealer) Error!bool {
+        var frames: [7]Frame = undefined;
+        var parts: [7][]const u8 = @splat("");
+        for (&frames) |*frame| _ = zmq_msg_init(frame);
+        defer for (&frames) |*frame| {
+            _ = zmq_msg_close(frame);
+        };
+        for (&frames, &parts) |*frame, *part| {
+            const size = zmq_msg_recv(frame, self.socket, zmq.DONTWAIT);
+            if (size < 0) return false;
+            if (size > 0) part.* = zmq_msg_data(frame)[0..@intCast(size)];
+            if (zmq_msg_more(frame) == 0) break;
+        }
+        const envelope, _, const command, const service, const result, const name, const message = parts;
+        if (envelope.len != @sizeOf(Envelope)) return true;
+        const id = std.mem.bytesToValue(Envelope, envelope).id;
+        const is_partial = eql(u8, command, "\x02");
+        const is_item = is_partial and std.mem.startsWith(u8, service, "zmesh.");
+        if (is_item and self.held_bytes > self.max_held_bytes and try mayDrop(result)) {
+            try self.gaps.put(allocator, id, {});
+            return true;
+        }
+        try self.replies.ensureUnusedCapacity(allocator, 1);
+        const error_name = try allocator.dupe(u8, name);
+        errdefer allocator.free(error_name);
+        const body = try allocator.dupe(u8, if (name.len > 0) message else result);
+        self.replies.pushBackAssumeCapacity(.{ .id = id, .is_partial = is_partial, .after_gap = self.gaps.remove(id), .error_name = error_name, .body = body });
+        self.held_bytes += error_name.len + body.len;
+        return true;
+    }
+
+    fn mayDrop(item: []const u8) Error!bool {
+        var scratch: std.heap.ArenaAllocator = .init(allocator);
+        defer scratch.deinit();
+        const head = try parse(ItemHead, scratch.allocator(), item);
+        return head.id == null and !head.heartbeat and !head.beginsStream();
+    }
+
+    fn lock(self: *Dealer) void {
+        _ = std.c.pthread_mutex_lock(&self.mutex);
+    }
+
+    fn unlock(self: *Dealer) void {
+        _ = std.c.pthread_mutex_unlock(&self.mutex);
+    }
+};
+
+/// The fields that tell the kinds of items apart.
+const ItemHead = struct {
+    registered: ?u64 = null,
+    subscribed: ?Value = null,
+    watching: ?Value = null,
+    heartbeat: bool = false,
+    missed: u64 = 0,
+    id: ?u64 = null,
+    other: ?Value = null,
+    seen: ?Value = null,
+
+    fn beginsStream(self: ItemHead) bool {
+        return self.registered != null or self.subscribed != null or self.watching != null;
     }
 };
 
@@ -655,14 +900,55 @@ fn encode(allocator: Allocator, parts: anytype, payload: ?Payload) Error![]const
     return text.toOwnedSlice(allocator);
 }
 
+/// Zig writes the float -0.0 as "-0", which Python would read as the integer 0.
+fn encodeArguments(arena: Allocator, arguments: anytype) Error![]const u8 {
+    const json = try std.json.Stringify.valueAlloc(arena, arguments, .{});
+    if (std.mem.find(u8, json, "-0") == null) return json;
+    var scanner: std.json.Scanner = .initCompleteInput(arena, json);
+    var text: std.ArrayList(u8) = .empty;
+    var copied: usize = 0;
+    while (true) {
+        const token = scanner.next() catch return json; // The node explains what is invalid.
+        if (token == .end_of_document) break;
+        if (token != .number or !eql(u8, token.number, "-0")) continue;
+        try text.print(arena, "{s}.0", .{json[copied..scanner.cursor]});
+        copied = scanner.cursor;
+    }
+    try text.appendSlice(arena, json[copied..]);
+    return text.items;
+}
+
 fn encodeMessage(arena: Allocator, message: AgentMessage, more: anytype) Error![]const u8 {
-    const common = .{ .from = nonZero(message.from_agent), .to = message.to_agent, .priority = @backingInt(message.priority) };
+    const common = .{ .to = message.to_agent, .priority = @backingInt(message.priority) };
     const capability = .{ .to = if (message.to_agent == null) message.capability else null };
     return encode(arena, .{ common, capability, more }, message.payload);
 }
 
 fn serviceOf(message: AgentMessage) []const u8 {
     return if (message.to_agent == null and message.capability == null) "zmesh.broadcast" else "zmesh.send";
+}
+
+/// Each destination and each topic has a lane, and so do broadcasts. All other writes share the lane 0.
+fn laneOf(kind: enum { destination, topic }, name: []const u8) u64 {
+    return std.hash.Wyhash.hash(@backingInt(kind), name);
+}
+
+fn laneOfMessage(message: AgentMessage) u64 {
+    const agent_id = message.to_agent orelse return laneOf(.destination, message.capability orelse "");
+    var digits: [20]u8 = undefined;
+    return laneOf(.destination, std.fmt.bufPrint(&digits, "{d}", .{agent_id}) catch unreachable);
+}
+
+/// The node reports invalid arguments, so they get any lane.
+fn laneOfCall(arena: Allocator, service: []const u8, body: []const u8) u64 {
+    const is_send = eql(u8, service, "zmesh.send") or eql(u8, service, "zmesh.broadcast");
+    if (!is_send and !eql(u8, service, "zmesh.publish") and !eql(u8, service, "zmesh.clear_retained")) return 0;
+    const given = parse(struct { to: Value = .null, topic: []const u8 = "" }, arena, body) catch return 0;
+    if (!is_send) return laneOf(.topic, given.topic);
+    return switch (given.to) {
+        .string, .number_string => |name| laneOf(.destination, name),
+        else => laneOf(.destination, ""),
+    };
 }
 
 fn nonZero(id: u64) ?u64 {
@@ -692,7 +978,7 @@ fn wait(sockets: []const ?*anyopaque, timeout_ms: i64) bool {
 // These declarations are from zmq.h.
 const Frame = extern struct { bytes: [64]u8 align(8) };
 const PollItem = extern struct { socket: ?*anyopaque, fd: c_int = 0, events: c_short = 1, revents: c_short = 0 };
-const zmq = .{ .DONTWAIT = 1, .SNDMORE = 2, .PAIR = 0, .DEALER = 5, .LINGER = 17, .RECONNECT_IVL = 18, .SNDHWM = 23, .RCVHWM = 24, .CLOSED = 0x80, .DISCONNECTED = 0x200, .HANDSHAKE_SUCCEEDED = 0x1000, .HANDSHAKE_FAILED_AUTH = 0x4000 };
+const zmq = .{ .DONTWAIT = 1, .SNDMORE = 2, .PAIR = 0, .DEALER = 5, .STREAM = 11, .LINGER = 17, .RECONNECT_IVL = 18, .SNDHWM = 23, .RCVHWM = 24, .IPV6 = 42, .CONNECT_RETRIED = 0x4, .CLOSED = 0x80, .DISCONNECTED = 0x200, .HANDSHAKE_SUCCEEDED = 0x1000, .HANDSHAKE_FAILED_AUTH = 0x4000 };
 const curve_keys = .{ .{ 48, "public_key", "CURVE_PUBLICKEY" }, .{ 49, "secret_key", "CURVE_SECRETKEY" }, .{ 50, "server_key", "CURVE_SERVERKEY" } };
 extern fn zmq_ctx_new() *anyopaque;
 extern fn zmq_ctx_term(context: *anyopaque) c_int;
@@ -709,3 +995,5 @@ extern fn zmq_msg_recv(frame: *Frame, socket: ?*anyopaque, flags: c_int) c_int;
 extern fn zmq_msg_data(frame: *Frame) [*]const u8;
 extern fn zmq_msg_more(frame: *Frame) c_int;
 extern fn zmq_msg_close(frame: *Frame) c_int;
+extern fn zmq_threadstart(function: *const fn (*anyopaque) callconv(.c) void, argument: *anyopaque) ?*anyopaque;
+extern fn zmq_threadclose(thread: ?*anyopaque) void;

@@ -28,6 +28,7 @@ int main(int argc, char **argv) {
 
     void *socket = zmq_socket(zmq_ctx_new(), ZMQ_REQ);
     zmq_setsockopt(socket, ZMQ_RCVTIMEO, &timeout_ms, sizeof timeout_ms);
+    zmq_setsockopt(socket, ZMQ_IPV6, &(int){strchr(argv[1], '[') != NULL}, sizeof(int));
     set_key(socket, ZMQ_CURVE_SERVERKEY, "CURVE_SERVERKEY");
     set_key(socket, ZMQ_CURVE_PUBLICKEY, "CURVE_PUBLICKEY");
     set_key(socket, ZMQ_CURVE_SECRETKEY, "CURVE_SECRETKEY");
@@ -46,5 +47,4 @@ int main(int argc, char **argv) {
         zmq_getsockopt(socket, ZMQ_RCVMORE, &more, &length);
     }
     if (frames != 3) fail(body);
-    return 0;
 }

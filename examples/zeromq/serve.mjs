@@ -19,6 +19,7 @@ const socket = new Dealer({
   curveServerKey: process.env.CURVE_SERVERKEY,
   curvePublicKey: process.env.CURVE_PUBLICKEY,
   curveSecretKey: process.env.CURVE_SECRETKEY,
+  ipv6: process.argv[2].includes("["),
   immediate: true,
   sendTimeout: 0,
 });

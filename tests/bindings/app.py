@@ -4,11 +4,15 @@ import asyncio
 import os
 from collections import Counter
 from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
 
 import zmesh
 
 runs = Counter()
 writers = set()
+FLOATS = [number / 997 for number in range(997)] + [1.0, -0.0, 6.02e23, 1e300, 5e-324]
 
 
 def port_of(variable):
@@ -25,13 +29,18 @@ async def copy(reader, writer):
 
 
 async def relay(client_reader, client_writer):
+    if runs["refusals"] > 0:
+        runs["refusals"] -= 1
+        client_writer.close()
+        return
     node_reader, node_writer = await asyncio.open_connection("127.0.0.1", port_of("NODE"))
     await asyncio.gather(copy(client_reader, node_writer), copy(node_reader, client_writer))
 
 
 @zmesh.lifespan
 async def lifespan(network):
-    server = await asyncio.start_server(relay, "127.0.0.1", port_of("PROXY"))
+    hosts = ["127.0.0.1", "::1"] if "PROXY_IPV6" in os.environ else ["127.0.0.1"]
+    server = await asyncio.start_server(relay, hosts, port_of("PROXY"))
     yield
     server.close()
 
@@ -58,3 +67,34 @@ async def cut(name: str, silently: bool = False) -> int:
 @zmesh.function
 def words(text: str):
     yield from text.split()
+
+
+@zmesh.function
+async def refuse(connections: int) -> int:
+    """Make the proxy close its next connections, as Docker's does until the node listens."""
+    runs["refusals"] = connections
+    return connections
+
+
+@zmesh.function
+async def floats() -> list[float]:
+    return FLOATS
+
+
+@zmesh.function
+async def changed_floats(values: list[float]) -> int:
+    return sum(repr(got) != repr(sent) for got, sent in zip(values, FLOATS, strict=True))
+
+
+@dataclass
+class Point:
+    x: int
+
+
+@zmesh.function
+async def values() -> tuple[
+    None, int, bytes, set[int], dict[int, bool], Point, zmesh.Choice, datetime, timedelta, Decimal, float | None
+]:
+    """Return the values of the tables in the READMEs."""
+    times = datetime(2030, 1, 2, tzinfo=UTC), timedelta(seconds=90)
+    return None, 2**64, b"hi", {1}, {1: True}, Point(1), zmesh.Choice.RANDOM, *times, Decimal("1.10"), float("nan")

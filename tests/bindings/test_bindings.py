@@ -1,8 +1,9 @@
 """Runs the tests of the Rust crate and the Zig module against a real node. ``make test-bindings`` builds them."""
 
 import signal
+import socket
 import subprocess
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,8 @@ def test_library_passes_its_own_tests(tmp_path, suite):
     prepare(tmp_path, suite[0])
     (tmp_path / "app.py").write_text(Path(__file__).with_name("app.py").read_text())
     endpoints = {name: f"tcp://127.0.0.1:{free_port()}" for name in ("NODE", "PROXY", "NOBODY")}
+    with suppress(OSError), socket.create_server(("::1", 0), family=socket.AF_INET6):
+        endpoints["PROXY_IPV6"] = endpoints["PROXY"].replace("127.0.0.1", "[::1]")
     port = endpoints["NODE"].rpartition(":")[2]
     with start_node(tmp_path, "--zmq", port, "--agent", "app", "--workers", "1", more=endpoints) as node:
         node.event("zmq")

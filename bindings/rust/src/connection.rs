@@ -1,24 +1,31 @@
 //! A connection to one node at a time. A thread owns the socket, keeps the time and wakes the futures, so they need
 //! no runtime. The node ends a subscription only when its connection closes, so each subscription has its own.
 use crate::types::{number, Endpoint, Error, NetworkConfig, Result};
-use serde_json::Value;
-use std::collections::{BTreeMap, VecDeque};
+use serde_json::{json, Value};
+use std::collections::{hash_map::DefaultHasher, BTreeMap, BTreeSet, VecDeque};
+use std::hash::{Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 use std::{future::Future, mem, pin::Pin, thread};
-use zmq::SocketEvent::{CLOSED, DISCONNECTED, HANDSHAKE_FAILED_AUTH, HANDSHAKE_SUCCEEDED};
+use zmq::SocketEvent::{CLOSED, CONNECT_RETRIED, DISCONNECTED, HANDSHAKE_FAILED_AUTH, HANDSHAKE_SUCCEEDED};
 
 const TICK: Duration = Duration::from_millis(100); // Timeouts have this resolution.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_INBOX_BYTES: usize = 64 << 20; // Beyond this, items that need no acknowledgement are dropped.
 const REJECTED: u32 = 3; // A node closes the handshake of a wrong server key, but so does one that crashes.
+const REJECTION_TIME: Duration = Duration::from_secs(10); // A busy node closes any handshake after 12 s.
 const SUBSCRIPTION: u64 = 0; // The request id of the subscription. Calls count from 1.
 const UNWATCHED: u64 = u64::MAX; // The request id of requests whose replies are ignored.
 
 impl From<zmq::Error> for Error {
     fn from(error: zmq::Error) -> Self {
+        if error == zmq::Error::EMFILE {
+            return Self::Invalid(
+                "too many open sockets: use fewer agents and subscriptions, or raise 'ulimit -n'".into(),
+            );
+        }
         Self::Invalid(format!("ZeroMQ failed: {error}; an endpoint is tcp://HOST:PORT, and libzmq needs CURVE"))
     }
 }
@@ -29,6 +36,8 @@ pub struct Request {
     /// Each is sent with the same request id, and the first reply ends the call.
     pub bodies: Vec<String>,
     pub options: Option<String>,
+    /// A write waits only for the earlier writes of its lane.
+    pub lane: u64,
     pub is_safe_to_repeat: bool,
     /// The only session in which an acknowledgement is valid.
     pub session: Option<u64>,
@@ -36,24 +45,32 @@ pub struct Request {
 
 impl Request {
     pub fn new(service: &str, arguments: Value) -> Self {
-        Self { service: service.into(), bodies: vec![arguments.to_string()], ..Self::default() }
-    }
-
-    /// The node answers sends in order, so a single one needs no request id. That saves a frame in each direction,
-    /// each with its own encryption.
-    fn is_answered_in_order(&self) -> bool {
-        self.service == "zmesh.send" && self.bodies.len() == 1
+        let lane = lane_of(service, &arguments);
+        Self { service: service.into(), bodies: vec![arguments.to_string()], lane, ..Self::default() }
     }
 
     fn send(&self, socket: &zmq::Socket, id: u64) -> zmq::Result<()> {
-        let skipped = usize::from(self.is_answered_in_order());
-        let id = id.to_be_bytes();
-        let head = [&id[..], b"MDPC02", b"\x01", self.service.as_bytes()];
+        let envelope = [id.to_be_bytes(), self.lane.to_be_bytes()].concat();
+        // Version 1 saves a frame in each direction, each with its own encryption.
+        let header: &[&[u8]] = if self.service == "zmesh.send" { &[b"MDPC01"] } else { &[b"MDPC02", b"\x01"] };
         self.bodies.iter().try_for_each(|body| {
-            let frames = head.into_iter().chain([body.as_bytes()]).chain(self.options.iter().map(String::as_bytes));
-            socket.send_multipart(frames.skip(skipped), zmq::DONTWAIT)
+            let head = [&envelope[..]].into_iter().chain(header.iter().copied());
+            let texts = [&self.service, body].into_iter().chain(&self.options);
+            socket.send_multipart(head.chain(texts.map(String::as_bytes)), zmq::DONTWAIT)
         })
     }
+}
+
+/// Each destination and each topic has a lane, and so do broadcasts. All other writes share the lane 0.
+pub fn lane_of(service: &str, arguments: &Value) -> u64 {
+    let field = match service {
+        "zmesh.send" | "zmesh.broadcast" => "to",
+        "zmesh.publish" | "zmesh.clear_retained" => "topic",
+        _ => return 0,
+    };
+    let mut hasher = DefaultHasher::new();
+    (field, arguments[field].to_string().trim_matches('"')).hash(&mut hasher);
+    hasher.finish()
 }
 
 #[derive(Default)]
@@ -70,8 +87,7 @@ pub struct State {
     calls: BTreeMap<u64, Call>,
     last_id: u64,
     unsent: Vec<u64>,
-    unwatched: Vec<Request>,
-    sent_in_order: VecDeque<u64>,
+    unwatched: Vec<(u64, Request)>,
     inbox: VecDeque<(Value, usize)>,
     inbox_bytes: usize,
     has_gap: bool,
@@ -80,6 +96,8 @@ pub struct State {
     /// The number of times that the connection was lost.
     pub session: u64,
     pub agent_id: u64,
+    /// Every id that the agent has had, because the program may have kept any of them.
+    pub agent_ids: BTreeSet<u64>,
     /// Whether the handshake is done, and the subscription has begun.
     pub is_ready: bool,
     pub has_rejection: bool,
@@ -95,10 +113,29 @@ impl State {
         Some(item)
     }
 
+    /// Reports that an item was not handled.
+    pub fn fail_item(&mut self, session: u64, id: u64, reason: &str) {
+        let request = Request::new("zmesh.ack", json!({"id": id, "error": reason}));
+        self.post(UNWATCHED, Request { session: Some(session), ..request });
+    }
+
     /// Sends a request without waiting for it.
-    pub fn post(&mut self, request: Request) {
-        self.unwatched.push(request);
+    fn post(&mut self, id: u64, request: Request) {
+        self.unwatched.push((id, request));
         self.wake_thread();
+    }
+
+    /// Gives up a call. The node may then cancel it, but an acknowledgement is always carried out.
+    fn abandon(&mut self, id: u64) {
+        if let Some(call) = self.calls.remove(&id).filter(|call| call.result.is_none()) {
+            let is_acknowledgement = call.request.session.is_some();
+            if is_acknowledgement && !call.was_sent {
+                self.post(id, call.request);
+            } else if !is_acknowledgement && call.was_sent {
+                let request = Request::new("zmesh.abandon", json!({}));
+                self.post(id, Request { lane: call.request.lane, session: Some(self.session), ..request });
+            }
+        }
     }
 
     fn wake_thread(&self) {
@@ -115,7 +152,6 @@ impl State {
 
     fn lose_session(&mut self) {
         self.session += 1;
-        self.sent_in_order.clear();
         self.has_gap |= mem::take(&mut self.is_ready);
         // The node has failed the unacknowledged items, and delivers the durable ones again.
         self.inbox.retain(|(item, _)| item["id"].is_null());
@@ -194,12 +230,14 @@ impl Connection {
         PollFn(|waker: &Waker| {
             let state = &mut *self.state();
             let call = state.calls.get_mut(&pending.1)?;
+            if call.result.is_some() {
+                return state.calls.remove(&pending.1)?.result;
+            }
             call.waker = Some(waker.clone());
             let late = if call.was_sent { Error::Timeout } else { Error::NotConnected };
-            let error = state.end.clone().or_else(|| (start.elapsed() >= timeout).then_some(late));
-            let result = call.result.take().or_else(|| error.map(Err))?;
-            state.calls.remove(&pending.1); // The thread must not send a call that was reported as not sent.
-            Some(result)
+            let error = state.end.clone().or_else(|| (start.elapsed() >= timeout).then_some(late))?;
+            state.abandon(pending.1); // The thread must not send a call that was reported as not sent.
+            Some(Err(error))
         })
         .await
     }
@@ -213,12 +251,12 @@ impl Drop for Connection {
     }
 }
 
-/// Forgets a call whose future is dropped.
+/// Abandons a call whose future is dropped.
 struct PendingCall<'a>(&'a Connection, u64);
 
 impl Drop for PendingCall<'_> {
     fn drop(&mut self) {
-        self.0.state().calls.remove(&self.1);
+        self.0.state().abandon(self.1);
     }
 }
 
@@ -237,6 +275,8 @@ impl<T, F: FnMut(&Waker) -> Option<T>> Future for PollFn<F> {
 
 /// How the session with one node has ended.
 enum Outcome {
+    /// The host has no address in the chosen version of IP.
+    Unresolved,
     Unreachable,
     HandshakeClosed,
     KeysRejected,
@@ -262,14 +302,29 @@ impl Driver {
     fn fail_over(&self) -> Result<()> {
         let mut rejections = vec![0; self.config.endpoints.len()];
         let mut has_accepted = vec![false; rejections.len()];
+        // With IPv6, ZeroMQ ignores the IPv4 address of a name that has both, where a node usually listens.
+        let mut lacks_ipv4 = vec![false; rejections.len()];
         let mut backoff_ticks = 1;
         for (index, endpoint) in self.config.endpoints.iter().enumerate().cycle() {
-            let outcome = self.run_session(&dealer(&self.context, endpoint)?, &endpoint.address);
+            let address = &endpoint.address;
+            let uses_ipv6 = lacks_ipv4[index] || address.contains('[');
+            let socket = dealer(&self.context, endpoint)?;
+            socket.set_ipv6(uses_ipv6)?;
+            let start = Instant::now();
+            let outcome = self.run_session(&socket, address);
+            drop(socket);
             self.state.lock().unwrap().lose_session();
+            let may_be_rejected = !has_accepted[index] && start.elapsed() < REJECTION_TIME;
             rejections[index] = match outcome? {
                 Outcome::KeysRejected => REJECTED,
-                Outcome::HandshakeClosed if !has_accepted[index] => rejections[index] + 1,
-                Outcome::HandshakeClosed | Outcome::Unreachable => 0,
+                Outcome::HandshakeClosed if may_be_rejected && self.is_greeted(address, uses_ipv6)? => {
+                    rejections[index] + 1
+                }
+                Outcome::HandshakeClosed => 0,
+                outcome @ (Outcome::Unresolved | Outcome::Unreachable) => {
+                    lacks_ipv4[index] = !uses_ipv6 && matches!(outcome, Outcome::Unresolved);
+                    0
+                }
                 Outcome::Lost => {
                     has_accepted[index] = true;
                     backoff_ticks = 1;
@@ -292,9 +347,31 @@ impl Driver {
         Err(Error::Invalid("give at least one endpoint, such as tcp://desk:5555".into()))
     }
 
+    /// Whether ZeroMQ's greeting comes from an address. A proxy whose node has not started closes without one.
+    fn is_greeted(&self, address: &str, uses_ipv6: bool) -> Result<bool> {
+        let socket = self.context.socket(zmq::STREAM)?;
+        socket.set_ipv6(uses_ipv6)?;
+        socket.set_linger(0)?;
+        socket.set_rcvtimeo(TICK.as_millis() as i32)?;
+        socket.connect(address)?;
+        let start = Instant::now();
+        let mut is_connected = false;
+        while start.elapsed() < self.config.silence_timeout && !self.state.lock().unwrap().is_closing {
+            // An empty message reports the connection, and another one its end.
+            if let Ok([_, data]) = socket.recv_multipart(0).as_deref() {
+                if is_connected {
+                    return Ok(data.starts_with(b"\xff"));
+                }
+                is_connected = true;
+            }
+            self.wake(true);
+        }
+        Ok(false)
+    }
+
     fn run_session(&self, socket: &zmq::Socket, address: &str) -> Result<Outcome> {
         let name = inproc_name();
-        let events = [CLOSED, DISCONNECTED, HANDSHAKE_FAILED_AUTH, HANDSHAKE_SUCCEEDED];
+        let events = [CLOSED, CONNECT_RETRIED, DISCONNECTED, HANDSHAKE_FAILED_AUTH, HANDSHAKE_SUCCEEDED];
         socket.monitor(&name, events.iter().map(|event| event.to_raw() as i32).sum())?;
         let monitor = Monitor { events: self.context.socket(zmq::PAIR)?, socket };
         monitor.events.connect(&name)?;
@@ -322,8 +399,11 @@ impl Driver {
                         return Ok(Outcome::KeysRejected)
                     }
                     (DISCONNECTED, Outcome::Unreachable) => return Ok(Outcome::HandshakeClosed),
+                    (CONNECT_RETRIED, Outcome::Unreachable) => return Ok(Outcome::Unresolved),
                     (_, outcome) => return Ok(outcome),
                 }
+                // A node of 0.8 refuses this, and runs all writes in order.
+                Request::new("zmesh.lanes", json!({})).send(socket, UNWATCHED)?;
                 state.is_ready = self.subscription.is_none();
                 self.subscription.iter().try_for_each(|request| request.send(socket, SUBSCRIPTION))?;
             }
@@ -336,7 +416,7 @@ impl Driver {
             if matches!(failure, Outcome::Lost) && heard_at.max(probed_at).elapsed() >= PROBE_INTERVAL {
                 probed_at = Instant::now();
                 // A slow call is no sign of a lost node. An acknowledgement is answered even behind many of them.
-                Request::new("zmesh.ack", serde_json::json!({"id": 0})).send(socket, UNWATCHED)?;
+                Request::new("zmesh.ack", json!({"id": 0})).send(socket, UNWATCHED)?;
                 for request in self.subscription.iter().filter(|_| !state.is_ready) {
                     request.send(socket, SUBSCRIPTION)?;
                 }
@@ -375,14 +455,13 @@ impl Drop for Monitor<'_> {
 }
 
 fn send_waiting(state: &mut State, socket: &zmq::Socket) -> zmq::Result<()> {
-    for request in state.unwatched.drain(..).filter(|request| request.session == Some(state.session)) {
-        request.send(socket, UNWATCHED)?;
+    for (id, request) in state.unwatched.drain(..).filter(|(_, request)| request.session == Some(state.session)) {
+        request.send(socket, id)?;
     }
     for id in state.unsent.drain(..) {
         if let Some(call) = state.calls.get_mut(&id).filter(|call| call.result.is_none()) {
             call.was_sent = true;
             call.request.send(socket, id)?;
-            state.sent_in_order.extend(call.request.is_answered_in_order().then_some(id));
         }
     }
     Ok(())
@@ -390,12 +469,14 @@ fn send_waiting(state: &mut State, socket: &zmq::Socket) -> zmq::Result<()> {
 
 /// Returns whether the node still serves this connection. An error ends the subscription.
 fn handle_reply(state: &mut State, frames: &[Vec<u8>]) -> Result<bool> {
-    let (id, frames) = match frames[0][..].try_into() {
-        Ok(id) => (u64::from_be_bytes(id), &frames[1..]),
-        Err(_) => (state.sent_in_order.pop_front().unwrap_or(UNWATCHED), frames),
+    let (envelope, is_partial, content) = match frames {
+        [envelope, header, _, content @ ..] if header == b"MDPC01" => (envelope, false, content),
+        [envelope, _, command, _, content @ ..] => (envelope, command == b"\x02", content),
+        _ => return Ok(true),
     };
-    match frames {
-        [_, _, _, _, name, message] => {
+    let id = envelope.get(..8).and_then(|id| id.try_into().ok()).map_or(UNWATCHED, u64::from_be_bytes);
+    match content {
+        [_, name, message] => {
             let message = String::from_utf8_lossy(message).into();
             let error = match &*String::from_utf8_lossy(name) {
                 "NotJoined" => return Ok(false),
@@ -411,22 +492,36 @@ fn handle_reply(state: &mut State, frames: &[Vec<u8>]) -> Result<bool> {
             }
             state.finish(id, Err(error));
         }
-        [_, command, _, body] => {
+        [body] => {
             let value = serde_json::from_slice(body).map_err(|_| Error::Invalid("the reply is not JSON".into()));
             match state.calls.get_mut(&id) {
-                Some(call) if command == b"\x02" && value.is_ok() => call.parts.extend(value),
+                Some(call) if is_partial && value.is_ok() => call.parts.extend(value),
                 Some(call) if body.is_empty() => {
                     let items = mem::take(&mut call.parts);
                     state.finish(id, Ok(items.into()));
                 }
-                // An item that serde_json refuses is nested too deeply, or has a number beyond its range.
-                None if id == SUBSCRIPTION => handle_item(state, value.unwrap_or_default(), body.len()),
+                None if id == SUBSCRIPTION => match value {
+                    Ok(item) => handle_item(state, item, body.len()),
+                    Err(_) => skip_item(state, body),
+                },
                 _ => state.finish(id, value),
             }
         }
         _ => {}
     }
     Ok(true)
+}
+
+/// Fails an item that serde_json refuses, because the next one may wait for its acknowledgement.
+fn skip_item(state: &mut State, body: &[u8]) {
+    #[derive(serde::Deserialize)]
+    struct Tracked {
+        id: u64,
+    }
+    state.has_gap = true;
+    if let Ok(Tracked { id }) = serde_json::from_slice(body) {
+        state.fail_item(state.session, id, "the value is nested too deeply for Rust, or has too large a number");
+    }
 }
 
 fn handle_item(state: &mut State, mut item: Value, size: usize) {
@@ -437,6 +532,7 @@ fn handle_item(state: &mut State, mut item: Value, size: usize) {
     if has("registered") || has("subscribed") || has("watching") {
         state.has_gap |= mem::replace(&mut state.is_ready, true);
         state.agent_id = number(&item["registered"]);
+        state.agent_ids.insert(state.agent_id);
     } else if has("missed") || !item.is_object() || (state.inbox_bytes > MAX_INBOX_BYTES && !has("id")) {
         state.has_gap = true;
     } else if !has("heartbeat") {

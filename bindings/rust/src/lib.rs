@@ -2,11 +2,12 @@
 mod connection;
 mod types;
 
-use connection::{Connection, Request};
+use connection::{lane_of, Connection, Request};
 pub use serde_json::{json, Value};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake};
-use std::{collections::BTreeMap, future::Future, ops::Deref, thread, time::Duration};
+use std::{future::Future, ops::Deref, thread, time::Duration};
 pub use types::*;
 
 const BATCH: usize = 500; // The node closes a connection with too many waiting requests.
@@ -36,7 +37,8 @@ impl AgentNetworkManager {
         Self { config: NetworkConfig { timeout, ..self.config.clone() }, ..self.clone() }
     }
 
-    /// Creates an agent, which lasts until the result is dropped. With the id 0, each node that it uses chooses one.
+    /// Creates an agent, which lasts until the result is dropped. With the id 0, each node that it uses chooses one,
+    /// and the earlier ones remain valid as `from_agent`.
     pub async fn register_agent(&self, id: u64, capabilities: &[&str], metadata: &[(&str, &str)]) -> Result<Agent> {
         let metadata: BTreeMap<_, _> = metadata.iter().copied().collect();
         let mut arguments = json!({"id": (id != 0).then_some(id), "capabilities": capabilities, "metadata": metadata});
@@ -56,6 +58,7 @@ impl AgentNetworkManager {
     /// Sends messages in order, with one reply for hundreds. After an error, any of the others may have been sent.
     pub async fn send_messages(&self, messages: &[AgentMessage]) -> Result<()> {
         let mut request = Request::default();
+        let mut lanes = BTreeSet::new();
         let route =
             |message: &AgentMessage| (message.from_agent, message.to_agent.is_some(), message.capability.is_some());
         for (index, message) in messages.iter().enumerate() {
@@ -65,7 +68,10 @@ impl AgentNetworkManager {
                 arguments["reply"] = false.into();
             }
             request.bodies.push(arguments.to_string());
+            lanes.insert(lane_of(service, &arguments));
             if is_last {
+                // A batch for several receivers has its own lane, so that a busy one delays no send to the others.
+                request.lane = std::mem::take(&mut lanes).into_iter().fold(0, u64::wrapping_add);
                 request.service = service.into();
                 self.connection_of(message.from_agent)?.call(std::mem::take(&mut request), self.config.timeout).await?;
             }
@@ -177,7 +183,7 @@ impl AgentNetworkManager {
         if agent_id == 0 {
             return Ok(self.connection.clone());
         }
-        let found = self.open_subscriptions().into_iter().rfind(|each| each.state().agent_id == agent_id);
+        let found = self.open_subscriptions().into_iter().rfind(|each| each.state().agent_ids.contains(&agent_id));
         found.ok_or_else(|| Error::Invalid(format!("agent {agent_id} is not registered here: keep its Agent alive")))
     }
 }
@@ -205,6 +211,7 @@ pub struct Subscription<T> {
 pub type Agent = Subscription<AgentMessage>;
 
 impl Agent {
+    /// The id under which others reach the agent. If the node has chosen it, it changes with each reconnection.
     pub fn agent_id(&self) -> u64 {
         self.connection.state().agent_id
     }
@@ -225,11 +232,16 @@ impl<T> Subscription<T> {
             return Err(Error::Invalid("ack_all got a delivery of another subscription".into()));
         }
         receipts.retain(|receipt| receipt.id.is_some());
-        let session = receipts.iter().map(|receipt| receipt.session).min();
+        let session = receipts.iter().map(|receipt| receipt.session).max();
+        let (latest, lost): (Vec<_>, Vec<_>) = receipts.into_iter().partition(|each| Some(each.session) == session);
         if session.is_some() {
-            let ids: Vec<_> = receipts.iter_mut().map(|receipt| receipt.id.take()).collect();
+            let ids: Vec<_> = latest.iter().map(|receipt| receipt.id).collect();
             let request = Request { session, ..Request::new("zmesh.ack", json!({ "id": ids })) };
             self.connection.call(request, self.timeout).await?;
+            latest.into_iter().for_each(|mut receipt| receipt.id = None);
+        }
+        if !lost.is_empty() {
+            return Err(Error::ConnectionLost);
         }
         Ok(())
     }
@@ -264,6 +276,8 @@ impl<T> Delivery<T> {
     }
 }
 
+/// The next item waits for an acknowledgement, so a receipt reports a failure unless the node has confirmed one.
+/// The node ignores that report if an acknowledgement came before it.
 struct Receipt {
     connection: Arc<Connection>,
     id: Option<u64>,
@@ -271,24 +285,21 @@ struct Receipt {
 }
 
 impl Receipt {
-    /// Returns None if the item needs no acknowledgement, or has had one.
-    fn take_request(&mut self, mut arguments: Value) -> Option<Request> {
-        arguments["id"] = self.id.take()?.into();
-        Some(Request { session: Some(self.session), ..Request::new("zmesh.ack", arguments) })
-    }
-
-    async fn settle(mut self, arguments: Value, timeout: Duration) -> Result<()> {
-        match self.take_request(arguments) {
-            Some(request) => self.connection.call(request, timeout).await.map(drop),
-            None => Ok(()),
+    async fn settle(mut self, mut arguments: Value, timeout: Duration) -> Result<()> {
+        if let Some(id) = self.id {
+            arguments["id"] = id.into();
+            let request = Request { session: Some(self.session), ..Request::new("zmesh.ack", arguments) };
+            self.connection.call(request, timeout).await?;
+            self.id = None;
         }
+        Ok(())
     }
 }
 
 impl Drop for Receipt {
     fn drop(&mut self) {
-        if let Some(request) = self.take_request(json!({"error": "the delivery was dropped without 'ack'"})) {
-            self.connection.state().post(request);
+        if let Some(id) = self.id {
+            self.connection.state().fail_item(self.session, id, "the delivery was dropped without 'ack'");
         }
     }
 }

@@ -1,4 +1,5 @@
 //! The data types, and their form on the wire (docs/spec/18-zeromq-frontend.md).
+use serde::{Deserialize, Serialize};
 use serde_json::{json, Value};
 use std::{collections::BTreeMap, env, fmt, time::Duration};
 
@@ -34,7 +35,7 @@ impl fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// A node's frontend, as in `tcp://desk:5555`, with the CURVE keys for it in Z85.
+/// A node's frontend, as in `tcp://desk:5555` or `tcp://[::1]:5555`, with the CURVE keys for it in Z85.
 #[derive(Clone)]
 pub struct Endpoint {
     pub address: String,
@@ -77,7 +78,8 @@ impl NetworkConfig {
 }
 
 /// Opaque bytes, or a value. The node converts the typed values of Python to and from JSON.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Payload {
     Bytes(Vec<u8>),
     Json(Value),
@@ -111,7 +113,8 @@ impl fmt::Display for Payload {
 }
 
 /// A message's label. A received `Query` is a request, whose sender waits for the reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum MessageType {
     StateSync,
     Command,
@@ -121,7 +124,8 @@ pub enum MessageType {
     Broadcast,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum MessagePriority {
     Low,
     Normal,
@@ -129,7 +133,8 @@ pub enum MessagePriority {
     Critical,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ConsistencyLevel {
     #[default]
     Eventual,
@@ -144,7 +149,7 @@ impl ConsistencyLevel {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentMessage {
     /// An agent that this program has registered, or 0 for the agent that represents its token.
     pub from_agent: u64,
@@ -205,7 +210,7 @@ impl AgentMessage {
 }
 
 /// An agent in the registry. `status` is `active`, `inactive`, `disconnected` or `maintenance`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentNode {
     pub agent_id: u64,
     pub node_id: String,
@@ -226,7 +231,7 @@ impl AgentNode {
     }
 }
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DistributedState {
     pub state_id: String,
     /// The writer, or 0 for none.
@@ -257,7 +262,7 @@ impl DistributedState {
     }
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
     pub topic: String,
     pub key: String,

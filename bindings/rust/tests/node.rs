@@ -1,5 +1,6 @@
 //! Tests against a real node, which `make test-bindings` starts with the functions of tests/bindings/app.py.
-use std::{env, thread, time::Duration};
+use std::task::{Context, Wake};
+use std::{env, future::Future, pin::Pin, sync::Arc, thread, time::Duration};
 use zmesh::*;
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -21,8 +22,19 @@ fn name_of<T>(result: Result<T>) -> String {
 }
 
 /// Compiles only for futures that a multi-threaded runtime can spawn.
-fn run(future: impl std::future::Future<Output = Result<()>> + Send) {
+fn run(future: impl Future<Output = Result<()>> + Send) {
     block_on(future).unwrap();
+}
+
+/// Polls a future once, which starts its call.
+fn start<F: Future>(future: F) -> Pin<Box<F>> {
+    struct Ignored;
+    impl Wake for Ignored {
+        fn wake(self: Arc<Self>) {}
+    }
+    let mut future = Box::pin(future);
+    let _ = future.as_mut().poll(&mut Context::from_waker(&Arc::new(Ignored).into()));
+    future
 }
 
 #[test]
@@ -202,4 +214,122 @@ fn joining_tells_rejected_keys_from_an_absent_node() {
 
     let endpoints = [config("NOBODY"), unknown, config("NODE")].map(|mut each| each.endpoints.remove(0));
     assert!(join(NetworkConfig { endpoints: endpoints.into(), ..config("NODE") }).is_ok());
+}
+
+#[test]
+fn a_busy_receiver_blocks_no_other_write() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        let _agents = (network.register_agent(35, &[], &[]).await?, network.register_agent(36, &[], &[]).await?);
+        let hello = AgentMessage::new(0, Some(36), Payload::bytes("hello"));
+        let picture = AgentMessage::new(0, Some(35), Payload::bytes(vec![0; 50_000]));
+        let hasty = network.with_timeout(Duration::from_secs(1));
+        while hasty.send_message(&picture).await.is_ok() {}
+        assert_eq!(hasty.send_messages(&[hello.clone(), picture, hello.clone()]).await, Err(Error::Timeout));
+        network.publish("rust.alarms", Payload::bytes("slow"), Default::default()).await?;
+        network.sync_state(&DistributedState::new("rust.mode", 0, "safe")).await?;
+        network.send_message(&hello).await.map(drop)
+    });
+}
+
+#[test]
+fn dropped_calls_free_their_slots() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        let _silent = network.register_agent(37, &[], &[]).await?;
+        let question = AgentMessage::new(0, Some(37), Payload::bytes("?"));
+        let patient = network.with_timeout(PATIENCE * 10);
+        let calls: Vec<_> = (0..300).map(|_| start(patient.request(&question, false))).collect();
+        network.publish("rust.alarms", Payload::bytes("the calls are sent"), Default::default()).await?;
+        drop(calls);
+        network.agents().await.map(drop)
+    });
+}
+
+#[test]
+fn an_agent_continues_after_a_cancelled_reply_a_refused_reply_and_an_unreadable_message() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        let agent = network.register_agent(38, &[], &[]).await?;
+        let message = AgentMessage::new(0, Some(38), Payload::bytes("work"));
+        for _ in 0..50 {
+            let (clone, question) = (network.clone(), message.clone());
+            let asking = thread::spawn(move || block_on(clone.request(&question, false)));
+            drop(start(agent.receive(PATIENCE).await?.reply(Payload::bytes("done"))));
+            assert_eq!(asking.join().unwrap()?, Payload::bytes("done"));
+        }
+        let nested = Payload::Json((0..150).fold(json!(0), |inner, _| json!([inner])));
+        network.send_messages(&[message.clone(), AgentMessage::new(0, Some(38), nested), message]).await?;
+        let refused = agent.receive(PATIENCE).await?.reply(Payload::Json("x".repeat(16 << 20).into())).await;
+        assert_eq!(name_of(refused), "MessageTooLarge");
+        assert!(agent.receive(PATIENCE).await?.after_gap);
+        Ok(())
+    });
+}
+
+#[test]
+fn an_agent_without_a_fixed_id_sends_and_acknowledges_after_reconnections() {
+    let network = join(config("PROXY")).unwrap();
+    run(async {
+        let agent = network.register_agent(0, &[], &[]).await?;
+        let mut ids = Vec::new();
+        let mut deliveries = Vec::new();
+        for name in ["rust first id", "rust second id"] {
+            ids.push(agent.agent_id());
+            network.call("cut", json!({ "name": name }), true).await?;
+            while ids.contains(&agent.agent_id()) {
+                network.agents().await?;
+            }
+            for &id in &ids {
+                network.send_message(&AgentMessage::new(id, Some(agent.agent_id()), Payload::bytes("hi"))).await?;
+            }
+            deliveries.push(agent.receive(PATIENCE).await?);
+        }
+        assert_eq!(agent.ack_all(deliveries).await, Err(Error::ConnectionLost));
+        assert_eq!(agent.receive(PATIENCE).await?.from_agent, agent.agent_id());
+        Ok(())
+    });
+}
+
+#[test]
+fn values_arrive_as_the_readme_says() {
+    let network = join(config("NODE")).unwrap();
+    run(async {
+        let floats = network.call("floats", json!({}), true).await?;
+        assert_eq!(network.call("changed_floats", json!({ "values": floats }), true).await?, 0);
+        let time = "2030-01-02T00:00:00Z";
+        let values =
+            json!([null, 2f64.powi(64), "aGk=", [1], {"1": true}, {"x": 1}, "random", time, "PT90S", "1.10", null]);
+        assert_eq!(network.call("values", json!({}), true).await?, values);
+        Ok(())
+    });
+}
+
+#[test]
+fn data_types_work_with_serde() {
+    type All = (AgentMessage, DistributedState, Vec<AgentNode>, Vec<Event>);
+    let message = AgentMessage::new(u64::MAX, None, Payload::Json(json!([1])));
+    let all: All = (message, DistributedState::new("a", 1, [0, 255]), vec![], vec![]);
+    assert_eq!(json!(all.0.priority), "normal");
+    assert_eq!(serde_json::from_value::<All>(json!(all)).unwrap(), all);
+}
+
+#[test]
+fn joining_waits_for_a_node_behind_a_proxy() {
+    block_on(join(config("NODE")).unwrap().call("refuse", json!({"connections": 7}), true)).unwrap();
+    assert_eq!(join(config("PROXY")).err(), None);
+}
+
+#[test]
+fn an_endpoint_can_have_either_version_of_ip() {
+    let mut addresses = vec![env::var("NODE").unwrap().replace("127.0.0.1", "localhost")];
+    if let Ok(address) = env::var("PROXY_IPV6") {
+        // Without its brackets, the address is treated like a name that has no IPv4 address.
+        addresses.extend([address.replace(['[', ']'], ""), address]);
+    }
+    for address in addresses {
+        let mut given = config("NODE");
+        given.endpoints[0].address = address;
+        assert_eq!(join(given).err(), None);
+    }
 }
