@@ -10,9 +10,11 @@ import math
 import os
 import struct
 import time
+import weakref
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple, Self, cast
@@ -21,20 +23,24 @@ import zmq
 from msgspec import Struct
 
 from zmesh.base.public import exported_from
-from zmesh.errors import ConfigurationError, PeerError, PeerLost, Refused, UsageError
+from zmesh.errors import ConfigurationError, NetworkError, PeerError, PeerLost, Refused, UsageError
+from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.callers import name_of_caller
 from zmesh.patterns.machine.codec import Body, codec_of
+from zmesh.patterns.machine.connections.backlog import drain_thread
 from zmesh.patterns.machine.connections.stalls import MAX_OUTAGE_S
 from zmesh.patterns.machine.driver import LOG_AGAIN_S, logger
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handles import AsyncHandle, Handle, Listener, PollableHandle
 from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine, Progress, ReopenSocket, SendMessage
 from zmesh.patterns.machine.settings import Pulse, setting, text_of
-from zmesh.patterns.machine.sockets import Context, Options, SocketConfig
+from zmesh.patterns.machine.sockets import Context, Options, SocketConfig, SocketConfigs
 
 # The name of each side's only socket.
 SOCKET: Final = "hub"
 WAIT_S: Final = 10.0
+# Even with an unlimited ``zmq.LINGER``, an object that was not closed must not keep its program from ending.
+MAX_UNCLOSED_WAIT_S: Final = 10.0
 
 # A sender waits once its receiver has this much to read. Each message counts as its size plus the overhead, so the
 # window also limits the number of messages.
@@ -139,7 +145,22 @@ class _TwoWayHandle(Handle[None]):
                 return entry
 
 
+def _flush_unclosed(driver: BlockingDriver[None], machine: TwoWayMachine, linger_s: float) -> None:
+    """Send the messages of an object that its program has dropped, or has left open at exit."""
+    # The garbage collector may have interrupted the drain thread while that was running this very machine.
+    if not drain_thread.is_current:
+        # The program may have destroyed its context.
+        with suppress(zmq.ZMQError, NetworkError):
+            driver.flush(machine.ask_for_confirmation, machine.is_flushed, linger_s)
+    if driver.is_open and not machine.is_flushed():
+        logger.warning("the last messages may be lost: a hub or its peer ended before the other side confirmed them")
+
+
 class _BlockingTwoWayHandle(_TwoWayHandle, PollableHandle[None]):
+    def _drive(self, machine: PatternMachine[None], configs: SocketConfigs, context: Context | None) -> None:
+        super()._drive(machine, configs, context)
+        weakref.finalize(self, _flush_unclosed, self._driver, self._machine, min(self._linger_s, MAX_UNCLOSED_WAIT_S))
+
     def close(self) -> None:
         """Wait up to a second until the sent messages have arrived, and close the socket."""
         try:
@@ -618,6 +639,13 @@ class TwoWayMachine(PatternMachine[None], ABC):
         self.inbox.append(PeerMessage(session.name, body))
         return ()
 
+    def _discard_unread(self) -> None:
+        unread = [entry for entry in self.inbox.copy() if type(entry) is PeerMessage]
+        self.inbox.clear()
+        if unread:
+            senders = _listed({message.name for message in unread})
+            logger.warning("closing has discarded %d unread message(s) from %s", len(unread), senders)
+
     def _reject(self) -> Effects:
         self.refused += 1
         return ()
@@ -730,7 +758,7 @@ class HubMachine(TwoWayMachine):
             if not member.is_bare:
                 effects += member.transmit([BYE, member.session.counters()])
             self._remove(member, "the hub was closed")
-        self.inbox.clear()
+        self._discard_unread()
         return effects
 
     def receive(self, now: float, socket: str, frames: Frames) -> Effects:
@@ -988,7 +1016,7 @@ class HubPeerMachine(TwoWayMachine):
 
     def leave(self, now: float) -> Effects:
         _warn_of_unconfirmed(self._session, self._refusal or "the peer was closed before the hub confirmed them")
-        self.inbox.clear()
+        self._discard_unread()
         if not self.is_connected:
             # Discard the greeting, or closing would wait for it to be sent.
             return [ReopenSocket(SOCKET)]

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import zmq
 
 from zmesh.base.public import exported_from
-from zmesh.errors import ConfigurationError
+from zmesh.errors import ConfigurationError, UsageError
 from zmesh.patterns.machine.codec import codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingHandle, Listener
@@ -98,6 +98,8 @@ class _PlainPublisher(Listener[None]):
         return self._machine.count(topic)
 
     def _condition(self, topic: bytes | None, count: int) -> Callable[[], bool]:
+        if isinstance(cast("object", topic), int | float):
+            raise UsageError("the first argument of wait() is a topic: pass a number as count= or timeout_s=")
         check_counts(count=count)
         # This reads the unsubscriptions that have arrived, so that a subscriber that has gone does not count.
         self.subscriptions(topic)

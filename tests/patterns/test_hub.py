@@ -49,6 +49,32 @@ async def next_data(dealer):
     return frames
 
 
+@pytest.mark.parametrize("ending", ["pass", "del peer"])
+def test_a_script_that_forgets_to_close_delivers_its_message(ending):
+    program = f"""
+import sys, zmq
+from zmesh.patterns import HubPeer
+peer = HubPeer(sys.argv[1], "rover", options={{zmq.LINGER: -1}})
+peer.send(b"only")
+{ending}
+"""
+    with Hub(ANYWHERE, pulse=CALM) as hub:
+        script = start(program, hub.endpoint())
+        try:
+            assert hub.receive(PATIENCE_S) == PeerJoined("rover")
+            assert hub.receive(PATIENCE_S) == PeerMessage("rover", [b"only"])
+            assert script.wait(PATIENCE_S) == 0
+        finally:
+            end(script)
+
+
+def test_closing_reports_the_unread_messages(caplog):
+    with Hub(ANYWHERE) as hub, HubPeer(hub.endpoint(), "rover", options={zmq.LINGER: PATIENCE_MS}) as peer:
+        peer.send(b"one")
+        peer.send(b"two")
+    assert "closing has discarded 2 unread message(s) from 'rover'" in caplog.text
+
+
 @both_forms
 @on_event_loop
 async def test_a_short_script_delivers_its_message_and_leaves(is_async, tmp_path):

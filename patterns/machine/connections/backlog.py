@@ -92,6 +92,9 @@ class Backlog:
             self._dropped += 1
 
 
+THREAD_NAME: Final = "zmesh-patterns-drain"
+
+
 class DrainThread:
     """Calls each registered function every ``DRAIN_INTERVAL_S``. The thread exits when no function is left."""
 
@@ -106,12 +109,17 @@ class DrainThread:
         # This holds the running thread, and the event that stops it.
         self._running: tuple[threading.Thread, threading.Event] | None = None
 
+    @property
+    def is_current(self) -> bool:
+        """Whether the caller is running on this thread."""
+        return threading.current_thread().name == THREAD_NAME
+
     def add(self, drain: Callable[[], None]) -> None:
         with self._lock:
             self._drains[drain] = None
             if self._running is None:
                 stop = threading.Event()
-                thread = threading.Thread(target=self._run, args=(stop,), name="zmesh-patterns-drain", daemon=True)
+                thread = threading.Thread(target=self._run, args=(stop,), name=THREAD_NAME, daemon=True)
                 # Starting fails at interpreter exit, or at the thread limit. The next call tries again.
                 with suppress(RuntimeError):
                     thread.start()

@@ -41,9 +41,8 @@ MAX_EXTRA_ACKS: Final = 4096
 MAX_SUBSCRIPTIONS: Final = MAX_RUNNING // 2  # Subscriptions never finish, so they must leave room for other requests.
 MAX_QUEUED: Final = 50_000  # A connection with more unanswered requests is closed.
 MAX_HELD_BYTES: Final = 64 * MIB  # One connection must not use up ``Limits.body_bytes``, which all of them share.
-MAX_HELD_BYTES_WITH_LANES: Final = (
-    2 * MAX_HELD_BYTES
-)  # A lane that holds ``MAX_HELD_BYTES`` leaves room for the others.
+# A lane that holds ``MAX_HELD_BYTES`` leaves room for the others.
+MAX_HELD_BYTES_WITH_LANES: Final = 2 * MAX_HELD_BYTES
 ABANDONED_CHECK_S: Final = 0.1  # The check visits every open request, so it must not run for each abandoned one.
 REVOCATION_GRACE_S: Final = 0.5  # The errors of a revoked key's requests are sent before its connection is closed.
 
