@@ -190,7 +190,7 @@ def say_nothing(*clients: tuple[str, int]) -> None:
 
 @pytest.fixture
 def short_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.transport.zeromq.CONTROL_HANDSHAKE_MS", 3000)
+    monkeypatch.setattr("zmesh.transport.zeromq.MIN_HANDSHAKE_MS", 3000)
 
 
 @pytest.mark.slow

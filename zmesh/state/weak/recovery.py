@@ -145,7 +145,8 @@ class RollbackRecovery:
         """Whether a node is down that may be the only one to know some of this node's dots in a shard."""
         shard_map = self._shard_map
         chosen = shard_map.choose(shard_map.candidates)
-        return self._history.misses_replica(number, shard_map.candidates, chosen, shard_map.announced or chosen)
+        listed = shard_map.live_nodes_of_full_epoch() or chosen
+        return self._history.misses_replica(number, shard_map.candidates, chosen, listed)
 
     def choose_replica_id(self, number: int, shard: Shard, *, is_missing: bool) -> None:
         """Switch an unverified shard to the fresh replica id, unless the stored id's last counter is confirmed.
