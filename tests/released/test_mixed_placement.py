@@ -56,6 +56,15 @@ async def main(home, name, settings):
 
 asyncio.run(main(*sys.argv[1:]))
 """
+# With this, five machines are a large mesh.
+FOUR_REPLICAS = """
+import zmesh.state.protocol.placement
+zmesh.state.protocol.placement.MAX_NODES = 4
+"""
+NO_PLANNING = """
+from zmesh.state.weak.placement_epochs import EpochTracker
+EpochTracker._may_plan = lambda self: False
+"""
 
 
 class MachineProgram:
@@ -63,9 +72,9 @@ class MachineProgram:
         self.home = home
         self.process = None
 
-    async def start(self, source: Path, **settings) -> None:
+    async def start(self, source: Path, prelude: str = "", **settings) -> None:
         arguments = (str(self.home), self.home.name, json.dumps(settings))
-        self.process = start([sys.executable, "-P", "-c", PROGRAM, *arguments], source)
+        self.process = start([sys.executable, "-P", "-c", prelude + PROGRAM, *arguments], source)
         assert (await self._result()).startswith(str(source))
 
     async def _result(self):
@@ -147,6 +156,27 @@ async def test_a_released_node_shares_values_with_a_mesh_that_has_no_epoch(tmp_p
             await b.wait_for("read-eventual", ["second"])
             await late.kill()
             await c.wait_for("read-eventual", ["second"])
+    finally:
+        for machine in machines:
+            await machine.kill()
+
+
+@pytest.mark.slow
+@in_loop
+async def test_a_released_planner_shrinks_a_large_epoch_without_a_loss(tmp_path: Path):
+    released = source_of("946fe9f2", tmp_path)
+    old, first, *others = machines = [MachineProgram(tmp_path / name) for name in "abcdef"]
+    try:
+        async with asyncio.timeout(4 * PATIENCE_S):
+            await first.start(ROOT, FOUR_REPLICAS + NO_PLANNING)
+            await old.start(released, FOUR_REPLICAS, join=await first.ask("invite"))
+            for machine in others:
+                await machine.start(ROOT, FOUR_REPLICAS + NO_PLANNING, join=await first.ask("invite"))
+            await first.wait_for("nodes", 12)
+            await first.ask("write kept")
+            while await first.ask("replicas") != [*"abcd"]:
+                assert await old.ask("read") == ["kept"]
+            assert await others[-1].ask("read") == ["kept"]
     finally:
         for machine in machines:
             await machine.kill()

@@ -655,8 +655,10 @@ class FailureDetector:
             if each.is_doubted:
                 return None
             if each.heard_at < each.monitored_until:
-                due = min(due, each.silent_since + each.timings.suspect_after_s)
-                if each.poll_at < due:
+                silent_since = each.silent_since
+                due = min(due, silent_since + each.timings.suspect_after_s)
+                # This loop makes half of an idle node's calls in a large mesh, so it skips polls that cannot be first.
+                if each.poll_at < due and (not each.has_answered or silent_since + each.poll_after_s < due):
                     due = min(due, each.next_poll_at)
         return due if due >= self.state.now else None
 

@@ -475,8 +475,9 @@ class VoterPlanner:
         """Whether a node is no short program. Two of those with a vote each would be a majority, lost with them."""
         if node.name in present.voters or voter_plan.is_added(node.name):
             return True
-        is_alone = not any(other.machine == node.machine and other.name in present.voters for other in available)
-        if node.voter_preference == VoterPreference.STAYS and is_alone:
+        if node.voter_preference == VoterPreference.STAYS and not any(
+            other.machine == node.machine and other.name in present.voters for other in available
+        ):
             return True
         return self._unproven_s(now, node.name, voter_plan) <= 0
 
