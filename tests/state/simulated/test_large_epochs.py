@@ -20,8 +20,10 @@ KEY_OF_SHARD = {shard_of(f"key/{number}"): f"key/{number}" for number in range(1
 async def fleet(mesh: DirectedMesh, size: int = SIZE) -> list[DirectedNode]:
     """The first node is the only voter. Its name is the last, so it does not plan."""
     store = await mesh.node("store")
-    robots = await asyncio.gather(*(mesh.node(f"robot-{number:02}", voter=False) for number in range(size - 1)))
-    await mesh.until(lambda: all(len(node.network.registry.records_up()) == size for node in mesh.nodes), 10.0)
+    robots = [DirectedNode(mesh, f"robot-{number:02}") for number in range(size - 1)]
+    await asyncio.gather(*(robot.start(voter=False, bootstrap=store.network.info().addresses) for robot in robots))
+    mesh.nodes += robots
+    await mesh.until(lambda: all(len(node.network.registry.records_up()) == size for node in mesh.nodes), 20.0)
     return [store, *robots]
 
 

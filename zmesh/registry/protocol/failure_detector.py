@@ -651,13 +651,13 @@ class FailureDetector:
     def _quiet_due(self) -> float | None:
         """Return when to check the neighbours next, or None if one is already overdue or suspected."""
         due = FOREVER
+        # ``is_doubted`` and ``silent_since`` are inlined: this loop made half of an idle node's calls in a large mesh.
         for each in self._neighbours.values():
-            if each.is_doubted:
+            if each.is_suspect or each.is_accused or each.is_disconnected:
                 return None
             if each.heard_at < each.monitored_until:
-                silent_since = each.silent_since
+                silent_since = max(each.heard_at, each.paused_until)
                 due = min(due, silent_since + each.timings.suspect_after_s)
-                # This loop makes half of an idle node's calls in a large mesh, so it skips polls that cannot be first.
                 if each.poll_at < due and (not each.has_answered or silent_since + each.poll_after_s < due):
                     due = min(due, each.next_poll_at)
         return due if due >= self.state.now else None
