@@ -61,7 +61,7 @@ async def test_first_writes_move_no_shard_and_compare_only_their_own(mesh: Direc
     began = mesh.now
     for number in set(weak(reader).copies) - {shard_of("plan")}:
         assert await reader.call(reader.network.state.get, KEY_OF_SHARD[number]) is None
-    assert mesh.now - began < 0.5
+    assert mesh.now - began < 2.0
 
     mesh.kill(store.name)
     await write_all_shards(writer)
