@@ -401,15 +401,16 @@ class AgentNetwork(RemoteFactory, Messenger):
         return await self._node_on_loop.agent_manager.broadcast(payload, encoding)
 
     @overload
-    def topic(self, name: str, kind: type[T]) -> Topic[T]: ...
+    def topic(self, name: str, kind: type[T], *, batch: bool = ...) -> Topic[T]: ...
     @overload
-    def topic(self, name: str, kind: object = ...) -> Topic[Any]: ...
-    def topic(self, name: str, kind: object = Any) -> Topic[Any]:
+    def topic(self, name: str, kind: object = ..., *, batch: bool = ...) -> Topic[Any]: ...
+    def topic(self, name: str, kind: object = Any, *, batch: bool = False) -> Topic[Any]:
         """Return a topic to publish or subscribe to: ``await network.topic("sensors.hall", float).publish(21.5)``.
 
         Args:
             name: Tokens separated by dots. For subscribing, ``*`` matches one token, and a final ``>`` the rest.
             kind: The type of the values, which can be any type that a function can take.
+            batch: Allow batches across topics, as on a client. A node batches its topics even without this option.
 
         Raises:
             UsageError: The name is invalid, or the type cannot be serialized.
