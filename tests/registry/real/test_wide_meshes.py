@@ -184,7 +184,9 @@ async def test_a_message_for_which_no_route_is_found_is_reported(home: Path, mon
     asked: list[str] = []
     monkeypatch.setattr(ControlPlane, "find", lambda plane, node_id: asked.append(node_id))  # and nothing comes of it
     set_peer = LinkTable.set_peer
-    monkeypatch.setattr(LinkTable, "set_peer", lambda links, name, start, address: set_peer(links, name, start, None))
+    monkeypatch.setattr(
+        LinkTable, "set_peer", lambda links, name, start, address, **rest: set_peer(links, name, start, None, **rest)
+    )
     async with wide_mesh(home, 3, timings=replace(USUAL_WAITS, resume_window_s=1.0)) as mesh:
         receipt = await mesh.agents[1].send(2, b"lost")
         with pytest.raises(zmesh.RequestTimeout):
