@@ -114,7 +114,7 @@ class DirectServer(Handle[Item]):
     """A server to which clients connect without a broker, so that it can tell who they are."""
 
     def caller(self) -> str | None:
-        """In a handler, return the name that the ``IronhouseDoor`` has for the client, or None without a door.
+        """In a handler, return the name that the ``IronhouseDoor`` has for the client, or None without one.
 
         Raises:
             UsageError: No handler is running in this thread or task.
