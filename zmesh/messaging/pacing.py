@@ -50,8 +50,11 @@ DENSE_GAP_S: Final = 0.0003
 STREAM_END_S: Final = 0.05
 # Waiting was useful if this many further messages have joined the frame.
 MIN_COALESCED: Final = 2
-# Each dense frame adds a point to its queue's score, and a wait costs this many points. Two agents that take turns
-# also send dense frames, but no wait is useful to them. So at most one of this many of their messages waits.
+# Each dense frame adds a point to its queue's score, and messages wait only from this score on. Until then, a fast
+# stream overloads its receiver with small frames.
+START_POINTS: Final = 64
+# A wait costs this many points, which can make the score negative. Two agents that take turns also send dense frames,
+# but no wait is useful to them. So at most one of this many of their messages waits.
 WAIT_POINTS: Final = 256
 # A useful wait returns its points with a bonus, up to a limit, so that a few irregular moments do not end coalescing.
 BONUS_POINTS: Final = 64
@@ -219,29 +222,32 @@ class SendPacer:
         gap_s = now - pace.flushed_at
         if gap_s < DENSE_GAP_S:
             pace.is_scheduled = True
-            sender = asyncio.current_task(self._loop) if pace.points >= WAIT_POINTS else None
+            sender = asyncio.current_task(self._loop) if pace.points >= START_POINTS else None
             self._loop.call_soon(self._end_dense_tick, queue, sender)
             return
-        if pace.points:
+        if pace.points > 0:
             pace.points = pace.points - 1 if gap_s < STREAM_END_S else 0
         pace.flushed_at = now
         queue.schedule_flush()
 
     def _end_dense_tick(self, queue: PacedQueue, sender: asyncio.Task[Any] | None) -> None:
         pace = queue.pace
-        if pace.points < WAIT_POINTS:
+        if pace.points < START_POINTS:
             pace.points += 1
         elif queue.may_coalesce() and not _has_only_yielded(sender):
             pace.points -= WAIT_POINTS
             pace.is_coalescing = True
-            self._loop.call_later(COALESCE_S, self._end_coalescing, queue, queue.count_appended())
+            self._loop.call_later(COALESCE_S, self._end_coalescing, queue, queue.count_appended(), self._clock())
             return
         self._flush_queue(queue)
 
-    def _end_coalescing(self, queue: PacedQueue, appended_before: int) -> None:
+    def _end_coalescing(self, queue: PacedQueue, appended_before: int, began_at: float) -> None:
         pace = queue.pace
         if queue.count_appended() - appended_before >= MIN_COALESCED:
             pace.points = min(MAX_POINTS, pace.points + WAIT_POINTS + BONUS_POINTS)
+        elif self._clock() - began_at < COALESCE_S / 2:
+            # uvloop's timers fire when its clock reaches the next millisecond. Such a short wait proves nothing.
+            pace.points += WAIT_POINTS
         pace.is_coalescing = False
         self._flush_queue(queue)
 

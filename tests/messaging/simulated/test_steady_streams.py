@@ -83,6 +83,33 @@ async def test_a_dense_stream_is_sent_in_one_frame_per_millisecond(mesh, way):
         assert max(arrived - sent for sent, arrived in zip(departures, pair.arrivals, strict=True)) < 0.0012
 
 
+@pytest.mark.parametrize("way", ["send", "topics"])
+@simulated
+async def test_coalescing_begins_after_64_dense_frames(mesh, way):
+    async with pair_of(mesh) as pair:
+        await pair.stream(way, 200)
+        await until(lambda: len(pair.arrivals) == 200, "all messages have arrived")
+        assert 64 < len(set(pair.arrivals)) <= 80
+
+
+@simulated
+async def test_a_timer_that_fires_early_does_not_end_coalescing(mesh, monkeypatch):
+    loop = asyncio.get_running_loop()
+    call_later = loop.call_later
+    early_delays_s = [DENSE_S / 2]
+
+    def call_early_once(delay_s, callback, *arguments, **options):
+        if delay_s == 0.001 and early_delays_s and len(pair.arrivals) > 64:
+            delay_s = early_delays_s.pop()
+        return call_later(delay_s, callback, *arguments, **options)
+
+    async with pair_of(mesh) as pair:
+        monkeypatch.setattr(loop, "call_later", call_early_once)
+        await pair.stream("send", 200)
+        assert not early_delays_s
+        assert len(set(pair.arrivals)) <= 80
+
+
 @simulated
 async def test_two_nodes_that_stream_to_each_other_both_coalesce(mesh):
     async with pair_of(mesh) as pair:

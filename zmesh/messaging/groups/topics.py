@@ -52,7 +52,7 @@ from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.links.receipts import Receipt
 from zmesh.messaging.mailboxes.mailbox import Mailboxes
 from zmesh.messaging.outbox import BYTES, AckWaiters, Origin, ReceivedMessage, SendQueue, retained_messages
-from zmesh.messaging.pacing import WAIT_POINTS, QueuePace
+from zmesh.messaging.pacing import START_POINTS, QueuePace
 from zmesh.messaging.protocol.frames import (
     SEALED,
     BroadcastOptions,
@@ -234,7 +234,7 @@ class TopicFlusher:
         """Send the frames of many topics in one batch. Returns the topics that must still be flushed one by one."""
         due = self._unsent
         self._unsent = {}
-        if len(due) >= MANY_TOPICS or (self.pace.points >= WAIT_POINTS and _needs_fewer_packets_on_links(due)):
+        if len(due) >= MANY_TOPICS or (self.pace.points >= START_POINTS and _needs_fewer_packets_on_links(due)):
             batch = FlushBatch(self._runtime, self._links)
             due = {topic: None for topic in due if not topic.flush_into(batch)}
             batch.send()
