@@ -27,9 +27,11 @@ from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.propagation import Reach, Unreached
 from zmesh.security.rulings_file import Rulings
 
-OWN_S: Final = 5.0  # for the control thread of this node, which needs milliseconds
+# How long to wait for this node to apply a change. That normally takes milliseconds.
+LOCAL_APPLY_TIMEOUT_S: Final = 5.0
 FIRST_POLL_S: Final = 0.02
-LATE_TURN_S: Final = 2.0  # for a node of a large mesh whose turn comes when the timeout is nearly over
+# The nodes of a large mesh are asked in turn. Each gets this long, even if the timeout is nearly over by then.
+LATE_TURN_S: Final = 2.0
 LONGEST_POLL_S: Final = 0.5
 OFF: Final = "offline or unreachable: will be updated when it reconnects"
 NOT_STORED: Final = "cannot store the change, and will lose it on restart: run 'zmesh doctor' on that machine"
@@ -62,8 +64,10 @@ class PropagationCheck:
         self._rpc = rpc
         self._problems = problems
         self._revocation_of = revocation_of
-        self._stored: Rulings | None = None  # it learns only from the disk
-        self._answering: dict[Outbox, list[int]] = {}  # the tickets that wait for an answer
+        # This copy of the rulings is updated only from the disk, and so shows what would survive a restart.
+        self._stored: Rulings | None = None
+        # Each asking node's outbox maps to the tickets of its unanswered requests.
+        self._answering: dict[Outbox, list[int]] = {}
         plane.dispatcher.register_control(AskRulings, self._handle_request)
 
     async def wait(
@@ -83,7 +87,7 @@ class PropagationCheck:
         ]
         until = self._runtime.clock() + timeout_s
         try:
-            async with asyncio.timeout(self._runtime.with_min_wait(OWN_S)):
+            async with asyncio.timeout(self._runtime.with_min_wait(LOCAL_APPLY_TIMEOUT_S)):
                 await self._until_own_applied()
         except TimeoutError:
             return Reach(
@@ -103,8 +107,19 @@ class PropagationCheck:
             for record, verdict in zip(records, verdicts, strict=True)
             if verdict is None
         ]
-        unreached = await self.unreached([record.node_id for record in records], verdicts, concerns, OFF)
+        # A node that has shut down without confirming counts as if it had done so before this check. It is missed only
+        # if no other node of its machine was asked.
+        remaining = {
+            record.node_id: verdict
+            for record, verdict in zip(records, verdicts, strict=True)
+            if verdict is None or not self._has_left(record.node_id)
+        }
+        unreached = await self.unreached(remaining, remaining.values(), concerns, OFF)
         return Reach(tuple(sorted(set(reached))), tuple(unreached))
+
+    def _has_left(self, node_id: str) -> bool:
+        node = self._registry.table.nodes.get(node_id)
+        return node is not None and node.has_left
 
     def is_awaited(self, node_id: str) -> bool:
         """Whether a command is incomplete without this node.
@@ -140,7 +155,8 @@ class PropagationCheck:
     async def expected(self) -> list[Machine]:
         """The other machines that can take part."""
         now_ms = self._runtime.wall_ms()
-        with suppress(KeystoreError):  # reported where the inventory is written; the decision is made all the same
+        # An unreadable inventory does not prevent a decision. The code that writes the inventory reports the error.
+        with suppress(KeystoreError):
             if (inventory := await in_thread(self._home.inventory)) is not None:
                 listing = await in_thread(inventory.listing, now_ms, warns=False)
                 return [each for each in listing.expected(now_ms) if each.name not in inventory.own]
@@ -152,7 +168,8 @@ class PropagationCheck:
         machines = {each.name for each in expected}
         gone = [each for each in self._registry.nodes() if self._registry.table.is_gone(each.node_id)]
         silent = {each.node_id for each in gone if not (each.has_left or each.is_client)}
-        running: set[str] = set()  # on this machine, the others are known to have ended
+        # A silent node of this machine counts only if its process still runs.
+        running: set[str] = set()
         if silent:
             with suppress(KeystoreError):
                 running = {each.node_id for each in await in_thread(self._home.local_nodes)}
@@ -191,12 +208,13 @@ class PropagationCheck:
     async def _report_of(self, record: NodeRecord) -> RulingsReport | None:
         if record.node_id == self._runtime.node_id:
             return await self._own_report()
-        if not record.supports_rulings:  # an earlier version, whose heartbeats say nothing about its disk
+        if not record.supports_rulings:
+            # An earlier version has the digest in its heartbeats, and says nothing about its disk.
             digest = self._control.rulings_digest(record.node_id)
             return RulingsReport(0, digest, digest)
         try:
             return await self._rpc.call(record.node_id, AskRulings, RulingsReport)
-        except NetworkError:  # it has restarted, or is gone
+        except NetworkError:  # The node has restarted, or is gone.
             return None
 
     # -- this node -----------------------------------------------------------------------------------------------------
@@ -222,7 +240,7 @@ class PropagationCheck:
         self._answering.setdefault(reply_to, []).append(request.ticket)
 
     async def _answer(self, reply_to: Outbox) -> None:
-        """One thread for each node that asks, however often it does."""
+        """Answer all open requests of one node together, so that repeated requests need no further threads."""
         try:
             own = await self._own_report()
         finally:
