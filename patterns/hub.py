@@ -255,7 +255,7 @@ class _Hub(_TwoWayHandle, Listener[None]):
         """
         config = self._configure(zmq.ROUTER, codec, max_frame_bytes, options)
         if config.authenticates and context is None:
-            raise ConfigurationError(NEEDS_DOOR)
+            raise ConfigurationError(NEEDS_AUTHENTICATOR)
         self._machine = HubMachine(pulse, max_frame_bytes, os.urandom, authenticates=config.authenticates)
         # Handover lets a bare DEALER have its routing id back after a power loss. With keys, it would let one peer take
         # another's messages.
@@ -476,7 +476,7 @@ ID_BYTES: Final = 8
 _COUNTERS: Final = struct.Struct("!QQ")
 
 HUB_NAME: Final = "hub"
-NEEDS_DOOR: Final = (
+NEEDS_AUTHENTICATOR: Final = (
     "a hub with keys gets its peers' names from an IronhouseDoor: create one, and pass its context to the hub as "
     "context="
 )
@@ -806,7 +806,7 @@ class HubMachine(TwoWayMachine):
         key_name = name_of_caller(routing_id)
         is_generated = len(routing_id) == 5 and routing_id[0] == 0
         if self._authenticates and key_name is None:
-            return self.drop(now, routing_id.hex(), NEEDS_DOOR)
+            return self.drop(now, routing_id.hex(), NEEDS_AUTHENTICATOR)
         if key_name is not None and not is_generated:
             # After a disconnect, any other key could claim this routing id, and receive the peer's messages.
             return self.drop(now, key_name, "a DEALER with a key is named by that key: do not set its routing id")

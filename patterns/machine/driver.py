@@ -285,7 +285,7 @@ class Driver(ABC, Generic[Item]):
     def _check_private_context(self, configs: Iterable[SocketConfig]) -> None:
         """Report what cannot work when the driver creates its own context: inproc endpoints, and authentication."""
         for config in configs:
-            if config.needs_door:
+            if config.needs_authenticator:
                 logger.error(
                     "%s will reject every client, because it has ironhouse_options() but no context: pass the context "
                     "of the IronhouseDoor as context=",

@@ -101,7 +101,7 @@ class SocketConfig:
         return bool(options.get(zmq.CURVE_SERVER) or options.get(zmq.PLAIN_SERVER))
 
     @property
-    def needs_door(self) -> bool:
+    def needs_authenticator(self) -> bool:
         """Whether this socket admits nobody unless its context has an authenticator."""
         return self.authenticates and bool((self.options or {}).get(zmq.ZAP_ENFORCE_DOMAIN))
 
@@ -124,7 +124,7 @@ class SocketConfig:
             options[zmq.SNDHWM] = 0
             # Reconnect without backoff, or a subscriber would miss the first seconds of a publisher that starts later.
             options[zmq.RECONNECT_IVL_MAX] = 0
-        if self.needs_door:
+        if self.needs_authenticator:
             options[zmq.HANDSHAKE_IVL] = IRONHOUSE_HANDSHAKE_MS
         # The routing id has a random part, because a ROUTER ignores a connection whose id is already in use.
         if self.accepts_errors:
