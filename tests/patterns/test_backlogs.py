@@ -15,7 +15,8 @@ from tests.patterns.peers import ROOT, free_endpoint, raw_socket
 from tests.patterns.test_progress import following_clone_client, listening_subscriber
 from zmesh import MessageTooLarge, UsageError
 from zmesh.patterns import FreelanceServer, LazyPirateClient, SnailSubscriber, TooSlow
-from zmesh.patterns.clone import CloneClientState, snapshot_socket, update_socket
+from zmesh.patterns.clone.client_machine import CloneClientState
+from zmesh.patterns.clone.messages import snapshot_socket, update_socket
 from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.connections.backlog import FRAME_OVERHEAD_BYTES, Backlog, BacklogOverflow
 from zmesh.patterns.machine.connections.pattern_socket import PatternSocket

@@ -31,20 +31,17 @@ from zmesh.patterns.binary_star import (
     ServerStatus,
     encode_status,
 )
-from zmesh.patterns.clone import (
+from zmesh.patterns.clone.client_machine import CloneClientMachine, CloneClientState
+from zmesh.patterns.clone.messages import (
     CHANGES,
-    SNAPSHOT_PAGE,
     SNAPSHOTS,
     UPDATES,
-    CloneClientMachine,
-    CloneClientState,
-    ClonePairMachine,
-    CloneServerMachine,
     Update,
     decode_lifetime,
     decode_update,
     encode_update,
 )
+from zmesh.patterns.clone.server_machine import SNAPSHOT_PAGE, ClonePairMachine, CloneServerMachine
 from zmesh.patterns.machine.protocol import BACKLOG_BYTES, DeliverItem, Effect, ReopenSocket, ReportError, SendMessage
 from zmesh.testing import Host, World, between
 

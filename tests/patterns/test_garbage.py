@@ -14,7 +14,9 @@ from zmesh.patterns.binary_star import CLIENTS as STAR_CLIENTS
 from zmesh.patterns.binary_star import OWN_STATUS, PEER_STATUS, BinaryStarMachine
 from zmesh.patterns.black_box import FEED as BLACK_BOX_FEED
 from zmesh.patterns.black_box import BlackBoxMachine
-from zmesh.patterns.clone import CHANGES, SNAPSHOTS, UPDATES, CloneClientMachine, ClonePairMachine, CloneServerMachine
+from zmesh.patterns.clone.client_machine import CloneClientMachine
+from zmesh.patterns.clone.messages import CHANGES, SNAPSHOTS, UPDATES
+from zmesh.patterns.clone.server_machine import ClonePairMachine, CloneServerMachine
 from zmesh.patterns.espresso import PUBLISHERS, EspressoMachine
 from zmesh.patterns.espresso import SUBSCRIBERS as ESPRESSO_SUBSCRIBERS
 from zmesh.patterns.freelance import CLIENTS as FREELANCE_CLIENTS

@@ -15,7 +15,7 @@ from perf.harness.servers import free_port
 from tests.patterns.peers import end, start_file
 from zmesh.errors import NetworkError
 from zmesh.patterns.binary_star import STATES as BINARY_STAR
-from zmesh.patterns.clone import STATES as CLONE
+from zmesh.patterns.clone.client_machine import STATES as CLONE
 from zmesh.patterns.freelance import STATES as FREELANCE
 from zmesh.patterns.gap_detection import STATES as GAP_DETECTION
 from zmesh.patterns.lazy_pirate import STATES as LAZY_PIRATE

@@ -12,15 +12,8 @@ import pytest
 
 from zmesh.base.process.portability import TcpCounters, tcp_counters
 from zmesh.patterns import Limits, Pulse
-from zmesh.patterns.clone import (
-    KTHXBAI,
-    CloneClientMachine,
-    Update,
-    change_socket,
-    encode_update,
-    snapshot_socket,
-    update_socket,
-)
+from zmesh.patterns.clone.client_machine import CloneClientMachine
+from zmesh.patterns.clone.messages import KTHXBAI, Update, change_socket, encode_update, snapshot_socket, update_socket
 from zmesh.patterns.freelance import PONG, FreelanceClientMachine
 from zmesh.patterns.gap_detection import NumberedPublisherMachine, NumberedSubscriberMachine, SeveralPublishersMachine
 from zmesh.patterns.lazy_pirate import LazyPirateMachine

@@ -1,0 +1,369 @@
+"""The state machine of a Clone client, which keeps a replica of the map and sends changes."""
+
+from __future__ import annotations
+
+import enum
+import math
+from random import Random
+from typing import Final
+
+from zmesh.base.backoff import Backoff
+from zmesh.errors import RequestTimeout, UsageError
+from zmesh.patterns.clone.handles import (
+    Changed,
+)
+from zmesh.patterns.clone.messages import (
+    HUGZ,
+    ICANHAZ,
+    KTHXBAI,
+    PRIVATE,
+    WITH_PROPERTIES,
+    Update,
+    change_socket,
+    decode_lifetime,
+    decode_update,
+    encode_update,
+    snapshot_socket,
+    update_socket,
+)
+from zmesh.patterns.machine.protocol import (
+    BACKLOG_BYTES,
+    DeliverItem,
+    Effect,
+    Frames,
+    PatternMachine,
+    Progress,
+    ReopenSocket,
+    ReportError,
+    SendMessage,
+    StateTable,
+)
+from zmesh.patterns.machine.settings import Pulse, setting
+
+TIMEOUT_S: Final = 10.0
+REFRESH_S: Final = 600.0
+
+
+class CloneClientState(enum.Enum):
+    LOADING = "loading"  # The client is loading a snapshot.
+    FOLLOWING = "following"  # The client is applying live updates.
+
+
+class CloneClientEvent(enum.Enum):
+    LOADED = "KTHXBAI / use the snapshot"
+    SILENT = "silent / ask the next server"
+    STALE = "reconnect, gap or refresh / request a snapshot"
+
+
+STATES: Final = StateTable(
+    CloneClientState.LOADING,
+    [
+        (CloneClientState.LOADING, CloneClientEvent.LOADED, CloneClientState.FOLLOWING),
+        (CloneClientState.LOADING, CloneClientEvent.SILENT, CloneClientState.LOADING),
+        (CloneClientState.LOADING, CloneClientEvent.STALE, CloneClientState.LOADING),
+        (CloneClientState.FOLLOWING, CloneClientEvent.SILENT, CloneClientState.LOADING),
+        (CloneClientState.FOLLOWING, CloneClientEvent.STALE, CloneClientState.LOADING),
+    ],
+)
+
+
+# The confirmation of a client's change may be queued behind large updates. While such updates are arriving, the client
+# postpones the change's timeout, for at most this long.
+MAX_CHANGE_DELAY_S: Final = 120.0
+
+
+class _OpenChange:
+    """A change that this client has sent, and that the server has not published yet."""
+
+    __slots__ = ("began_at", "give_up_at", "resend_at", "ticket", "tries", "update")
+
+    def __init__(self, ticket: int, update: Update, began_at: float, give_up_at: float) -> None:
+        self.tries = 0
+        self.resend_at = 0.0
+        self.ticket = ticket
+        self.update = update
+        self.began_at = began_at
+        self.give_up_at = give_up_at
+
+
+class CloneClientMachine(PatternMachine[bool]):
+    """The state machine of a Clone client. It keeps a replica of the server's map in ``values``.
+
+    The client loads a new snapshot after a reconnect, after a gap in the updates, and every ``refresh_s``. It wakes the
+    user's code with ``DeliverItem(True)`` when a call completes, or when ``changed`` gets its first key.
+
+    ``identity`` is 16 random bytes. A passive server sets ``is_standby`` to also replicate the keys' expiry times.
+    """
+
+    def __init__(
+        self,
+        servers: int,
+        identity: bytes,
+        subtree: bytes = b"",
+        *,
+        random: Random,
+        pulse: Pulse | None = None,
+        timeout_s: float = TIMEOUT_S,
+        refresh_s: float = REFRESH_S,
+        is_standby: bool = False,
+    ) -> None:
+        self.state = STATES.first
+        self.values: dict[bytes, bytes] = {}
+        # This is filled only if ``is_standby`` is set.
+        self.expires_at: dict[bytes, float] = {}
+        # This is an ordered set of the changed keys that have not been reported to the user yet.
+        self.changed: dict[bytes, None] = {}
+        self.number = 0  # This is the sequence number of the last update.
+        self.is_complete = False  # True once a full snapshot has been loaded.
+        self.refused = 0
+        self._servers = servers
+        self._server = 0
+        self._random = random
+        self._subtree = subtree
+        self._private = PRIVATE + identity
+        self._pulse = setting("pulse", pulse, Pulse())
+        self._timeout_s = timeout_s
+        self._refresh_s = refresh_s
+        self._is_standby = is_standby
+        self._snapshot: dict[bytes, Update] = {}
+        self._early_updates: list[Update] = []  # These updates arrived while the snapshot was loading.
+        self._asked_at = self._repeat_at = self._silent_at = self._refresh_at = 0.0
+        self._resend_at = math.inf
+        # These calls are waiting for the first snapshot. The dict maps each call's id (its ticket) to its deadline.
+        self._waiting: dict[int, float] = {}
+        self._changes: dict[bytes, _OpenChange] = {}
+
+    def start(self, now: float) -> list[Effect[bool]]:
+        """Mark the replica as incomplete, and request a snapshot."""
+        self.state = STATES.first
+        self.is_complete = False
+        return self._load(now)
+
+    def wait_until_complete(self, now: float, ticket: int) -> list[Effect[bool]]:
+        if self.is_complete:
+            return [DeliverItem(True, ticket)]
+        self._waiting[ticket] = now + self._timeout_s
+        return []
+
+    def change(self, now: float, ticket: int, update: Update) -> list[Effect[bool]]:
+        """Send a change to the server. The call completes when the server publishes an update with the same UUID."""
+        self._check_key(update.key)
+        change = self._changes[update.uuid] = _OpenChange(ticket, update, now, now + self._timeout_s)
+        self._resend_at = min(self._resend_at, now + self._pulse.heartbeat_s)
+        return [self._send(now, change)]
+
+    def cancel(self, now: float, ticket: int) -> list[Effect[bool]]:
+        """Forget a cancelled call. The server may still apply its change."""
+        self._waiting.pop(ticket, None)
+        self._changes = {uuid: change for uuid, change in self._changes.items() if change.ticket != ticket}
+        return []
+
+    def has_unread(self) -> bool:
+        return bool(self.changed)
+
+    def take_changed(self) -> Changed:
+        key = next(iter(self.changed))
+        del self.changed[key]
+        return Changed(key, self.values.get(key))
+
+    def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[bool]]:
+        if socket == change_socket(self._server):
+            # The server has just subscribed to this client's changes, so resend the unconfirmed ones.
+            return [self._send(now, change) for change in self._changes.values()]
+        update = decode_update(frames)
+        if update is None:
+            self.refused += 1
+            return []
+        if socket == snapshot_socket(self._server):
+            return self._receive_snapshot(now, update)
+        return self._receive_update(now, update) if socket == update_socket(self._server) else []
+
+    def progress(self, now: float, progress: Progress) -> None:
+        """Postpone timeouts and retries while a large message is in transit. A retry would only queue behind it."""
+        if progress.socket not in (name(self._server) for name in (snapshot_socket, update_socket, change_socket)):
+            return
+        self._silent_at = now + self._pulse.silence_s
+        self._repeat_at = max(self._repeat_at, now + self._pulse.heartbeat_s)
+        self._waiting = dict.fromkeys(self._waiting, now + self._timeout_s)
+        for change in self._changes.values():
+            # Incoming traffic postpones a change's timeout only for a limited time. Otherwise, if the server has
+            # dropped the change, a steady stream of other clients' updates would keep the call waiting forever.
+            if progress.sent_bytes or now < change.began_at + MAX_CHANGE_DELAY_S:
+                change.resend_at = now + self._pulse.heartbeat_s
+                change.give_up_at = now + self._timeout_s
+
+    def backlog_bytes(self, socket: str) -> float:
+        """Return a socket's buffer limit. Snapshots are unlimited, since the client stores the whole map anyway."""
+        return math.inf if socket in map(snapshot_socket, range(self._servers)) else BACKLOG_BYTES
+
+    def overflowed(self, now: float, socket: str) -> list[Effect[bool]]:
+        """Load a new snapshot, because the receive buffer has overflowed and updates were dropped.
+
+        Sequence numbers do not always reveal the loss: a client that replicates only a subtree sees gaps all the time.
+        """
+        return self._reload(now) if socket == update_socket(self._server) else []
+
+    def handle_timeout(self, now: float) -> list[Effect[bool]]:
+        effects = self._give_up(now)
+        if now >= self._resend_at:
+            self._resend_at = now + self._pulse.heartbeat_s if self._changes else math.inf
+            effects += [self._send(now, change) for change in self._changes.values() if now >= change.resend_at]
+        if now >= self._silent_at:
+            self._change_state(CloneClientEvent.SILENT)
+            silent = self._server
+            self._server = (self._server + 1) % self._servers
+            return [
+                *effects,
+                ReopenSocket(update_socket(silent)),
+                ReopenSocket(snapshot_socket(silent)),
+                *self._load(now),
+            ]
+        if self.state is CloneClientState.FOLLOWING and now >= self._refresh_at:
+            effects += self._reload(now)
+        elif self.state is CloneClientState.LOADING and now >= self._repeat_at:
+            self._repeat_at = math.inf if self._snapshot else now + self._pulse.heartbeat_s
+            effects += [] if self._snapshot else [self._request_snapshot()]
+        return effects
+
+    def next_deadline(self) -> float:
+        load_at = self._refresh_at if self.state is CloneClientState.FOLLOWING else self._repeat_at
+        return min(self._silent_at, self._resend_at, load_at, *self._waiting.values())
+
+    def _check_key(self, key: bytes) -> None:
+        if not isinstance(key, bytes):
+            raise UsageError(f"a key must be bytes, not {type(key).__name__}: encode it first")
+        if not key or key in (HUGZ, KTHXBAI) or key[:1] == PRIVATE:
+            raise UsageError(f"{key!r} cannot be a key: it is reserved by the protocol")
+        if not key.startswith(self._subtree):
+            raise UsageError(f"{key!r} is outside this client's subtree {self._subtree!r}")
+
+    # -- the snapshot --------------------------------------------------------------------------------------------------
+
+    def _load(self, now: float) -> list[Effect[bool]]:
+        self._snapshot = {}
+        self._early_updates = []
+        self._asked_at = now
+        self._silent_at = now + self._pulse.silence_s
+        self._repeat_at = now + self._pulse.heartbeat_s
+        return [self._request_snapshot()]
+
+    def _request_snapshot(self) -> SendMessage:
+        """Build the snapshot request.
+
+        The client repeats this request, because a passive server takes over only when a client asks for a snapshot.
+        """
+        properties = [WITH_PROPERTIES] if self._is_standby else []
+        return SendMessage(snapshot_socket(self._server), [ICANHAZ, self._subtree, *properties])
+
+    def _reload(self, now: float) -> list[Effect[bool]]:
+        """Reconnect, and request a new snapshot. Reconnecting discards any earlier snapshot that is still arriving."""
+        self._change_state(CloneClientEvent.STALE)
+        return [ReopenSocket(snapshot_socket(self._server)), *self._load(now)]
+
+    def _receive_snapshot(self, now: float, update: Update) -> list[Effect[bool]]:
+        if self.state is CloneClientState.FOLLOWING:
+            return []
+        self._silent_at = now + self._pulse.silence_s
+        if update.key != KTHXBAI:
+            self._snapshot[update.key] = update
+            return []
+        self._change_state(CloneClientEvent.LOADED)
+        self._refresh_at = now + self._refresh_s
+        snapshot = self._snapshot
+        self._snapshot = {}
+        early_updates = self._early_updates
+        self._early_updates = []
+        effects: list[Effect[bool]] = []
+        for key in [key for key in self.values if key not in snapshot]:
+            effects += self._apply(now, Update(key))
+        for each in snapshot.values():
+            effects += self._apply(now, each)
+        self.number = update.number
+        for each in early_updates:
+            effects += self._follow(now, each)
+        waiting = self._waiting
+        self._waiting = {}
+        self.is_complete = True
+        return [*effects, *(DeliverItem(True, ticket) for ticket in waiting)]
+
+    # -- updates -------------------------------------------------------------------------------------------------------
+
+    def _receive_update(self, now: float, update: Update) -> list[Effect[bool]]:
+        # The server confirms a subscription on the client's private topic. Updates that it published before then were
+        # not received, so load a new snapshot.
+        if update.key[:1] == PRIVATE:
+            return self._reload(now) if update.key == self._private else []
+        if self.state is CloneClientState.LOADING:
+            if update.key != HUGZ:
+                self._early_updates.append(update)
+            return []
+        self._silent_at = now + self._pulse.silence_s
+        if update.key == HUGZ:
+            return []
+        if self._follows_gap(update) and now >= self._asked_at + self._pulse.heartbeat_s:
+            effects = self._reload(now)
+            self._early_updates.append(update)
+            return effects
+        return self._follow(now, update)
+
+    def _follows_gap(self, update: Update) -> bool:
+        return not self._subtree and update.number > self.number + 1
+
+    def _follow(self, now: float, update: Update) -> list[Effect[bool]]:
+        change = self._changes.pop(update.uuid, None)
+        done: list[Effect[bool]] = [DeliverItem(True, change.ticket)] if change is not None else []
+        if update.number <= self.number:
+            return done
+        if self._follows_gap(update):
+            # Updates were lost, so schedule a new snapshot. To limit the server's load, leave one heartbeat interval
+            # between snapshot requests.
+            self._refresh_at = min(self._refresh_at, self._asked_at + self._pulse.heartbeat_s)
+        self.number = update.number
+        return [*self._apply(now, update), *done]
+
+    def _apply(self, now: float, update: Update) -> list[Effect[bool]]:
+        key = update.key
+        old = self.values.get(update.key, b"")
+        self.expires_at.pop(key, None)
+        if update.value:
+            self.values[key] = update.value
+            seconds = decode_lifetime(update.properties) if self._is_standby else None
+            if seconds is not None:
+                self.expires_at[key] = now + seconds
+        else:
+            self.values.pop(key, None)
+        if old == update.value or self._is_standby:
+            return []
+        is_first = not self.changed
+        self.changed[key] = None
+        return [DeliverItem(True)] if is_first else []
+
+    # -- this client's changes -----------------------------------------------------------------------------------------
+
+    def _send(self, now: float, change: _OpenChange) -> SendMessage:
+        """Send a change, and schedule its retry with exponential backoff to spare a busy server."""
+        change.tries += 1
+        pause_s = Backoff(self._pulse.heartbeat_s, self._pulse.silence_s).pause_s(change.tries, self._random)
+        change.resend_at = now + pause_s
+        return SendMessage(change_socket(self._server), encode_update(change.update))
+
+    def _give_up(self, now: float) -> list[Effect[bool]]:
+        late = [change for change in self._changes.values() if now >= change.give_up_at]
+        for change in late:
+            del self._changes[change.update.uuid]
+        tickets = [ticket for ticket, until in self._waiting.items() if now >= until]
+        for ticket in tickets:
+            del self._waiting[ticket]
+        unconfirmed = RequestTimeout(
+            f"the server did not confirm the update within {self._timeout_s} s, so it may or may not have been applied"
+        )
+        no_snapshot = RequestTimeout(
+            f"no server sent a state snapshot within {self._timeout_s} s: check that a server is running"
+        )
+        return [
+            *(ReportError(unconfirmed, change.ticket) for change in late),
+            *(ReportError(no_snapshot, ticket) for ticket in tickets),
+        ]
+
+    def _change_state(self, event: CloneClientEvent) -> None:
+        self.state = STATES.after(self.state, event)

@@ -1,0 +1,315 @@
+"""Clone's public classes, and the sockets on which they run the state machines."""
+
+from __future__ import annotations
+
+import re
+import secrets
+import threading
+import time
+import uuid
+from collections.abc import Sequence
+from random import Random
+from typing import Any, NamedTuple
+
+import zmq
+
+from zmesh.base.public import exported_from
+from zmesh.errors import ConfigurationError
+from zmesh.patterns.binary_star import BinaryStarMachine, status_sockets
+from zmesh.patterns.clone.client_machine import (
+    REFRESH_S,
+    TIMEOUT_S,
+    CloneClientMachine,
+)
+from zmesh.patterns.clone.messages import (
+    CHANGES,
+    HUGZ,
+    IDENTITY_BYTES,
+    PRIVATE,
+    SNAPSHOTS,
+    UPDATES,
+    Update,
+    change_socket,
+    encode_lifetime,
+    snapshot_socket,
+    update_socket,
+)
+from zmesh.patterns.clone.server_machine import (
+    MAX_KEYS,
+    MAX_QUEUED_UPDATES,
+    ClonePairMachine,
+    CloneServerMachine,
+)
+from zmesh.patterns.machine.codec import codec_of
+from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
+from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, PollableHandle
+from zmesh.patterns.machine.settings import Pulse, check_times, endpoints_of, setting
+from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Options, SocketConfig
+
+
+@exported_from("zmesh.patterns")
+class Changed(NamedTuple):
+    """A key that has changed, and its current value."""
+
+    key: bytes
+    """The key that was set or deleted."""
+    value: Any
+    """The current value (bytes, unless the client has a codec), or None if the key was deleted."""
+
+
+class _CloneClient(Handle[bool]):
+    def __init__(
+        self,
+        servers: str | Sequence[str],
+        subtree: bytes = b"",
+        *,
+        pulse: Pulse | None = None,
+        timeout_s: float = TIMEOUT_S,
+        refresh_s: float = REFRESH_S,
+        codec: object = None,
+        max_frame_bytes: int = MAX_FRAME_BYTES,
+        options: Options | None = None,
+        context: Context | None = None,
+    ) -> None:
+        """Create a client, which replicates the map from the first server that responds.
+
+        Args:
+            servers: The address of the server, or the addresses of a pair.
+            subtree: Only keys with this prefix are replicated.
+            pulse: The heartbeat interval and timeout.
+            timeout_s: How long a call waits for a server before it raises ``RequestTimeout``.
+            refresh_s: The interval at which the client loads a new snapshot.
+            codec: How to serialize values: ``"json"``, ``"msgpack"``, a type or ``Json(type)``. The default is bytes.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ socket options, such as CURVE keys.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
+        identity = secrets.token_bytes(IDENTITY_BYTES)
+        servers = endpoints_of(servers)
+        check_frames([subtree])
+        self._machine = CloneClientMachine(
+            len(servers), identity, subtree, random=Random(), pulse=pulse, timeout_s=timeout_s, refresh_s=refresh_s
+        )
+        self._codec = codec_of(codec, max_frame_bytes)
+        self._drive(self._machine, _client_sockets(servers, identity, subtree, max_frame_bytes, options), context)
+
+    def _update(self, key: bytes, value: bytes, lifetime_s: float | None) -> Update:
+        check_frames([key], self._codec.limit_bytes)
+        if lifetime_s is not None:
+            check_times(lifetime_s=lifetime_s)
+        return Update(key, 0, uuid.uuid4().bytes, encode_lifetime(lifetime_s), value)
+
+    def _value_of(self, key: bytes) -> Any:
+        frame = self._machine.values.get(key)
+        return None if frame is None else self._codec.decode_frame(frame)
+
+    def _all_values(self) -> dict[bytes, Any]:
+        return {key: self._codec.decode_frame(frame) for key, frame in self._machine.values.copy().items()}
+
+    def _take_changed(self) -> Changed:
+        key, frame = self._machine.take_changed()
+        return Changed(key, None if frame is None else self._codec.decode_frame(frame))
+
+
+@exported_from("zmesh.patterns")
+class CloneClient(_CloneClient, PollableHandle[bool]):
+    """A local replica of a ``CloneServer``'s key-value map.
+
+    Example::
+
+        with CloneClient("tcp://127.0.0.1:5556") as prices:
+            prices.set(b"cod", b"7")
+    """
+
+    def get(self, key: bytes) -> Any:
+        """Return the key's value in the local replica, or None. The first call waits for the snapshot."""
+        check_frames([key])
+        self._wait_until_complete()
+        return self._value_of(key)
+
+    def items(self) -> dict[bytes, Any]:
+        """Return a dictionary of all keys and values in the local replica."""
+        self._wait_until_complete()
+        return self._all_values()
+
+    def set(self, key: bytes, value: Any, *, lifetime_s: float | None = None) -> None:
+        """Set a key for all clients, and wait until the server confirms. A failover may apply the change twice.
+
+        Args:
+            key: The key, which must start with the client's ``subtree``.
+            value: Bytes, or a value for the codec. Without a codec, ``b""`` deletes the key.
+            lifetime_s: The server deletes the key after this many seconds.
+
+        Raises:
+            RequestTimeout: No confirmation arrived. The change may or may not have been applied.
+        """
+        self._driver.ask(self._machine.change, self._update(key, self._codec.encode_frame(value), lifetime_s))
+
+    def delete(self, key: bytes) -> None:
+        """Delete a key for all clients."""
+        self._driver.ask(self._machine.change, self._update(key, b"", None))
+
+    def receive(self, timeout_s: float | None = None) -> Changed | None:
+        """Wait for a key to change, and return it with its value. Returns None after ``timeout_s`` or ``stop``."""
+        until = self._driver.end_of(timeout_s)
+        if not self._driver.lock.acquire(timeout=min(max(until - time.monotonic(), 0.0), threading.TIMEOUT_MAX)):
+            return None
+        try:
+            # Several changed keys cause only one wakeup, so check for unread changes before waiting.
+            while not self._machine.changed:
+                if self._driver.next(max(until - time.monotonic(), 0.0)) is None:
+                    return None
+            return self._take_changed()
+        finally:
+            self._driver.lock.release()
+
+    def _wait_until_complete(self) -> None:
+        if not self._machine.is_complete:
+            self._driver.ask(self._machine.wait_until_complete)
+        self._driver.catch_up()
+
+
+@exported_from("zmesh.patterns")
+class AsyncCloneClient(_CloneClient, AsyncHandle[bool]):
+    """``CloneClient`` for asyncio. The local replica is kept up to date whenever the event loop runs."""
+
+    async def get(self, key: bytes) -> Any:
+        """Return the key's value in the local replica, or None. The first call waits for the snapshot."""
+        check_frames([key])
+        await self._wait_until_complete()
+        return self._value_of(key)
+
+    async def items(self) -> dict[bytes, Any]:
+        """Return a dictionary of all keys and values in the local replica."""
+        await self._wait_until_complete()
+        return self._all_values()
+
+    async def set(self, key: bytes, value: Any, *, lifetime_s: float | None = None) -> None:
+        """Set a key for all clients. If ``lifetime_s`` is given, the key expires after that many seconds.
+
+        Raises ``RequestTimeout`` if the server does not confirm the change.
+        """
+        await self._driver.ask(self._machine.change, self._update(key, self._codec.encode_frame(value), lifetime_s))
+
+    async def delete(self, key: bytes) -> None:
+        """Delete a key for all clients."""
+        await self._driver.ask(self._machine.change, self._update(key, b"", None))
+
+    async def receive(self) -> Changed:
+        """Wait for a key to change, and return it with its current value."""
+        # Several changed keys cause only one wakeup, so let only one task wait at a time.
+        async with self._driver.lock:
+            while not self._machine.changed:
+                await self._driver.next()
+            return self._take_changed()
+
+    async def _wait_until_complete(self) -> None:
+        if not self._machine.is_complete:
+            await self._driver.ask(self._machine.wait_until_complete)
+
+
+class _CloneServer(Handle[Any]):
+    def __init__(
+        self,
+        endpoint: str,
+        *,
+        peer: str = "",
+        is_primary: bool = False,
+        pulse: Pulse | None = None,
+        max_keys: int = MAX_KEYS,
+        max_frame_bytes: int = MAX_FRAME_BYTES,
+        options: Options | None = None,
+        peer_options: Options | None = None,
+        context: Context | None = None,
+    ) -> None:
+        """Create a server.
+
+        Args:
+            endpoint: The TCP address at which to listen. The next two ports are also used, or three in a pair.
+            peer: The other server's ``endpoint``, if this server is one of a failover pair.
+            is_primary: Whether this server becomes active first. Set it on exactly one server of a pair.
+            pulse: The heartbeat interval and timeout.
+            max_keys: The maximum number of keys. Changes that would add more keys are dropped.
+            max_frame_bytes: The size limit of a frame.
+            options: ZeroMQ options for the listening sockets.
+            peer_options: ZeroMQ options for the sockets that connect to ``peer``.
+            context: Your own ZeroMQ context. By default, this object creates one.
+        """
+        pulse = setting("pulse", pulse, Pulse())
+        server = CloneServerMachine(heartbeat_s=pulse.heartbeat_s, max_keys=max_keys)
+        configs = _server_sockets(endpoint, max_frame_bytes, options)
+        if not peer:
+            self._drive(server, configs, context)
+            return
+        identity = secrets.token_bytes(IDENTITY_BYTES)
+        now_ms = time.time_ns() // 10**6
+        star = BinaryStarMachine(is_primary=is_primary, started_at_ms=now_ms, pulse=pulse, holds_data=True)
+        client = CloneClientMachine(1, identity, random=Random(), pulse=pulse, is_standby=True)
+        configs |= _client_sockets([peer], identity, b"", max_frame_bytes, peer_options)
+        # A standby server only reads its peer's map, so it needs no socket for sending changes.
+        del configs[change_socket(0)]
+        configs |= status_sockets(_port_after(endpoint, 3), _port_after(peer, 3), options, peer_options)
+        self._drive(ClonePairMachine(server, star, client), configs, context)
+
+
+@exported_from("zmesh.patterns")
+class CloneServer(_CloneServer, BlockingService[Any]):
+    """Keeps a key-value map in memory, and replicates it to every ``CloneClient``. Call ``run`` to serve."""
+
+
+@exported_from("zmesh.patterns")
+class AsyncCloneServer(_CloneServer, AsyncHandle[Any]):
+    """``CloneServer`` for asyncio: it serves for as long as its ``async with`` block lasts."""
+
+
+# -- sockets -----------------------------------------------------------------------------------------------------------
+
+
+def _port_after(endpoint: str, steps: int) -> str:
+    found = re.fullmatch(r"(tcp://.+:)(\d+)", str(endpoint))
+    if found is None or not 0 < int(found[2]) <= 65535 - 3:
+        raise ConfigurationError(
+            f"the endpoint {endpoint!r} must have the form tcp://HOST:PORT, because Clone also uses the ports that "
+            "follow PORT"
+        )
+    return f"{found[1]}{int(found[2]) + steps}"
+
+
+def _server_sockets(endpoint: str, max_frame_bytes: int, options: Options | None) -> dict[str, SocketConfig]:
+    snapshots, updates, changes = (_port_after(endpoint, steps) for steps in range(3))
+    return {
+        SNAPSHOTS: SocketConfig(
+            zmq.ROUTER,
+            bind=[snapshots],
+            options=options,
+            defaults={zmq.SNDHWM: 0},  # A limit would truncate snapshots.
+            max_frame_bytes=max_frame_bytes,
+        ),
+        UPDATES: SocketConfig(
+            zmq.XPUB, bind=[updates], options=options, defaults={zmq.XPUB_VERBOSE: 1, zmq.SNDHWM: MAX_QUEUED_UPDATES}
+        ),
+        CHANGES: SocketConfig(
+            zmq.SUB, bind=[changes], options=options, subscriptions=[b""], max_frame_bytes=max_frame_bytes
+        ),
+    }
+
+
+def _client_sockets(
+    servers: Sequence[str], identity: bytes, subtree: bytes, max_frame_bytes: int, options: Options | None
+) -> dict[str, SocketConfig]:
+    if not servers:
+        raise ConfigurationError("a Clone client needs the endpoint of at least one server")
+    topics = [subtree, HUGZ, PRIVATE + identity]
+    configs: dict[str, SocketConfig] = {}
+    for number, server in enumerate(servers):
+        snapshots, updates, changes = (_port_after(server, steps) for steps in range(3))
+        configs[update_socket(number)] = SocketConfig(
+            zmq.SUB, [updates], options=options, subscriptions=topics, max_frame_bytes=max_frame_bytes
+        )
+        configs[snapshot_socket(number)] = SocketConfig(
+            zmq.DEALER, [snapshots], options=options, max_frame_bytes=max_frame_bytes
+        )
+        configs[change_socket(number)] = SocketConfig(
+            zmq.XPUB, [changes], options=options, defaults={zmq.TCP_MAXRT: STALL_TIMEOUT_MS}
+        )
+    return configs

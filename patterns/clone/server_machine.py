@@ -1,0 +1,341 @@
+"""The state machines of a Clone server, alone or as one of a failover pair."""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections import OrderedDict
+from collections.abc import Iterator, Mapping
+from itertools import islice
+from typing import Any, Final
+
+from zmesh.patterns.binary_star import OWN_STATUS, PEER_STATUS, BinaryStarMachine, BinaryStarState
+from zmesh.patterns.clone.client_machine import (
+    CloneClientMachine,
+)
+from zmesh.patterns.clone.messages import (
+    CHANGES,
+    HUGZ,
+    ICANHAZ,
+    IDENTITY_BYTES,
+    KTHXBAI,
+    PRIVATE,
+    SNAPSHOTS,
+    UPDATES,
+    WITH_PROPERTIES,
+    Update,
+    decode_lifetime,
+    decode_update,
+    encode_lifetime,
+    encode_update,
+    snapshot_socket,
+    update_socket,
+)
+from zmesh.patterns.machine.protocol import (
+    BACKLOG_BYTES,
+    Effect,
+    Frames,
+    PatternMachine,
+    Progress,
+    ReopenSocket,
+    SendMessage,
+)
+from zmesh.patterns.machine.settings import check_counts, check_times
+
+# This is a server's default limit on keys. A client needs at least a second to load a snapshot of this size.
+MAX_KEYS: Final = 100_000
+# The server queues at most this many updates per client. A client that loses updates loads a new snapshot.
+MAX_QUEUED_UPDATES: Final = 100_000
+
+HEARTBEAT_S: Final = 1.0
+# The server sends a snapshot in pages of this many keys, and serves other clients in between. A page takes about 20 ms.
+SNAPSHOT_PAGE: Final = 2000
+MAX_REMEMBERED: Final = 10_000  # The server deduplicates this many recent changes.
+
+
+class CloneServerMachine(PatternMachine[Any]):
+    """The state machine of a Clone server, which sends snapshots, and publishes each change with a sequence number.
+
+    A change is dropped if it would increase the number of keys beyond ``max_keys``.
+    """
+
+    def __init__(self, *, heartbeat_s: float = HEARTBEAT_S, max_keys: int = MAX_KEYS) -> None:
+        check_times(heartbeat_s=heartbeat_s)
+        check_counts(max_keys=max_keys)
+        self.refused = 0
+        self.dropped = 0
+        self._heartbeat_s = heartbeat_s
+        self._max_keys = max_keys
+        self.values: dict[bytes, bytes] = {}
+        self._expires_at: dict[bytes, float] = {}
+        # This is a heap of (expiry time, key). Entries that disagree with ``_expires_at`` are stale, and are skipped.
+        self._expiries: list[tuple[float, bytes]] = []
+        # The UUIDs of recently applied changes, which are used to detect duplicates.
+        self._applied: OrderedDict[bytes, None] = OrderedDict()
+        # This maps each client to the snapshot messages that have not been sent yet.
+        self._snapshots: dict[bytes, Iterator[SendMessage]] = {}
+        self._number = 0
+        self._heartbeat_at = 0.0
+
+    def start(self, now: float) -> list[Effect[Any]]:
+        self._heartbeat_at = now
+        return []
+
+    def take_over(self, values: Mapping[bytes, bytes], expires_at: Mapping[bytes, float], number: int) -> None:
+        """Continue from a copy of another server's map."""
+        self.values = dict(values)
+        self._expires_at = dict(expires_at)
+        self._expiries = [(at, key) for key, at in expires_at.items()]
+        heapq.heapify(self._expiries)
+        # Skip a number, so that the other server's clients see a gap and reload.
+        self._number = max(self._number, number) + 1
+
+    def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
+        if socket == SNAPSHOTS:
+            return self._start_snapshot(now, frames)
+        if socket == CHANGES:
+            return self._receive_change(now, frames)
+        subscription = frames[0] if len(frames) == 1 else b""
+        is_private = subscription[:2] == b"\1" + PRIVATE and len(subscription) == 2 + IDENTITY_BYTES
+        return [SendMessage(UPDATES, encode_update(Update(subscription[1:])))] if is_private else []
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
+        """Stop sending a snapshot to a client that has disconnected."""
+        if socket == SNAPSHOTS:
+            self._snapshots.pop(frames[0], None)
+        return []
+
+    def handle_timeout(self, now: float) -> list[Effect[Any]]:
+        effects: list[Effect[Any]] = []
+        for client in list(self._snapshots):
+            effects += self._continue_snapshot(client)
+        while self._expiries and self._expiries[0][0] <= now:
+            at, key = heapq.heappop(self._expiries)
+            if self._expires_at.get(key) == at:
+                effects.append(self._apply(now, Update(key)))
+        if now >= self._heartbeat_at:
+            self._heartbeat_at = now + self._heartbeat_s
+            effects.append(SendMessage(UPDATES, encode_update(Update(HUGZ))))
+        return effects
+
+    def next_deadline(self) -> float:
+        if self._snapshots:
+            return 0.0  # Send the next page of each snapshot immediately.
+        return min(self._heartbeat_at, self._expiries[0][0] if self._expiries else math.inf)
+
+    def _start_snapshot(self, now: float, frames: Frames) -> list[Effect[Any]]:
+        if len(frames) not in (3, 4) or frames[1] != ICANHAZ:
+            self.refused += 1
+            return []
+        client = frames[0]
+        subtree = frames[2]
+        is_standby = frames[3:] == [WITH_PROPERTIES]
+        values = [(key, value) for key, value in self.values.items() if key.startswith(subtree)]
+        properties = {key: self._properties(now, key) for key in self._expires_at} if is_standby else {}
+        number = self._number
+
+        def messages() -> Iterator[SendMessage]:
+            """Yield the messages of the snapshot. The client receives later changes as updates."""
+            for key, value in values:
+                update = Update(key, number, b"", properties.get(key, b""), value)
+                yield SendMessage(SNAPSHOTS, [client, *encode_update(update)])
+            yield SendMessage(SNAPSHOTS, [client, *encode_update(Update(KTHXBAI, number, b"", b"", subtree))])
+
+        self._snapshots[client] = messages()
+        return self._continue_snapshot(client)
+
+    def _continue_snapshot(self, client: bytes) -> list[Effect[Any]]:
+        page: list[Effect[Any]] = list(islice(self._snapshots[client], SNAPSHOT_PAGE))
+        if len(page) < SNAPSHOT_PAGE:
+            del self._snapshots[client]
+        return page
+
+    def _properties(self, now: float, key: bytes) -> bytes:
+        at = self._expires_at.get(key)
+        return encode_lifetime(None if at is None else max(at - now, 0.001))
+
+    def _receive_change(self, now: float, frames: Frames) -> list[Effect[Any]]:
+        update = decode_update(frames)
+        if update is None or update.key in (HUGZ, KTHXBAI) or update.key[:1] == PRIVATE:
+            self.refused += 1
+            return []
+        if update.uuid and update.uuid in self._applied:
+            # The client missed the confirmation and retried. Publish the current value, without changing it again.
+            value = self.values.get(update.key, b"")
+            return [self._publish(update._replace(value=value, properties=self._properties(now, update.key)))]
+        if update.value and update.key not in self.values and len(self.values) >= self._max_keys:
+            self.dropped += 1
+            return []
+        if update.uuid:
+            self._applied[update.uuid] = None
+            if len(self._applied) > MAX_REMEMBERED:
+                self._applied.popitem(last=False)
+        return [self._apply(now, update)]
+
+    def _apply(self, now: float, update: Update) -> Effect[Any]:
+        self._expires_at.pop(update.key, None)
+        if not update.value:
+            self.values.pop(update.key, None)
+            return self._publish(update)
+        self.values[update.key] = update.value
+        seconds = decode_lifetime(update.properties)
+        if seconds is not None:
+            self._expires_at[update.key] = now + seconds
+            heapq.heappush(self._expiries, (now + seconds, update.key))
+            if len(self._expiries) > 2 * len(self._expires_at):  # Most entries are those of replaced values.
+                self._expiries = sorted((at, key) for key, at in self._expires_at.items())
+        return self._publish(update)
+
+    def _publish(self, update: Update) -> Effect[Any]:
+        """Publish an update with the next sequence number.
+
+        This does not postpone the next heartbeat, because clients of other subtrees do not receive the update.
+        """
+        self._number += 1
+        return SendMessage(UPDATES, encode_update(update._replace(number=self._number)))
+
+
+# -- the machine of a server that has a peer ---------------------------------------------------------------------------
+
+# A passive server keeps each client's change for at least this long, in case it must take over. If the active server is
+# still alive after this time, it is assumed to have handled the change.
+UNCONFIRMED_S: Final = 1.0
+
+
+class _PendingChanges:
+    """The changes that a passive server has received from clients, and that the active server has not published.
+
+    The ZeroMQ Guide's clients send each change to both servers, and never retry. The passive server therefore applies
+    the pending changes when it takes over, or they would be lost. A client's change and the active server's matching
+    update have the same UUID, and can arrive in either order.
+    """
+
+    def __init__(self) -> None:
+        # This maps each change's UUID to its arrival time and its frames.
+        self._changes: OrderedDict[bytes, tuple[float, Frames]] = OrderedDict()
+        self._size_bytes = 0
+        self._published: OrderedDict[bytes, None] = OrderedDict()
+
+    def add(self, now: float, frames: Frames) -> None:
+        change = decode_update(frames)
+        if change is None or not change.uuid or change.uuid in self._published or change.uuid in self._changes:
+            return
+        self._changes[change.uuid] = (now, frames)
+        self._size_bytes += sum(map(len, frames))
+        while len(self._changes) > MAX_REMEMBERED or self._size_bytes > BACKLOG_BYTES:
+            self._remove(next(iter(self._changes)))
+
+    def confirm(self, now: float, frames: Frames) -> None:
+        """Forget the changes that the active server has handled. ``frames`` is that server's update or heartbeat."""
+        update = decode_update(frames)
+        if update is not None and update.uuid:
+            self._published[update.uuid] = None
+            if len(self._published) > MAX_REMEMBERED:
+                self._published.popitem(last=False)
+            if update.uuid in self._changes:
+                self._remove(update.uuid)
+        while self._changes:
+            uuid, (arrived_at, _) = next(iter(self._changes.items()))
+            if now - arrived_at < UNCONFIRMED_S:
+                break
+            self._remove(uuid)
+
+    def take_all(self) -> list[Frames]:
+        changes = [frames for _, frames in self._changes.values()]
+        self.clear()
+        return changes
+
+    def clear(self) -> None:
+        self._changes.clear()
+        self._size_bytes = 0
+
+    def _remove(self, uuid: bytes) -> None:
+        _, frames = self._changes.pop(uuid)
+        self._size_bytes -= sum(map(len, frames))
+
+
+class ClonePairMachine(PatternMachine[Any]):
+    """One server of a failover pair. The Binary Star machine ``star`` decides which of the two is active.
+
+    The active one runs ``server``. The passive one runs ``client``, to keep a replica of its peer's map.
+    """
+
+    def __init__(self, server: CloneServerMachine, star: BinaryStarMachine, client: CloneClientMachine) -> None:
+        self.server = server
+        self.star = star
+        self.client = client
+        self._was_active = False
+        self._pending = _PendingChanges()
+
+    @property
+    def is_active(self) -> bool:
+        return self.star.state is BinaryStarState.ACTIVE
+
+    def start(self, now: float) -> list[Effect[Any]]:
+        return [*self.star.start(now), *self.client.start(now)]
+
+    def receive(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
+        if socket in (PEER_STATUS, OWN_STATUS):
+            return self._switch_role(now, self.star.receive(now, socket, frames))
+        effects: list[Effect[Any]] = []
+        if now >= self.star.next_deadline():
+            # If this process was suspended, the other server may have taken over. Handle the overdue timeout first, so
+            # that this server steps down before it serves a client.
+            effects = self._switch_role(now, self.star.handle_timeout(now))
+        if not self.is_active:
+            self._track_pending(now, socket, frames)
+        if socket not in (SNAPSHOTS, UPDATES, CHANGES):
+            return [*effects, *([] if self.is_active else self.client.receive(now, socket, frames))]
+        # A passive server without a replica must not take over, or its empty map would erase the clients' replicas.
+        may_take_over = self.star.state is not BinaryStarState.PASSIVE or self.client.is_complete
+        is_from_client = socket == SNAPSHOTS and WITH_PROPERTIES not in frames[3:]
+        if is_from_client and may_take_over:
+            effects += self._switch_role(now, self.star.take_over_if_silent(now))
+        return [*effects, *(self.server.receive(now, socket, frames) if self.is_active else [])]
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> list[Effect[Any]]:
+        return self.server.unsent(now, socket, frames)
+
+    def progress(self, now: float, progress: Progress) -> None:
+        self.client.progress(now, progress)
+
+    def backlog_bytes(self, socket: str) -> float:
+        return self.client.backlog_bytes(socket)
+
+    def overflowed(self, now: float, socket: str) -> list[Effect[Any]]:
+        return [] if self.is_active else self.client.overflowed(now, socket)
+
+    def handle_timeout(self, now: float) -> list[Effect[Any]]:
+        effects: list[Effect[Any]] = []
+        if now >= self.star.next_deadline():
+            effects = self._switch_role(now, self.star.handle_timeout(now))
+        machine = self.server if self.is_active else self.client
+        return [*effects, *(machine.handle_timeout(now) if now >= machine.next_deadline() else [])]
+
+    def next_deadline(self) -> float:
+        machine = self.server if self.is_active else self.client
+        return min(self.star.next_deadline(), machine.next_deadline())
+
+    def _track_pending(self, now: float, socket: str, frames: Frames) -> None:
+        if socket == CHANGES:
+            self._pending.add(now, frames)
+        elif socket == update_socket(0):
+            self._pending.confirm(now, frames)
+        elif socket == snapshot_socket(0):
+            # A snapshot has no UUIDs, so it is unknown which pending changes it includes. Drop them all, so that none
+            # is applied twice after a takeover.
+            self._pending.clear()
+
+    def _switch_role(self, now: float, effects: list[Effect[Any]]) -> list[Effect[Any]]:
+        """Start or stop serving if the Binary Star's state has changed. Call this after each input to ``star``."""
+        if self.is_active == self._was_active:
+            return effects
+        self._was_active = self.is_active
+        if not self.is_active:
+            return [*effects, ReopenSocket(snapshot_socket(0)), *self.client.start(now)]
+        if self.client.is_complete:
+            self.server.take_over(self.client.values, self.client.expires_at, self.client.number)
+        effects = [*effects, *self.server.start(now)]
+        for change in self._pending.take_all():
+            effects += self.server.receive(now, CHANGES, change)
+        return effects
