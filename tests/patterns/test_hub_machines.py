@@ -8,7 +8,10 @@ from collections import deque
 import pytest
 
 from zmesh.patterns import PeerJoined, PeerLeft, PeerLost, PeerMessage, PeerSilent, Refused
-from zmesh.patterns.hub import HELLO, MARKER, SOCKET, HubMachine, HubPeerMachine, ReadMark, ReceiverFull
+from zmesh.patterns.hub.hub_machine import HubMachine
+from zmesh.patterns.hub.peer_machine import HubPeerMachine
+from zmesh.patterns.hub.session import HELLO, MARKER, ReadMark, ReceiverFull
+from zmesh.patterns.hub.two_way import SOCKET
 from zmesh.patterns.machine.protocol import ReopenSocket, SendMessage
 
 pytestmark = pytest.mark.computes

@@ -1,0 +1,359 @@
+"""The state machine of a hub, which admits peers, watches their heartbeats and routes messages by name."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from zmesh.errors import PeerLost, UsageError
+from zmesh.patterns.hub.events import PeerJoined, PeerLeft, PeerSilent
+from zmesh.patterns.hub.session import (
+    _COUNTERS,
+    BARE_HEARTBEAT,
+    BYE,
+    COMMAND_BYTES,
+    DATA,
+    HELLO,
+    ID_BYTES,
+    INLINE,
+    MARKER,
+    MAX_NAME_BYTES,
+    MESSAGE_OVERHEAD_BYTES,
+    PING,
+    REFUSE,
+    RESET,
+    STATUS,
+    WELCOME,
+    HubGreeting,
+    HubSession,
+    ReadMark,
+    ReceiverFull,
+)
+from zmesh.patterns.hub.two_way import (
+    SOCKET,
+    Effects,
+    TwoWayMachine,
+    format_names,
+    warn_of_unconfirmed,
+)
+from zmesh.patterns.machine.callers import name_of_caller
+from zmesh.patterns.machine.connections.stalls import MAX_OUTAGE_S
+from zmesh.patterns.machine.protocol import Effect, Frames, Progress, SendMessage
+from zmesh.patterns.machine.settings import Pulse, text_of
+
+BARE_OVERHEAD_BYTES: Final = 192
+# A ROUTER cannot be polled for room in one peer's queue, so the hub retries a full bare DEALER at this interval.
+RETRY_S: Final = 0.01
+
+NEEDS_AUTHENTICATOR: Final = (
+    "a hub with keys gets its peers' names from an IronhouseDoor: create one, and pass its context to the hub as "
+    "context="
+)
+
+
+class HubMember:
+    """What a hub knows about one peer.
+
+    A bare DEALER has no ``peer_id``, and confirms nothing. Its session holds only a message that ZeroMQ has refused.
+    """
+
+    def __init__(self, now: float, session: HubSession, routing_id: bytes, peer_id: bytes | None) -> None:
+        self.session = session
+        self.routing_id = routing_id
+        self.peer_id = peer_id
+        self.is_bare = peer_id is None
+        self.heard_at = now
+        self.is_silent = False
+        # A closed connection sets this time. Until then, its last messages are read, and the peer may return.
+        self.leaves_at: float | None = None
+
+    def transmit(self, *messages: Frames) -> list[Effect[None]]:
+        """Send these messages, unless the connection is closed."""
+        if self.leaves_at is not None:
+            return []
+        return [SendMessage(SOCKET, (self.routing_id, *message)) for message in messages]
+
+    def heartbeat(self) -> list[Effect[None]]:
+        if self.is_bare:
+            return self.transmit([BARE_HEARTBEAT])
+        return self.transmit([STATUS, self.session.counters()])
+
+
+class HubMachine(TwoWayMachine):
+    """Tracks the peers of a ROUTER socket.
+
+    Silence is only reported, and discards nothing, because a short outage looks like a power loss. A peer is removed
+    when its connection has ended, which the hub learns when ZeroMQ cannot route a heartbeat.
+    """
+
+    def __init__(
+        self, pulse: Pulse | None, max_frame_bytes: int, random_bytes: Callable[[int], bytes], *, authenticates: bool
+    ) -> None:
+        super().__init__(pulse, max_frame_bytes, random_bytes)
+        self._authenticates = authenticates
+        self._by_name: dict[str, HubMember] = {}
+        self._by_routing_id: dict[bytes, HubMember] = {}
+        # Each of these bare DEALERs has a message that ZeroMQ has refused.
+        self._blocked: dict[HubMember, None] = {}
+        self._check_at = math.inf
+        self._retry_at = math.inf
+
+    def start(self, now: float) -> Effects:
+        self._heartbeat_at = self._check_at = now + self._pulse.heartbeat_s
+        return ()
+
+    def present(self) -> list[str]:
+        """Return the names of the peers that are not silent. Any thread may call this."""
+        return sorted(name for name, member in self._by_name.copy().items() if not member.is_silent)
+
+    def has_all(self, names: Iterable[str]) -> bool:
+        return all(name in self._by_name and not self._by_name[name].is_silent for name in names)
+
+    def accept(self, name: str, body: Frames) -> Frames:
+        if not isinstance(name, str):
+            raise UsageError(f"the first argument must be the peer's name as a string, not {type(name).__name__}")
+        member = self._by_name.get(name)
+        if member is None:
+            raise PeerLost(
+                f"the peer {name!r} has not joined, or has left. The peers are: {format_names(self._by_name)}"
+            )
+        if not member.is_bare:
+            body = member.session.add(body)
+        elif len(body) == 1 and not body[0]:
+            raise UsageError(f"{name!r} is a bare DEALER, for which an empty message is a heartbeat: send some data")
+        elif not self.may_send(name):
+            raise ReceiverFull
+        if member.leaves_at is not None:
+            return ()
+        return (member.routing_id, *body)
+
+    def may_send(self, name: str) -> bool:
+        member = self._by_name.get(name)
+        if member is None:
+            return True
+        if member.is_bare:
+            return member not in self._blocked and member.leaves_at is None
+        return member.session.has_credit()
+
+    def describe_full(self, name: str) -> str:
+        return f"the message was not sent, because {name!r} has not read the earlier ones"
+
+    def grant(self, now: float, mark: ReadMark) -> Effects:
+        mark.session.read_bytes = max(mark.session.read_bytes, mark.read_bytes)
+        member = self._by_name.get(mark.session.name)
+        return () if member is None or member.is_bare else member.heartbeat()
+
+    def ask_for_confirmation(self, now: float) -> Effects:
+        return [effect for each in self._by_name.values() if not each.is_bare for effect in each.transmit([PING])]
+
+    def is_flushed(self) -> bool:
+        return not any(member.session.unconfirmed for member in self._by_name.values())
+
+    def leave(self, now: float) -> Effects:
+        effects: list[Effect[None]] = []
+        for member in list(self._by_name.values()):
+            if not member.is_bare:
+                effects += member.transmit([BYE, member.session.counters()])
+            self._remove(member, "the hub was closed")
+        self._discard_unread()
+        return effects
+
+    def receive(self, now: float, socket: str, frames: Frames) -> Effects:
+        if len(frames) < 2:
+            return self._reject()
+        member = self._by_routing_id.get(frames[0])
+        if member is None:
+            return self._receive_first(now, frames)
+        session = member.session
+        if self._authenticates and name_of_caller(frames[0]) != session.name:
+            self._remove(member, "its connection has ended")
+            return self._receive_first(now, frames)
+        member.heard_at = now
+        if member.is_silent:
+            self._revive(member)
+        if member.is_bare:
+            return self._receive_bare(now, member, frames[1:])
+        first = frames[1]
+        if first[:COMMAND_BYTES] == INLINE:
+            frame = first[COMMAND_BYTES:]
+            return self._deliver(now, session, [frame], len(frame) + MESSAGE_OVERHEAD_BYTES)
+        return self._receive_command(now, member, first, frames[2:])
+
+    def _receive_bare(self, now: float, member: HubMember, body: Frames) -> Effects:
+        # The peer may have reconnected with the same routing id. If it has not, the next heartbeat fails again.
+        member.leaves_at = None
+        if len(body) == 1 and body[0] == BARE_HEARTBEAT:
+            return ()
+        return self._deliver(now, member.session, body, sum(map(len, body)) + BARE_OVERHEAD_BYTES * len(body))
+
+    def _receive_command(self, now: float, member: HubMember, command: bytes, rest: Frames) -> Effects:
+        if command == DATA and rest:
+            return self._deliver(now, member.session, rest, sum(map(len, rest)) + MESSAGE_OVERHEAD_BYTES)
+        if command == PING:
+            return member.heartbeat()
+        if command not in (STATUS, BYE) or len(rest) != 1 or not member.session.confirm(rest[0]):
+            return self._reject()
+        if command == BYE:
+            self._remove(member, "it was closed")
+        return ()
+
+    def _receive_first(self, now: float, frames: Frames) -> Effects:
+        """Handle a message from a connection that belongs to no peer."""
+        routing_id, first, *rest = frames
+        key_name = name_of_caller(routing_id)
+        is_generated = len(routing_id) == 5 and routing_id[0] == 0
+        if self._authenticates and key_name is None:
+            return self.drop(now, routing_id.hex(), NEEDS_AUTHENTICATOR)
+        if key_name is not None and not is_generated:
+            # After a disconnect, any other key could claim this routing id, and receive the peer's messages.
+            return self.drop(now, key_name, "a DEALER with a key is named by that key: do not set its routing id")
+        if first == HELLO and len(rest) == len(HubGreeting._fields):
+            return self._receive_hello(now, routing_id, HubGreeting(*rest))
+        if first.startswith(MARKER):
+            return [SendMessage(SOCKET, [routing_id, RESET])]
+        name = key_name or _name_in(routing_id)
+        effects = self._admit(HubMember(now, HubSession(name, b""), routing_id, None))
+        return [*effects, *self.receive(now, SOCKET, frames)]
+
+    def _receive_hello(self, now: float, routing_id: bytes, hello: HubGreeting) -> Effects:
+        claimed = _name_in(hello.name)
+        name = name_of_caller(routing_id) or claimed
+        if not name or len(hello.name) > MAX_NAME_BYTES or len(hello.peer_id) != ID_BYTES:
+            return self._reject()
+        if claimed and claimed != name:
+            return [_refusal(routing_id, f"its key has the name {name!r}, not {claimed!r}: use that name, or omit it")]
+        if hello.frame_limit != self._frame_limit:
+            return [_refusal(routing_id, f"pass max_frame_bytes={self._frame_limit.decode()}, as the hub does")]
+        effects: Effects = ()
+        member = self._by_name.get(name)
+        if member is None or member.peer_id != hello.peer_id:
+            member = HubMember(now, HubSession(name, self._random_bytes(ID_BYTES)), routing_id, hello.peer_id)
+            effects = self._admit(member)
+        elif not self._resume(now, member, routing_id, hello):
+            return self._reject()
+        session = member.session
+        return [*effects, *member.transmit([WELCOME, session.id, session.counters()], *session.unconfirmed, [PING])]
+
+    def _resume(self, now: float, member: HubMember, routing_id: bytes, hello: HubGreeting) -> bool:
+        """Move a session to a new connection. Returns False if the greeting is outdated."""
+        # A peer that has missed its WELCOME still has the counters of an earlier session.
+        counters = hello.counters if hello.session_id == member.session.id else _COUNTERS.pack(0, 0)
+        if not member.session.confirm(counters):
+            return False
+        del self._by_routing_id[member.routing_id]
+        self._by_routing_id[routing_id] = member
+        member.routing_id = routing_id
+        member.heard_at = now
+        member.leaves_at = None
+        if member.is_silent:
+            self._revive(member)
+        return True
+
+    def _admit(self, member: HubMember) -> Effects:
+        """Add a peer. It replaces one with the same name, whose connection may have outlived a power loss."""
+        name = member.session.name
+        effects = []
+        previous = self._by_name.get(name)
+        if previous is not None:
+            self._remove(previous, "a new peer has its name")
+            if not previous.is_bare:
+                effects.append(_refusal(previous.routing_id, f"a newer peer is named {name!r}: use unique names"))
+        self._by_name[name] = self._by_routing_id[member.routing_id] = member
+        self.inbox.append(PeerJoined(name))
+        return effects
+
+    def _revive(self, member: HubMember) -> None:
+        member.is_silent = False
+        self.inbox.append(PeerJoined(member.session.name))
+
+    def _remove(self, member: HubMember, reason: str) -> None:
+        session = member.session
+        del self._by_name[session.name]
+        del self._by_routing_id[member.routing_id]
+        self._blocked.pop(member, None)
+        warn_of_unconfirmed(session, reason)
+        self.inbox.append(PeerLeft(session.name, len(session.unconfirmed)))
+
+    def unroutable(self, now: float, socket: str, routing_id: bytes) -> None:
+        member = self._by_routing_id.get(routing_id)
+        if member is None or member.leaves_at is not None:
+            return
+        if member.is_bare:
+            member.leaves_at = now + self._pulse.heartbeat_s
+        elif member.is_silent:
+            # In an outage, the old connection can end long before a new one succeeds.
+            member.leaves_at = max(now + self._pulse.silence_s, member.heard_at + MAX_OUTAGE_S)
+        else:
+            member.leaves_at = now + self._pulse.silence_s
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> Effects:
+        routing_id, *body = frames
+        member = self._by_routing_id.get(routing_id)
+        if member is None:
+            return ()
+        if not member.is_bare:
+            # A connection must have no gap, so the session can continue only on a new one.
+            self.unroutable(now, socket, routing_id)
+        elif body != [BARE_HEARTBEAT]:
+            member.session.unconfirmed.append(body)
+            self._blocked[member] = None
+            self._retry_at = min(self._retry_at, now + RETRY_S)
+        return ()
+
+    def metered_peers(self, socket: str) -> dict[bytes, bool]:
+        return dict.fromkeys(self._by_routing_id, True)
+
+    def progress(self, now: float, progress: Progress) -> None:
+        member = self._by_routing_id.get(progress.peer)
+        if member is not None:
+            member.heard_at = now
+
+    def handle_timeout(self, now: float) -> Effects:
+        effects: list[Effect[None]] = []
+        is_heartbeat_due = now >= self._heartbeat_at
+        if is_heartbeat_due:
+            self._heartbeat_at = now + self._pulse.heartbeat_s
+        if now >= self._check_at:
+            self._check_members(now)
+        if now >= self._retry_at:
+            self._retry_at = math.inf
+            for member in self._blocked:
+                effects.append(SendMessage(SOCKET, (member.routing_id, *member.session.unconfirmed.popleft())))
+            self._blocked.clear()
+        if is_heartbeat_due:
+            for member in self._by_name.values():
+                effects += member.heartbeat()
+        return effects
+
+    def _check_members(self, now: float) -> None:
+        self._check_at = self._heartbeat_at
+        for member in list(self._by_name.values()):
+            if member.leaves_at is not None:
+                due_at = member.leaves_at
+            elif member.is_silent:
+                continue
+            else:
+                due_at = member.heard_at + self._pulse.silence_s
+            if now < due_at:
+                self._check_at = min(self._check_at, due_at)
+            elif member.leaves_at is not None:
+                self._remove(member, "its connection has ended")
+            else:
+                member.is_silent = True
+                self.inbox.append(PeerSilent(member.session.name))
+
+    def next_deadline(self) -> float:
+        return min(self._check_at, self._retry_at)
+
+
+def _name_in(frame: bytes) -> str:
+    """Return the frame as a string if it is printable, and otherwise in hexadecimal."""
+    try:
+        return text_of("name", frame)
+    except UsageError:
+        return frame.hex()
+
+
+def _refusal(routing_id: bytes, reason: str) -> SendMessage:
+    return SendMessage(SOCKET, [routing_id, REFUSE, reason.encode()])

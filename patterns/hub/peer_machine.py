@@ -1,0 +1,175 @@
+"""The state machine of a hub's peer, which resumes its session after each reconnect."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from zmesh.errors import Refused
+from zmesh.patterns.hub.session import (
+    BYE,
+    COMMAND_BYTES,
+    DATA,
+    HELLO,
+    ID_BYTES,
+    INLINE,
+    MESSAGE_OVERHEAD_BYTES,
+    PING,
+    REFUSE,
+    RESET,
+    STATUS,
+    WELCOME,
+    HubGreeting,
+    HubSession,
+    ReadMark,
+)
+from zmesh.patterns.hub.two_way import (
+    SOCKET,
+    Effects,
+    TwoWayMachine,
+    warn_of_unconfirmed,
+)
+from zmesh.patterns.machine.protocol import Frames, Progress, ReopenSocket, SendMessage
+from zmesh.patterns.machine.settings import Pulse
+
+HUB_NAME: Final = "hub"
+
+
+class HubPeerMachine(TwoWayMachine):
+    """Keeps a session with a hub. It sends one HELLO per socket, and opens a new socket whenever it is in doubt."""
+
+    def __init__(
+        self, name: bytes, pulse: Pulse | None, max_frame_bytes: int, random_bytes: Callable[[int], bytes]
+    ) -> None:
+        super().__init__(pulse, max_frame_bytes, random_bytes)
+        self.is_connected = False
+        self._name = name
+        self._peer_id = b""
+        self._session = HubSession(HUB_NAME, b"")
+        self._heard_at = 0.0
+        self._refusal: str | None = None
+
+    def start(self, now: float) -> Effects:
+        """Begin as a new peer. A forked child must not continue its parent's session."""
+        self._peer_id = self._random_bytes(ID_BYTES)
+        self._session = HubSession(HUB_NAME, b"")
+        self._refusal = None
+        self.inbox.clear()
+        return [self._greet(now)]
+
+    def check_admitted(self) -> None:
+        if self._refusal is not None:
+            raise Refused(f"the hub has refused this peer: {self._refusal}")
+
+    def has_unread(self) -> bool:
+        return bool(self.inbox) or self._refusal is not None
+
+    def accept(self, name: str, body: Frames) -> Frames:
+        if self.is_connected:
+            return self._session.add(body)
+        self.check_admitted()
+        self._session.add(body)
+        return ()
+
+    def may_send(self, name: str) -> bool:
+        return self._session.has_credit() or self._refusal is not None
+
+    def describe_full(self, name: str) -> str:
+        cause = "has not read the earlier ones" if self.is_connected else "is unreachable, and the queue is full"
+        return f"the message was not sent, because the hub {cause}"
+
+    def grant(self, now: float, mark: ReadMark) -> Effects:
+        mark.session.read_bytes = max(mark.session.read_bytes, mark.read_bytes)
+        return [self._status()] if self.is_connected else ()
+
+    def ask_for_confirmation(self, now: float) -> Effects:
+        return [SendMessage(SOCKET, [PING])] if self.is_connected else ()
+
+    def is_flushed(self) -> bool:
+        return not self._session.unconfirmed or self._refusal is not None
+
+    def leave(self, now: float) -> Effects:
+        warn_of_unconfirmed(self._session, self._refusal or "the peer was closed before the hub confirmed them")
+        self._discard_unread()
+        if not self.is_connected:
+            # Discard the greeting, or closing would wait for it to be sent.
+            return [ReopenSocket(SOCKET)]
+        self.is_connected = False
+        return [SendMessage(SOCKET, [BYE, self._session.counters()])]
+
+    def receive(self, now: float, socket: str, frames: Frames) -> Effects:
+        if not frames or self._refusal is not None:
+            return ()
+        first = frames[0]
+        if self.is_connected:
+            self._heard_at = now
+            if first[:COMMAND_BYTES] == INLINE:
+                frame = first[COMMAND_BYTES:]
+                return self._deliver(now, self._session, [frame], len(frame) + MESSAGE_OVERHEAD_BYTES)
+        rest = frames[1:]
+        if first == RESET:
+            return self._reconnect(now)
+        if first == REFUSE and len(rest) == 1:
+            self._refusal = rest[0].decode(errors="replace")
+            self.is_connected = False
+            return ()
+        if self.is_connected:
+            return self._receive_command(now, first, rest)
+        if first == WELCOME and len(rest) == 2:
+            return self._receive_welcome(now, *rest)
+        return self._reject()
+
+    def _receive_command(self, now: float, command: bytes, rest: Frames) -> Effects:
+        if command == DATA and rest:
+            return self._deliver(now, self._session, rest, sum(map(len, rest)) + MESSAGE_OVERHEAD_BYTES)
+        if command == PING:
+            return [self._status()]
+        if command not in (STATUS, BYE) or len(rest) != 1 or not self._session.confirm(rest[0]):
+            return self._reject()
+        return self._reconnect(now) if command == BYE else ()
+
+    def _receive_welcome(self, now: float, session_id: bytes, counters: bytes) -> Effects:
+        if session_id != self._session.id:
+            unconfirmed = self._session.unconfirmed
+            self._session = HubSession(HUB_NAME, session_id)
+            self._session.adopt(unconfirmed)
+        if not self._session.confirm(counters):
+            return self._reject()
+        self.is_connected = True
+        self._heard_at = now
+        return [SendMessage(SOCKET, message) for message in (*self._session.unconfirmed, [PING])]
+
+    def unsent(self, now: float, socket: str, frames: Frames) -> Effects:
+        return self._reconnect(now) if self.is_connected else ()
+
+    def progress(self, now: float, progress: Progress) -> None:
+        self._heard_at = now
+
+    def handle_timeout(self, now: float) -> Effects:
+        if self._refusal is not None:
+            return ()
+        if now >= self._heard_at + self._pulse.silence_s:
+            return self._reconnect(now)
+        if now < self._heartbeat_at:
+            return ()
+        self._heartbeat_at = now + self._pulse.heartbeat_s
+        # If the greeting was lost with a connection, the hub answers the PING with RESET.
+        return [self._status() if self.is_connected else SendMessage(SOCKET, [PING])]
+
+    def next_deadline(self) -> float | None:
+        if self._refusal is not None:
+            return None
+        return min(self._heartbeat_at, self._heard_at + self._pulse.silence_s)
+
+    def _status(self) -> SendMessage:
+        return SendMessage(SOCKET, [STATUS, self._session.counters()])
+
+    def _reconnect(self, now: float) -> Effects:
+        return [ReopenSocket(SOCKET), self._greet(now)]
+
+    def _greet(self, now: float) -> SendMessage:
+        self.is_connected = False
+        self._heard_at = now
+        self._heartbeat_at = now + self._pulse.heartbeat_s
+        hello = HubGreeting(self._peer_id, self._session.id, self._session.counters(), self._frame_limit, self._name)
+        return SendMessage(SOCKET, [HELLO, *hello])

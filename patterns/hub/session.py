@@ -1,0 +1,119 @@
+"""The hub's wire format (docs/spec/19-socket-patterns.md), and the session that counts and confirms messages."""
+
+from __future__ import annotations
+
+import struct
+from collections import deque
+from collections.abc import Iterable
+from typing import Final, NamedTuple
+
+from zmesh.patterns.machine.protocol import Frames
+
+# A sender waits once its receiver has this much to read. Each message counts as its size plus the overhead, so the
+# window also limits the number of messages.
+WINDOW_BYTES: Final = 4 * 1024 * 1024
+MESSAGE_OVERHEAD_BYTES: Final = 4096
+CREDIT_STEP_BYTES: Final = WINDOW_BYTES // 4
+
+MAX_NAME_BYTES: Final = 255
+
+BARE_HEARTBEAT: Final = b""
+# Every message of a session starts with the marker, so the hub never mistakes a reconnected peer for a bare DEALER.
+MARKER: Final = b"\xffzhub1\xff"
+COMMAND_BYTES: Final = len(MARKER) + 1
+HELLO: Final = MARKER + b"H"
+WELCOME: Final = MARKER + b"W"
+DATA: Final = MARKER + b"D"
+INLINE: Final = MARKER + b"I"
+STATUS: Final = MARKER + b"S"
+PING: Final = MARKER + b"P"
+RESET: Final = MARKER + b"R"
+REFUSE: Final = MARKER + b"X"
+BYE: Final = MARKER + b"B"
+# A single frame up to this size is appended to its command, because a copy costs less than a second frame.
+MAX_INLINE_BYTES: Final = 1000
+MIN_FRAME_LIMIT_BYTES: Final = 1024
+ID_BYTES: Final = 8
+# These are the number of messages received, and the bytes that the user has read.
+_COUNTERS: Final = struct.Struct("!QQ")
+
+
+class HubGreeting(NamedTuple):
+    """The frames that follow HELLO."""
+
+    peer_id: bytes
+    session_id: bytes
+    counters: bytes
+    frame_limit: bytes
+    name: bytes
+
+
+class ReceiverFull(Exception):
+    """Tells a sender to wait. Users never see this exception."""
+
+
+class ReadMark(NamedTuple):
+    """An entry of the inbox. When the user reaches it, the session's sender gets credit up to ``read_bytes``."""
+
+    session: HubSession
+    read_bytes: int
+
+
+class HubSession:
+    """One side's record of the messages between a hub and one peer.
+
+    A connection delivers in order and without gaps, so messages need no numbers: both sides count them. A new
+    connection begins with an exchange of the counts, after which each side sends again what the other lacks.
+    """
+
+    def __init__(self, name: str, session_id: bytes) -> None:
+        self.name = name
+        self.id = session_id
+        self.unconfirmed: deque[Frames] = deque()
+        self.received = 0
+        self.received_bytes = 0
+        self.read_bytes = 0
+        self.mark_at_bytes = CREDIT_STEP_BYTES
+        self._confirmed = 0
+        self._sent_bytes = 0
+        self._limit_bytes = WINDOW_BYTES
+
+    def has_credit(self) -> bool:
+        return self._sent_bytes < self._limit_bytes
+
+    def add(self, body: Frames) -> Frames:
+        """Keep an outgoing message until it is confirmed, and return its frames. Raises ``ReceiverFull``."""
+        if self._sent_bytes >= self._limit_bytes:
+            raise ReceiverFull
+        size_bytes = len(body[0])
+        message: Frames
+        if len(body) == 1 and size_bytes <= MAX_INLINE_BYTES:
+            message = (INLINE + body[0],)
+        else:
+            message = (DATA, *body)
+            size_bytes = sum(map(len, body))
+        self._sent_bytes += size_bytes + MESSAGE_OVERHEAD_BYTES
+        self.unconfirmed.append(message)
+        return message
+
+    def adopt(self, messages: Iterable[Frames]) -> None:
+        """Take over the unconfirmed messages of an earlier session."""
+        for message in messages:
+            self._sent_bytes += sum(map(len, message)) - COMMAND_BYTES + MESSAGE_OVERHEAD_BYTES
+            self.unconfirmed.append(message)
+
+    def counters(self) -> bytes:
+        return _COUNTERS.pack(self.received, self.read_bytes)
+
+    def confirm(self, counters: bytes) -> bool:
+        """Apply the other side's counters. Returns False if they are malformed, outdated or impossible."""
+        if len(counters) != _COUNTERS.size:
+            return False
+        received, read_bytes = _COUNTERS.unpack(counters)
+        if not 0 <= received - self._confirmed <= len(self.unconfirmed) or read_bytes > self._sent_bytes:
+            return False
+        for _ in range(received - self._confirmed):
+            self.unconfirmed.popleft()
+        self._confirmed = received
+        self._limit_bytes = read_bytes + WINDOW_BYTES
+        return True

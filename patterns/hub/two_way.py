@@ -1,0 +1,126 @@
+"""``TwoWayMachine``: what the state machines of a hub and of a peer share."""
+
+from __future__ import annotations
+
+import math
+from abc import ABC, abstractmethod
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+from zmesh.patterns.hub.events import HubEvent, PeerMessage
+from zmesh.patterns.hub.session import (
+    CREDIT_STEP_BYTES,
+    HubSession,
+    ReadMark,
+)
+from zmesh.patterns.machine.driver import LOG_AGAIN_S, logger
+from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine
+from zmesh.patterns.machine.settings import Pulse, setting
+
+# The name of each side's only socket.
+SOCKET: Final = "hub"
+
+# A bare DEALER knows no window, so its messages are dropped once the unread ones take this much memory.
+MAX_UNREAD_BYTES: Final = 256 * 1024 * 1024
+
+MAX_LISTED_NAMES: Final = 20
+
+Effects = Sequence[Effect[None]]
+
+
+class TwoWayMachine(PatternMachine[None], ABC):
+    """The base of both sides' machines. The user takes events from ``inbox``, and passes its marks to ``grant``."""
+
+    is_two_way = True
+    read_ahead = 256
+
+    def __init__(self, pulse: Pulse | None, max_frame_bytes: int, random_bytes: Callable[[int], bytes]) -> None:
+        self.inbox: deque[HubEvent | ReadMark] = deque()
+        self.dropped = 0
+        self._pulse = setting("pulse", pulse, Pulse())
+        self._frame_limit = b"%d" % max(max_frame_bytes, -1)
+        self._random_bytes = random_bytes
+        self._heartbeat_at = math.inf
+        self._log_at = -math.inf
+
+    @abstractmethod
+    def accept(self, name: str, body: Frames) -> Frames:
+        """Accept a message, and return the frames to send. They are empty if the message waits for a connection.
+
+        Raises ``ReceiverFull`` if the sender must wait for ``may_send``.
+        """
+
+    @abstractmethod
+    def may_send(self, name: str) -> bool:
+        """Whether ``accept`` would succeed or fail for good."""
+
+    @abstractmethod
+    def describe_full(self, name: str) -> str:
+        """Explain why a sender has to wait."""
+
+    @abstractmethod
+    def grant(self, now: float, mark: ReadMark) -> Effects:
+        """Give a sender credit for the messages that the user has read."""
+
+    @abstractmethod
+    def ask_for_confirmation(self, now: float) -> Effects:
+        """Ask the other side for its counters, so that closing need not wait for a heartbeat."""
+
+    @abstractmethod
+    def is_flushed(self) -> bool:
+        """Whether no confirmation is left to wait for."""
+
+    @abstractmethod
+    def leave(self, now: float) -> Effects:
+        """End all sessions, because the socket is about to close."""
+
+    def check_admitted(self) -> None:
+        """Raise ``Refused`` if the other side has refused this one for good."""
+
+    def has_unread(self) -> bool:
+        return bool(self.inbox)
+
+    def drop(self, now: float, sender: str, reason: str) -> Effects:
+        """Count and log a received message that the user will not get."""
+        self.dropped += 1
+        if now >= self._log_at:
+            self._log_at = now + LOG_AGAIN_S
+            logger.warning("a message from %r was dropped (%d so far): %.500r", sender, self.dropped, reason)
+        return ()
+
+    def _deliver(self, now: float, session: HubSession, body: Frames, size_bytes: int) -> Effects:
+        session.received += 1
+        total_bytes = session.received_bytes + size_bytes
+        if total_bytes >= session.mark_at_bytes:
+            if session.received_bytes - session.read_bytes > MAX_UNREAD_BYTES:
+                reason = f"{MAX_UNREAD_BYTES // 2**20} MiB are unread: read faster, or use a HubPeer, which waits"
+                return self.drop(now, session.name, reason)
+            session.mark_at_bytes = total_bytes + CREDIT_STEP_BYTES
+            self.inbox.append(ReadMark(session, total_bytes))
+        session.received_bytes = total_bytes
+        self.inbox.append(PeerMessage(session.name, body))
+        return ()
+
+    def _discard_unread(self) -> None:
+        unread = [entry for entry in self.inbox.copy() if type(entry) is PeerMessage]
+        self.inbox.clear()
+        if unread:
+            senders = format_names({message.name for message in unread})
+            logger.warning("closing has discarded %d unread message(s) from %s", len(unread), senders)
+
+    def _reject(self) -> Effects:
+        self.refused += 1
+        return ()
+
+
+def warn_of_unconfirmed(session: HubSession, reason: str) -> None:
+    if session.unconfirmed:
+        logger.warning("the last %d message(s) to %r may be lost: %s", len(session.unconfirmed), session.name, reason)
+
+
+def format_names(names: Iterable[str]) -> str:
+    shown = [repr(name) for name in sorted(names)]
+    if len(shown) > MAX_LISTED_NAMES:
+        shown[MAX_LISTED_NAMES:] = ["..."]
+    return ", ".join(shown) or "none"
