@@ -18,6 +18,7 @@ The package has these modules:
 - ``server_machine``: the state machines of a single server and of a pair.
 """
 
-from zmesh.patterns.clone.handles import AsyncCloneClient, AsyncCloneServer, Changed, CloneClient, CloneServer
+from zmesh.patterns.clone.client_machine import Changed
+from zmesh.patterns.clone.handles import AsyncCloneClient, AsyncCloneServer, CloneClient, CloneServer
 
 __all__ = ["AsyncCloneClient", "AsyncCloneServer", "Changed", "CloneClient", "CloneServer"]

@@ -5,13 +5,11 @@ from __future__ import annotations
 import enum
 import math
 from random import Random
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 from zmesh.base.backoff import Backoff
+from zmesh.base.public import exported_from
 from zmesh.errors import RequestTimeout, UsageError
-from zmesh.patterns.clone.handles import (
-    Changed,
-)
 from zmesh.patterns.clone.messages import (
     HUGZ,
     ICANHAZ,
@@ -42,6 +40,16 @@ from zmesh.patterns.machine.settings import Pulse, setting
 
 TIMEOUT_S: Final = 10.0
 REFRESH_S: Final = 600.0
+
+
+@exported_from("zmesh.patterns")
+class Changed(NamedTuple):
+    """A key that has changed, and its current value."""
+
+    key: bytes
+    """The key that was set or deleted."""
+    value: Any
+    """The current value (bytes, unless the client has a codec), or None if the key was deleted."""
 
 
 class CloneClientState(enum.Enum):

@@ -9,18 +9,14 @@ import time
 import uuid
 from collections.abc import Sequence
 from random import Random
-from typing import Any, NamedTuple
+from typing import Any, Final
 
 import zmq
 
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError
 from zmesh.patterns.binary_star import BinaryStarMachine, status_sockets
-from zmesh.patterns.clone.client_machine import (
-    REFRESH_S,
-    TIMEOUT_S,
-    CloneClientMachine,
-)
+from zmesh.patterns.clone.client_machine import REFRESH_S, TIMEOUT_S, Changed, CloneClientMachine
 from zmesh.patterns.clone.messages import (
     CHANGES,
     HUGZ,
@@ -34,27 +30,15 @@ from zmesh.patterns.clone.messages import (
     snapshot_socket,
     update_socket,
 )
-from zmesh.patterns.clone.server_machine import (
-    MAX_KEYS,
-    MAX_QUEUED_UPDATES,
-    ClonePairMachine,
-    CloneServerMachine,
-)
+from zmesh.patterns.clone.server_machine import MAX_KEYS, ClonePairMachine, CloneServerMachine
 from zmesh.patterns.machine.codec import codec_of
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES, check_frames
 from zmesh.patterns.machine.handles import AsyncHandle, BlockingService, Handle, PollableHandle
 from zmesh.patterns.machine.settings import Pulse, check_times, endpoints_of, setting
 from zmesh.patterns.machine.sockets import STALL_TIMEOUT_MS, Context, Options, SocketConfig
 
-
-@exported_from("zmesh.patterns")
-class Changed(NamedTuple):
-    """A key that has changed, and its current value."""
-
-    key: bytes
-    """The key that was set or deleted."""
-    value: Any
-    """The current value (bytes, unless the client has a codec), or None if the key was deleted."""
+# The server queues at most this many updates per client. A client that loses updates loads a new snapshot.
+MAX_QUEUED_UPDATES: Final = 100_000
 
 
 class _CloneClient(Handle[bool]):

@@ -6,9 +6,7 @@ import math
 import struct
 from typing import Final, NamedTuple
 
-from zmesh.patterns.machine.protocol import (
-    Frames,
-)
+from zmesh.patterns.machine.protocol import Frames
 
 # The names of a server's sockets. They listen on three ports in a row.
 SNAPSHOTS: Final = "snapshots"

@@ -10,9 +10,7 @@ from itertools import islice
 from typing import Any, Final
 
 from zmesh.patterns.binary_star import OWN_STATUS, PEER_STATUS, BinaryStarMachine, BinaryStarState
-from zmesh.patterns.clone.client_machine import (
-    CloneClientMachine,
-)
+from zmesh.patterns.clone.client_machine import CloneClientMachine
 from zmesh.patterns.clone.messages import (
     CHANGES,
     HUGZ,
@@ -44,8 +42,6 @@ from zmesh.patterns.machine.settings import check_counts, check_times
 
 # This is a server's default limit on keys. A client needs at least a second to load a snapshot of this size.
 MAX_KEYS: Final = 100_000
-# The server queues at most this many updates per client. A client that loses updates loads a new snapshot.
-MAX_QUEUED_UPDATES: Final = 100_000
 
 HEARTBEAT_S: Final = 1.0
 # The server sends a snapshot in pages of this many keys, and serves other clients in between. A page takes about 20 ms.

@@ -17,22 +17,10 @@ import zmq
 from zmesh.base.public import exported_from
 from zmesh.errors import ConfigurationError, NetworkError, PeerError, UsageError
 from zmesh.patterns.hub.events import HubEvent, PeerJoined, PeerLeft, PeerMessage, PeerSilent
-from zmesh.patterns.hub.hub_machine import (
-    NEEDS_AUTHENTICATOR,
-    HubMachine,
-)
+from zmesh.patterns.hub.hub_machine import NEEDS_AUTHENTICATOR, HubMachine
 from zmesh.patterns.hub.peer_machine import HUB_NAME, HubPeerMachine
-from zmesh.patterns.hub.session import (
-    MAX_NAME_BYTES,
-    MIN_FRAME_LIMIT_BYTES,
-    ReadMark,
-    ReceiverFull,
-)
-from zmesh.patterns.hub.two_way import (
-    SOCKET,
-    TwoWayMachine,
-    format_names,
-)
+from zmesh.patterns.hub.session import MAX_NAME_BYTES, MIN_FRAME_LIMIT_BYTES, ReadMark, ReceiverFull
+from zmesh.patterns.hub.two_way import SOCKET, TwoWayMachine, format_names
 from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.codec import Body, codec_of
 from zmesh.patterns.machine.connections.backlog import drain_thread

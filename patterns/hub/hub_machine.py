@@ -9,7 +9,6 @@ from typing import Final
 from zmesh.errors import PeerLost, UsageError
 from zmesh.patterns.hub.events import PeerJoined, PeerLeft, PeerSilent
 from zmesh.patterns.hub.session import (
-    _COUNTERS,
     BARE_HEARTBEAT,
     BYE,
     COMMAND_BYTES,
@@ -25,18 +24,13 @@ from zmesh.patterns.hub.session import (
     RESET,
     STATUS,
     WELCOME,
+    ZERO_COUNTERS,
     HubGreeting,
     HubSession,
     ReadMark,
     ReceiverFull,
 )
-from zmesh.patterns.hub.two_way import (
-    SOCKET,
-    Effects,
-    TwoWayMachine,
-    format_names,
-    warn_of_unconfirmed,
-)
+from zmesh.patterns.hub.two_way import SOCKET, Effects, TwoWayMachine, format_names, warn_of_unconfirmed
 from zmesh.patterns.machine.callers import name_of_caller
 from zmesh.patterns.machine.connections.stalls import MAX_OUTAGE_S
 from zmesh.patterns.machine.protocol import Effect, Frames, Progress, SendMessage
@@ -238,7 +232,7 @@ class HubMachine(TwoWayMachine):
     def _resume(self, now: float, member: HubMember, routing_id: bytes, hello: HubGreeting) -> bool:
         """Move a session to a new connection. Returns False if the greeting is outdated."""
         # A peer that has missed its WELCOME still has the counters of an earlier session.
-        counters = hello.counters if hello.session_id == member.session.id else _COUNTERS.pack(0, 0)
+        counters = hello.counters if hello.session_id == member.session.id else ZERO_COUNTERS
         if not member.session.confirm(counters):
             return False
         del self._by_routing_id[member.routing_id]

@@ -23,12 +23,7 @@ from zmesh.patterns.hub.session import (
     HubSession,
     ReadMark,
 )
-from zmesh.patterns.hub.two_way import (
-    SOCKET,
-    Effects,
-    TwoWayMachine,
-    warn_of_unconfirmed,
-)
+from zmesh.patterns.hub.two_way import SOCKET, Effects, TwoWayMachine, warn_of_unconfirmed
 from zmesh.patterns.machine.protocol import Frames, Progress, ReopenSocket, SendMessage
 from zmesh.patterns.machine.settings import Pulse
 

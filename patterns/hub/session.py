@@ -36,6 +36,7 @@ MIN_FRAME_LIMIT_BYTES: Final = 1024
 ID_BYTES: Final = 8
 # These are the number of messages received, and the bytes that the user has read.
 _COUNTERS: Final = struct.Struct("!QQ")
+ZERO_COUNTERS: Final = _COUNTERS.pack(0, 0)
 
 
 class HubGreeting(NamedTuple):

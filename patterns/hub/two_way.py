@@ -9,11 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Final
 
 from zmesh.patterns.hub.events import HubEvent, PeerMessage
-from zmesh.patterns.hub.session import (
-    CREDIT_STEP_BYTES,
-    HubSession,
-    ReadMark,
-)
+from zmesh.patterns.hub.session import CREDIT_STEP_BYTES, HubSession, ReadMark
 from zmesh.patterns.machine.driver import LOG_AGAIN_S, logger
 from zmesh.patterns.machine.protocol import Effect, Frames, PatternMachine
 from zmesh.patterns.machine.settings import Pulse, setting

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pkgutil
 import re
 import subprocess
 import sys
@@ -85,7 +86,7 @@ def test_the_programs_of_a_page_run_as_they_stand(page: str, tmp_path: Path) -> 
 
 
 def test_every_pattern_has_a_page_in_the_table() -> None:
-    patterns = {path.stem for path in (ROOT / "patterns").glob("*.py")} - {"__init__", "machine"}
+    patterns = {module.name for module in pkgutil.iter_modules([str(ROOT / "patterns")])} - {"machine"}
     pages = {page.stem for page in PAGES.glob("*.md")} - {"README"}
     assert {name.replace("_", "-") for name in patterns} == pages - {"connections", "errors", "event-loops", "messages"}
     text = (PAGES / "README.md").read_text(encoding="utf-8")

@@ -7,6 +7,7 @@ import asyncio
 import inspect
 import logging
 import os
+import pkgutil
 import re
 import signal
 import socket
@@ -243,7 +244,7 @@ def test_every_pattern_has_every_property(
 
 
 def test_every_pattern_is_in_the_table() -> None:
-    modules = {path.stem for path in (ROOT / "patterns").glob("*.py")} - {"__init__"}
+    modules = {module.name for module in pkgutil.iter_modules([str(ROOT / "patterns")])} - {"machine"}
     assert sorted(pattern.name for pattern in PATTERNS) == sorted(modules)
 
 
