@@ -159,8 +159,10 @@ test "joining tells rejected keys from an absent node" {
     network.leaveNetwork();
 }
 
-test "a busy receiver blocks no other write" {
-    var network = try join(try config(&.{"NODE"}));
+test "a busy receiver blocks no other write with lanes" {
+    var given = try config(&.{"NODE"});
+    given.lanes = true;
+    var network = try join(given);
     defer network.leaveNetwork();
     network.config.concurrency = 1;
     for ([_]u64{ 44, 45 }) |id| _ = try network.registerAgent(id, &.{}, .{});
@@ -174,8 +176,26 @@ test "a busy receiver blocks no other write" {
     try network.sendMessage(.{ .to_agent = 44, .payload = .{ .bytes = "hello" } });
 }
 
-test "calls that have timed out free their slots" {
-    var network = try join(try config(&.{"NODE"}));
+test "writes that have timed out all run in order by default" {
+    var sender = try join(try config(&.{"NODE"}));
+    defer sender.leaveNetwork();
+    var busy = try join(try config(&.{"NODE"}));
+    defer busy.leaveNetwork();
+    busy.config.concurrency = 1;
+    _ = try busy.registerAgent(48, &.{}, .{});
+    const picture: [500_000]u8 = @splat(0);
+    sender.config.timeout_ms = 1;
+    for (0..40) |_| sender.sendMessage(.{ .to_agent = 48, .payload = .{ .bytes = &picture } }) catch {};
+    for (0..300) |_| sender.sendMessage(.{ .to_agent = 48, .payload = .{ .bytes = "note" } }) catch {};
+    sender.config.timeout_ms = 1000;
+    try expectError(error.Timeout, sender.publish("zig.pictures", .{ .bytes = "sent" }, .{}));
+    for (0..340) |_| try busy.ack(try busy.receive(arena, patience_ms));
+}
+
+test "calls that have timed out free their slots with lanes" {
+    var given = try config(&.{"NODE"});
+    given.lanes = true;
+    var network = try join(given);
     defer network.leaveNetwork();
     _ = try network.registerAgent(46, &.{}, .{});
     network.config.timeout_ms = 1;
@@ -202,13 +222,32 @@ test "an agent without a fixed id sends and acknowledges after reconnections" {
     _ = try network.receive(arena, patience_ms);
 }
 
-test "a subscriber that makes no call has bounded memory, loses no message of its agent, and is told of the gap" {
+test "by default, a subscriber that only receives loses nothing, and one that makes other calls keeps 64 MiB" {
     var viewer = try join(try config(&.{"NODE"}));
     defer viewer.leaveNetwork();
     var camera = try join(try config(&.{"NODE"}));
     defer camera.leaveNetwork();
-    try expectEqual(64 << 20, viewer.dealer.max_held_bytes);
-    viewer.dealer.max_held_bytes = 64 << 16;
+    try viewer.subscribe("zig.film", .{});
+    try camera.subscribe("zig.film", .{});
+    const picture = try arena.alloc(u8, 768 << 10); // In base64, this is 1 MiB.
+    @memset(picture, 0);
+    for (0..70) |_| try camera.publish("zig.film", .{ .bytes = picture }, .{});
+    var scratch: std.heap.ArenaAllocator = .init(testing.allocator);
+    defer scratch.deinit();
+    for (0..70) |_| {
+        try expect(!(try viewer.receive(scratch.allocator(), patience_ms)).after_gap);
+        _ = scratch.reset(.retain_capacity);
+    }
+    try expect(camera.inbox.len <= 64);
+}
+
+test "a subscriber with max_unread_bytes loses no message of its agent, and is told of the gap" {
+    var given = try config(&.{"NODE"});
+    given.max_unread_bytes = 64 << 16;
+    var viewer = try join(given);
+    defer viewer.leaveNetwork();
+    var camera = try join(try config(&.{"NODE"}));
+    defer camera.leaveNetwork();
     try viewer.subscribe("zig.camera", .{});
     _ = try viewer.registerAgent(47, &.{}, .{});
     const picture = try arena.alloc(u8, 48 << 10); // In base64, this is 64 KiB.

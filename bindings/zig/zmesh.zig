@@ -40,6 +40,12 @@ pub const NetworkConfig = struct {
     silence_timeout_ms: u32 = 10_000,
     /// How many unacknowledged messages an agent may have.
     concurrency: u16 = 1,
+    /// With lanes, a busy receiver delays only the writes to its id, capability or topic, so a write can overtake one
+    /// that has timed out. The node also cancels such a call once other calls need its slot or its memory.
+    lanes: bool = false,
+    /// Beyond this many unread bytes, items that need no acknowledgement are dropped, even while the program is busy.
+    /// Without it, the backlog of a slow subscriber can grow without a limit.
+    max_unread_bytes: ?usize = null,
 };
 
 /// A message's label. A received `query` is a request, whose sender waits for the reply.
@@ -144,11 +150,14 @@ pub const AgentNetwork = struct {
     last_id: u64 = 0,
     streams: std.ArrayList(Stream) = .empty,
     inbox: std.Deque(Waiting) = .empty,
+    inbox_bytes: usize = 0,
     /// The stream for each id that an agent has had, because the program may have kept any of them.
     agent_streams: std.AutoHashMapUnmanaged(u64, u64) = .empty,
     error_text: std.ArrayList(u8) = .empty,
 
     const probe_interval_ms = 1000;
+    /// Without `max_unread_bytes`, this limits the items that other calls set aside for `receive`.
+    const max_inbox_bytes = 64 << 20;
     const batch_size = 500; // The node closes a connection with too many waiting requests.
     const accepted = -1;
     const rejected = 3; // A node closes the handshake of a wrong server key, but so does one that crashes.
@@ -171,7 +180,7 @@ pub const AgentNetwork = struct {
         /// Each is sent with the same request id, and the first final reply ends the call.
         bodies: []const []const u8,
         options: ?[]const u8 = null,
-        /// A write waits only for the earlier writes of its lane, which have timed out.
+        /// With `config.lanes`, a write waits only for the earlier writes of its lane, which have timed out.
         lane: u64 = 0,
         is_safe_to_repeat: bool = false,
         from_agent: u64 = 0,
@@ -201,7 +210,7 @@ pub const AgentNetwork = struct {
         const lacks_ipv4 = try gpa.alloc(bool, config.endpoints.len);
         errdefer gpa.free(lacks_ipv4);
         @memset(lacks_ipv4, false);
-        const dealer = try Dealer.create();
+        const dealer = try Dealer.create(config.max_unread_bytes);
         return .{ .gpa = gpa, .io = io, .config = config, .rejections = rejections, .lacks_ipv4 = lacks_ipv4, .dealer = dealer, .context = zmq_ctx_new() };
     }
 
@@ -338,6 +347,7 @@ pub const AgentNetwork = struct {
             const waiting = self.inbox.popFront() orelse {
                 if (try self.step(deadline, null) or self.inbox.len > 0) continue else return error.Timeout;
             };
+            self.inbox_bytes -= waiting.body.len;
             defer self.dealer.free(waiting.body);
             // The node has failed the unacknowledged items of a lost session, and delivers the durable ones again.
             if (waiting.id != null and waiting.session != self.session) continue;
@@ -410,7 +420,7 @@ pub const AgentNetwork = struct {
             }
             const has_time = try self.step(deadline, &running);
             if (has_time or running.result != null) continue;
-            if (sent_in == self.session) self.dealer.send(.{ .id = running.id, .lane = running.lane }, "zmesh.abandon", "{}", null);
+            if (self.config.lanes and sent_in == self.session) self.dealer.send(.{ .id = running.id, .lane = running.lane }, "zmesh.abandon", "{}", null);
             return if (sent_in == null) error.NotConnected else error.Timeout;
         }
         try running.result.?;
@@ -502,7 +512,8 @@ pub const AgentNetwork = struct {
             self.is_connected = true;
             self.backoff_ms = 0;
             self.unanswered_since = null;
-            self.dealer.send(.{}, "zmesh.lanes", "{}", null); // A node of 0.8 refuses this, and runs all writes in order.
+            // A node of 0.8 refuses this, and runs all writes in order.
+            if (self.config.lanes) self.dealer.send(.{}, "zmesh.lanes", "{}", null);
             return self.probe();
         }
         if (event == zmq.HANDSHAKE_FAILED_AUTH and value == 400) {
@@ -572,16 +583,18 @@ pub const AgentNetwork = struct {
         if (item.after_gap) stream.has_gap = true;
         const head = try parse(ItemHead, scratch.allocator(), item.body);
         if (head.other != null and head.seen == null) return; // A key that has only a CRDT would look deleted.
+        const is_inbox_full = self.dealer.max_held_bytes == null and self.inbox_bytes > max_inbox_bytes;
         if (head.beginsStream()) {
             if (head.registered) |agent_id| try self.agent_streams.put(self.gpa, agent_id, stream.id);
             stream.has_gap = stream.has_begun;
             stream.has_begun = true;
             stream.is_live = true;
             stream.agent_id = head.registered orelse 0;
-        } else if (head.missed > 0) {
+        } else if (head.missed > 0 or (is_inbox_full and head.mayBeDropped())) {
             stream.has_gap = true;
         } else if (!head.heartbeat) {
             try self.inbox.pushBack(self.gpa, .{ .body = item.body, .agent_id = stream.agent_id, .after_gap = stream.has_gap, .id = head.id, .session = self.session });
+            self.inbox_bytes += item.body.len;
             item.body = "";
             stream.has_gap = false;
         }
@@ -646,7 +659,7 @@ pub const AgentNetwork = struct {
 /// The socket to the node, and the replies that the program has not read.
 ///
 /// ZeroMQ can limit its queue only by the number of messages, and the node disconnects a client that accepts no data.
-/// So a thread empties that queue while the program is busy, and drops the items beyond a limit in bytes.
+/// So if a limit in bytes is set, a thread empties that queue while the program is busy, and drops the items beyond it.
 const Dealer = struct {
     mutex: std.c.pthread_mutex_t = .{},
     thread: ?*anyopaque = null,
@@ -656,7 +669,7 @@ const Dealer = struct {
     /// The size of the replies that have not been passed to `free`.
     held_bytes: usize = 0,
     /// Beyond this, items that need no acknowledgement are dropped.
-    max_held_bytes: usize = 64 << 20,
+    max_held_bytes: ?usize,
     /// The streams whose latest item was dropped.
     gaps: std.AutoHashMapUnmanaged(u64, void) = .empty,
     /// An error of the thread, which `take` returns.
@@ -670,10 +683,11 @@ const Dealer = struct {
     /// The `body` of an error is its message.
     const Reply = struct { id: u64, is_partial: bool, after_gap: bool, error_name: []const u8, body: []const u8 };
 
-    fn create() Error!*Dealer {
+    fn create(max_held_bytes: ?usize) Error!*Dealer {
         const self = try allocator.create(Dealer);
-        self.* = .{};
-        self.thread = zmq_threadstart(drain, self); // Unlike std.Thread, this also works with -fsingle-threaded.
+        self.* = .{ .max_held_bytes = max_held_bytes };
+        // Unlike std.Thread, this also works with -fsingle-threaded.
+        if (max_held_bytes != null) self.thread = zmq_threadstart(drain, self);
         return self;
     }
 
@@ -681,7 +695,7 @@ const Dealer = struct {
         self.lock();
         self.is_stopping = true;
         self.unlock();
-        zmq_threadclose(self.thread);
+        if (self.thread) |thread| zmq_threadclose(thread);
         self.replies.deinit(allocator);
         self.gaps.deinit(allocator);
         allocator.destroy(self);
@@ -786,7 +800,8 @@ const Dealer = struct {
         const id = std.mem.bytesToValue(Envelope, envelope).id;
         const is_partial = eql(u8, command, "\x02");
         const is_item = is_partial and std.mem.startsWith(u8, service, "zmesh.");
-        if (is_item and self.held_bytes > self.max_held_bytes and try mayDrop(result)) {
+        const is_full = if (self.max_held_bytes) |limit| self.held_bytes > limit else false;
+        if (is_item and is_full and try mayDrop(result)) {
             try self.gaps.put(allocator, id, {});
             return true;
         }
@@ -803,7 +818,7 @@ const Dealer = struct {
         var scratch: std.heap.ArenaAllocator = .init(allocator);
         defer scratch.deinit();
         const head = try parse(ItemHead, scratch.allocator(), item);
-        return head.id == null and !head.heartbeat and !head.beginsStream();
+        return head.mayBeDropped();
     }
 
     fn lock(self: *Dealer) void {
@@ -825,6 +840,10 @@ const ItemHead = struct {
     id: ?u64 = null,
     other: ?Value = null,
     seen: ?Value = null,
+
+    fn mayBeDropped(self: ItemHead) bool {
+        return self.id == null and !self.heartbeat and !self.beginsStream();
+    }
 
     fn beginsStream(self: ItemHead) bool {
         return self.registered != null or self.subscribed != null or self.watching != null;

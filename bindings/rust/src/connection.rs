@@ -36,7 +36,7 @@ pub struct Request {
     /// Each is sent with the same request id, and the first reply ends the call.
     pub bodies: Vec<String>,
     pub options: Option<String>,
-    /// A write waits only for the earlier writes of its lane.
+    /// If the connection uses lanes, a write waits only for the earlier writes of its lane.
     pub lane: u64,
     pub is_safe_to_repeat: bool,
     /// The only session in which an acknowledgement is valid.
@@ -85,6 +85,7 @@ struct Call {
 #[derive(Default)]
 pub struct State {
     calls: BTreeMap<u64, Call>,
+    uses_lanes: bool,
     last_id: u64,
     unsent: Vec<u64>,
     unwatched: Vec<(u64, Request)>,
@@ -125,13 +126,13 @@ impl State {
         self.wake_thread();
     }
 
-    /// Gives up a call. The node may then cancel it, but an acknowledgement is always carried out.
+    /// Gives up a call. With lanes, the node may then cancel it, but an acknowledgement is always carried out.
     fn abandon(&mut self, id: u64) {
         if let Some(call) = self.calls.remove(&id).filter(|call| call.result.is_none()) {
             let is_acknowledgement = call.request.session.is_some();
             if is_acknowledgement && !call.was_sent {
                 self.post(id, call.request);
-            } else if !is_acknowledgement && call.was_sent {
+            } else if !is_acknowledgement && call.was_sent && self.uses_lanes {
                 let request = Request::new("zmesh.abandon", json!({}));
                 self.post(id, Request { lane: call.request.lane, session: Some(self.session), ..request });
             }
@@ -171,7 +172,12 @@ impl State {
 pub struct Connection(Arc<Mutex<State>>);
 
 impl Connection {
-    pub async fn open(context: &zmq::Context, config: &NetworkConfig, subscription: Option<Request>) -> Result<Self> {
+    pub async fn open(
+        context: &zmq::Context,
+        config: &NetworkConfig,
+        uses_lanes: bool,
+        subscription: Option<Request>,
+    ) -> Result<Self> {
         for endpoint in &config.endpoints {
             dealer(context, endpoint)?;
         }
@@ -181,7 +187,7 @@ impl Connection {
         let sender = context.socket(zmq::PAIR)?;
         sender.set_linger(0)?;
         sender.connect(&name)?;
-        let connection = Self(Arc::new(Mutex::new(State { wakeup: Some(sender), ..State::default() })));
+        let connection = Self(Arc::new(Mutex::new(State { wakeup: Some(sender), uses_lanes, ..State::default() })));
         let state = connection.0.clone();
         let driver = Driver { state, wakeup, subscription, context: context.clone(), config: config.clone() };
         let spawned = thread::Builder::new().name("zmesh".into()).spawn(move || driver.run());
@@ -402,8 +408,10 @@ impl Driver {
                     (CONNECT_RETRIED, Outcome::Unreachable) => return Ok(Outcome::Unresolved),
                     (_, outcome) => return Ok(outcome),
                 }
-                // A node of 0.8 refuses this, and runs all writes in order.
-                Request::new("zmesh.lanes", json!({})).send(socket, UNWATCHED)?;
+                if state.uses_lanes {
+                    // A node of 0.8 refuses this, and runs all writes in order.
+                    Request::new("zmesh.lanes", json!({})).send(socket, UNWATCHED)?;
+                }
                 state.is_ready = self.subscription.is_none();
                 self.subscription.iter().try_for_each(|request| request.send(socket, SUBSCRIPTION))?;
             }

@@ -22,14 +22,28 @@ pub struct AgentNetworkManager {
     subscriptions: Arc<Mutex<Vec<Weak<Connection>>>>,
     context: zmq::Context,
     config: NetworkConfig,
+    // A new field of `NetworkConfig` would break the programs that list all its fields.
+    uses_lanes: bool,
 }
 
 impl AgentNetworkManager {
     /// Connects to the first endpoint that accepts the keys.
     pub async fn join_network(config: NetworkConfig) -> Result<Self> {
+        Self::join(config, false).await
+    }
+
+    /// Like `join_network`, but a busy receiver delays only the writes to its id, capability or topic.
+    ///
+    /// Writes to different destinations can then overtake each other. The node also cancels a call that has timed out
+    /// or was dropped, once other calls need its slot or its memory. A node of 0.8 does neither.
+    pub async fn join_with_lanes(config: NetworkConfig) -> Result<Self> {
+        Self::join(config, true).await
+    }
+
+    async fn join(config: NetworkConfig, uses_lanes: bool) -> Result<Self> {
         let context = zmq::Context::new();
-        let connection = Arc::new(Connection::open(&context, &config, None).await?);
-        Ok(Self { connection, subscriptions: Arc::default(), context, config })
+        let connection = Arc::new(Connection::open(&context, &config, uses_lanes, None).await?);
+        Ok(Self { connection, subscriptions: Arc::default(), context, config, uses_lanes })
     }
 
     /// A clone whose calls have another timeout.
@@ -164,7 +178,7 @@ impl AgentNetworkManager {
 
     async fn open<T>(&self, service: &str, arguments: Value, read: fn(&Value) -> T) -> Result<Subscription<T>> {
         let request = Request::new(service, arguments);
-        let connection = Arc::new(Connection::open(&self.context, &self.config, Some(request)).await?);
+        let connection = Arc::new(Connection::open(&self.context, &self.config, self.uses_lanes, Some(request)).await?);
         let mut subscriptions = self.subscriptions.lock().unwrap();
         if self.connection.state().is_closing {
             return Err(Error::NotConnected);

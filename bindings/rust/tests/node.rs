@@ -217,8 +217,8 @@ fn joining_tells_rejected_keys_from_an_absent_node() {
 }
 
 #[test]
-fn a_busy_receiver_blocks_no_other_write() {
-    let network = join(config("NODE")).unwrap();
+fn a_busy_receiver_blocks_no_other_write_with_lanes() {
+    let network = block_on(AgentNetworkManager::join_with_lanes(config("NODE"))).unwrap();
     run(async {
         let _agents = (network.register_agent(35, &[], &[]).await?, network.register_agent(36, &[], &[]).await?);
         let hello = AgentMessage::new(0, Some(36), Payload::bytes("hello"));
@@ -233,8 +233,29 @@ fn a_busy_receiver_blocks_no_other_write() {
 }
 
 #[test]
-fn dropped_calls_free_their_slots() {
+fn writes_that_have_timed_out_all_run_in_order_by_default() {
     let network = join(config("NODE")).unwrap();
+    run(async {
+        let busy = network.register_agent(39, &[], &[]).await?;
+        let picture = AgentMessage::new(0, Some(39), Payload::bytes(vec![0; 500_000]));
+        let note = AgentMessage::new(0, Some(39), Payload::bytes("note"));
+        let pictures: Vec<_> = (0..40).map(|_| start(network.send_message(&picture))).collect();
+        let notes: Vec<_> = (0..300).map(|_| start(network.send_message(&note))).collect();
+        let hasty = network.with_timeout(Duration::from_secs(1));
+        let done = DistributedState::new("rust.pictures", 0, "sent");
+        assert_eq!(hasty.sync_state(&done).await, Err(Error::Timeout));
+        drop((pictures, notes));
+        assert!(hasty.sync_state(&done).await.is_err());
+        for _ in 0..340 {
+            busy.receive(PATIENCE).await?.ack().await?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+fn dropped_calls_free_their_slots_with_lanes() {
+    let network = block_on(AgentNetworkManager::join_with_lanes(config("NODE"))).unwrap();
     run(async {
         let _silent = network.register_agent(37, &[], &[]).await?;
         let question = AgentMessage::new(0, Some(37), Payload::bytes("?"));
