@@ -171,6 +171,8 @@ class SendQueue(ABC):
     def wake_waiters(self, room: int) -> None:
         """Wake as many senders as ``room`` bytes are enough for, and urgent ones as far as the reserve allows."""
         waiters = self.waiters
+        if waiters.length and room > 0:
+            room -= self._wake_sender(waiters.choose_first())
         while waiters and room > 0:
             room -= self._wake_sender(waiters.choose())
         for priority in (CRITICAL, HIGH):

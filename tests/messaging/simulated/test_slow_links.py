@@ -174,11 +174,12 @@ async def test_a_small_normal_request_to_another_agent_passes_between_chunks(mes
     assert await pair.urgent_round_trip_s(NORMAL) < 1.0
 
 
+@pytest.mark.parametrize("size", [2000, 2100])
 @directed
-async def test_a_flood_of_urgent_messages_does_not_starve_others(mesh):
+async def test_a_flood_of_urgent_messages_does_not_starve_others(mesh, size):
     pair = await Pair(mesh).start()
     for _ in range(20):
-        pair.robot.call(pair.upload, 2000, priority=CRITICAL)
+        pair.robot.call(pair.upload, size, priority=CRITICAL)
     await asyncio.sleep(1)
     assert await pair.urgent_round_trip_s(LOW) < 3.0
 

@@ -137,7 +137,29 @@ W = TypeVar("W", bound=Ticketed)
 class TicketQueue(PriorityQueue[W]):
     """A queue that accepts items back: their tickets give them their old position."""
 
-    __slots__ = ()
+    __slots__ = ("_contested_rounds",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._contested_rounds = 0
+
+    def choose_first(self) -> int:
+        """The priority that begins a round, in which several senders are woken together.
+
+        A sender in a loop uses up the room of those that are woken after it, so only the first one is sure to send.
+        The lower priorities therefore take turns to begin every eighth round.
+        """
+        if len(self._queues[self._last]) == self.length:
+            return self._last
+        *lower, highest = [priority for priority, queue in enumerate(self._queues) if queue]
+        if not lower:
+            self._last = highest
+            return highest
+        self._contested_rounds += 1
+        turn, remainder = divmod(self._contested_rounds, FAIRNESS_INTERVAL)
+        if remainder:
+            return highest
+        return lower[turn % len(lower)]
 
     def put(self, priority: int, item: W) -> None:
         """Insert an item before all of its priority that have later tickets."""
