@@ -124,3 +124,17 @@ async def test_other_nodes_plan_if_the_first_planners_die_at_once(mesh: Directed
         mesh.kill(robot.name)
     staying = [robot for robot in robots[3:] if robot.name in replicas(store)]
     await mesh.until(lambda: all_follow_the_epoch(staying), 50.0)
+
+
+@pytest.mark.slow
+@directed
+async def test_a_stalled_move_delays_a_shutdown_no_longer_than_in_a_small_mesh(mesh: DirectedMesh, monkeypatch) -> None:
+    store, *robots = nodes = await fleet(mesh)
+    await write_plan(store)
+    await mesh.until(lambda: all_follow_the_epoch(nodes), 5.0)
+    leaving = next(robot for robot in robots if robot.name in replicas(store))
+    # However the shards move, they seem to need the node that leaves.
+    monkeypatch.setattr("zmesh.state.weak.placement_epochs.lose_majority", lambda *_: True)
+    began = mesh.now
+    await leaving.leave()
+    assert 3.0 <= mesh.now - began < 5.0
