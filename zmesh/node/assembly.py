@@ -551,7 +551,9 @@ class Node:
         await self.durable.hand_over(drain_s)
         # After SIGTERM, a supervisor could kill the process before an outage ends.
         may_be_killed = self.is_supervised or is_terminating()
-        await self.agent_manager.groups.leave_mesh(drain_s, lingers=not may_be_killed)
+        # The handlers have stopped, so a worker that lingered would lose work that other workers could do.
+        is_worker = any(agent.capabilities for agent in self.record.agents)
+        await self.agent_manager.groups.leave_mesh(drain_s, lingers=not (may_be_killed or is_worker))
         if self._retained is not None:
             await self._retained.leave(drain_s)
         if self._state_host is not None:

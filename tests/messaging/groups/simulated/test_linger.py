@@ -7,6 +7,7 @@ import pytest
 from tests.messaging.groups.simulated.test_throttles import Reader, Writer
 from tests.support.directed import directed
 from tests.support.real_meshes import node_of
+from zmesh import Capability
 from zmesh.tools import node_lifecycle
 from zmesh.tools.framework.terminal import StopRequest
 from zmesh.tools.node_agents import Application
@@ -97,3 +98,32 @@ async def test_a_supervised_node_reports_its_loss_within_the_ten_seconds_that_do
     await Writer(a, 3).done
     await asyncio.wait_for(a.leave(), 9)
     assert f"up to 3 {WARNING}" in caplog.text
+
+
+@pytest.mark.parametrize("work", ["capability", "queue group"])
+@directed
+async def test_a_worker_that_leaves_in_an_outage_loses_no_work_that_another_could_do(mesh, queue, work):
+    a, _, _ = await script_and_subscriber(mesh, queue)
+    c = await mesh.node("c")
+    d = await mesh.node("d")
+    handled = []
+    for node in (a, c):
+        if work == "capability":
+            await node.agent(capabilities=["pack"], handler=handled.append)
+        else:
+            packer = await node.agent(handler=handled.append)
+            await node.call(packer.join_group, "orders", queue="packers")
+    sender = await d.agent()
+    mesh.power_off("b")
+    await Writer(a, 3).done
+    await asyncio.sleep(4)
+    departure = a.leave()
+    await asyncio.sleep(6)
+    for _ in range(10):
+        if work == "capability":
+            await d.call(sender.send, Capability("pack"), b"order")
+        else:
+            await d.call(sender.publish, "orders", b"order")
+    await departure
+    await asyncio.sleep(5)
+    assert len(handled) == 10
