@@ -87,6 +87,8 @@ def _is_role(cls: Any, module: ModuleType) -> bool:
     """Whether the module defines this class, and it is a client, a server or the like instead of data."""
     if cls is None or issubclass(cls, tuple | Struct | Exception) or is_dataclass(cls):
         return False
+    # A pattern that is a package defines these classes in its module ``handles``.
+    module = getattr(module, "handles", module)
     return re.search(rf"^class {cls.__name__}\b", inspect.getsource(module), re.MULTILINE) is not None
 
 
