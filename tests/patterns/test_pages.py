@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pkgutil
 import re
 import subprocess
 import sys
@@ -15,7 +16,7 @@ from perf.harness.servers import free_port
 from tests.patterns.peers import end, start_file
 from zmesh.errors import NetworkError
 from zmesh.patterns.binary_star import STATES as BINARY_STAR
-from zmesh.patterns.clone import STATES as CLONE
+from zmesh.patterns.clone.client_machine import STATES as CLONE
 from zmesh.patterns.freelance import STATES as FREELANCE
 from zmesh.patterns.gap_detection import STATES as GAP_DETECTION
 from zmesh.patterns.lazy_pirate import STATES as LAZY_PIRATE
@@ -85,7 +86,7 @@ def test_the_programs_of_a_page_run_as_they_stand(page: str, tmp_path: Path) -> 
 
 
 def test_every_pattern_has_a_page_in_the_table() -> None:
-    patterns = {path.stem for path in (ROOT / "patterns").glob("*.py")} - {"__init__", "machine"}
+    patterns = {module.name for module in pkgutil.iter_modules([str(ROOT / "patterns")])} - {"machine"}
     pages = {page.stem for page in PAGES.glob("*.md")} - {"README"}
     assert {name.replace("_", "-") for name in patterns} == pages - {"connections", "errors", "event-loops", "messages"}
     text = (PAGES / "README.md").read_text(encoding="utf-8")

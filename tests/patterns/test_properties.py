@@ -7,6 +7,7 @@ import asyncio
 import inspect
 import logging
 import os
+import pkgutil
 import re
 import signal
 import socket
@@ -86,6 +87,8 @@ def _is_role(cls: Any, module: ModuleType) -> bool:
     """Whether the module defines this class, and it is a client, a server or the like instead of data."""
     if cls is None or issubclass(cls, tuple | Struct | Exception) or is_dataclass(cls):
         return False
+    # A pattern that is a package defines these classes in its module ``handles``.
+    module = getattr(module, "handles", module)
     return re.search(rf"^class {cls.__name__}\b", inspect.getsource(module), re.MULTILINE) is not None
 
 
@@ -243,7 +246,7 @@ def test_every_pattern_has_every_property(
 
 
 def test_every_pattern_is_in_the_table() -> None:
-    modules = {path.stem for path in (ROOT / "patterns").glob("*.py")} - {"__init__"}
+    modules = {module.name for module in pkgutil.iter_modules([str(ROOT / "patterns")])} - {"machine"}
     assert sorted(pattern.name for pattern in PATTERNS) == sorted(modules)
 
 
