@@ -27,6 +27,7 @@ from zmq.utils import z85
 
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
+from zmesh.base.system import open_private
 from zmesh.errors import AddressInUse, KeystoreError, UsageError
 from zmesh.patterns.machine.blocking import BlockingDriver
 from zmesh.patterns.machine.listeners import disconnect_clients
@@ -161,7 +162,7 @@ def _load(file: str | Path) -> tuple[bytes, bytes | None]:
 
 def _write(file: Path, text: str, mode: int) -> None:
     """Create a file with the permissions ``mode`` from the start, so that a secret key is never exposed."""
-    with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as written:
+    with os.fdopen(open_private(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "w", encoding="utf-8") as written:
         written.write(text)
 
 

@@ -27,9 +27,9 @@ from typing import Any, Final, NamedTuple, Self
 import zmq
 
 from zmesh.base.clock_steps import ClockSteps
-from zmesh.base.process.portability import SQLITE_FULL_SYNC, clock_with_sleep
 from zmesh.base.process.threads import in_thread
 from zmesh.base.public import exported_from
+from zmesh.base.system import SQLITE_FULL_SYNC, clock_with_sleep
 from zmesh.errors import HandlerFailed, JournalError, PeerError, RequestTimeout
 from zmesh.patterns.lazy_pirate import SERVER
 from zmesh.patterns.machine.codec import Body

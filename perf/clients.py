@@ -26,7 +26,7 @@ from harness.programs import Samples, System, first_line, number_from, private_m
 from harness.runner import add_json_option, add_number, run_script, script_parser, write_json
 from harness.usage import cpu_s
 
-from zmesh.base.process.open_files import raise_file_limit
+from zmesh.base.system import raise_file_limit
 
 IDLE_CLIENTS = 20
 CALLS_TIMEOUT_S = 3600

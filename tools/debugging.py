@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from zmesh.base.interpreter.patches import replacing_stream
+from zmesh.base.system import HAS_UNIX_SOCKETS
 from zmesh.tools.framework.console import print_error
 from zmesh.tools.framework.terminal import request_line
 
@@ -48,5 +49,8 @@ class _DebuggerInput(io.TextIOWrapper):
 @contextlib.contextmanager
 def debugging_at_prompt(requests: socket.socket | None) -> Iterator[None]:
     """Let debuggers in this process request their lines on this socket. None means that there is no prompt."""
+    if not HAS_UNIX_SOCKETS:  # A request passes a descriptor, which only they can carry.
+        yield
+        return
     with _DebuggerInput(requests) as replacement, replacing_stream("stdin", replacement):
         yield

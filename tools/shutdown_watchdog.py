@@ -18,8 +18,9 @@ from collections.abc import Iterator
 from typing import Final, NoReturn
 
 from zmesh.base.model import clean
+from zmesh.base.system import restore_terminals
 from zmesh.tools.framework.console import ExitCode
-from zmesh.tools.framework.terminal import StopRequest, restore_terminals
+from zmesh.tools.framework.terminal import StopRequest
 
 STOP_MARGIN_S: Final = 20.0  # after the grace period: for shutdown code, and to leave the mesh
 SHOWN_FRAMES: Final = 5  # the innermost ones of the event loop's thread

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import sys
-from collections.abc import Iterator
 from typing import Any
 
 from zmesh.base.lazy import load
 from zmesh.base.version import __version__
-from zmesh.errors import ConfigurationError
 from zmesh.tools.framework.interrupts import loading
 
 
@@ -19,7 +16,7 @@ def zmesh() -> int:
     """Run ``zmesh``. Returns the exit code."""
     if _printed_version():
         return 0
-    with _loading("zmesh"):
+    with loading():
         from zmesh.tools.framework.console import ExitCode
         from zmesh.tools.main import main
     try:
@@ -37,7 +34,7 @@ def zmesh_node() -> int:
         return _run_as_init()
     if _printed_version():
         return 0
-    with _loading("zmesh-node"):
+    with loading():
         from zmesh.tools.hash_seed import HashSeed
 
         hash_seed = HashSeed()
@@ -54,7 +51,7 @@ def _run_as_init() -> int:
     """
     awaited = (signal.SIGCHLD, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, awaited)  # the kernel drops unhandled signals to process 1
-    from zmesh.base.process.portability import wait_for_signal
+    from zmesh.base.system import wait_for_signal
 
     # In its own process group, the node does not get a group's signal twice. But a prompt needs the terminal's group.
     shares_group = os.isatty(0)
@@ -69,16 +66,6 @@ def _run_as_init() -> int:
             is_shared_ctrl_c = shares_group and is_from_kernel and signum == signal.SIGINT
             if signum != signal.SIGCHLD and not is_shared_ctrl_c:
                 os.kill(node, signum)
-
-
-@contextlib.contextmanager
-def _loading(program: str) -> Iterator[None]:
-    try:
-        with loading():
-            yield
-    except ConfigurationError as error:  # on Windows
-        print(f"{program}: {error}", file=sys.stderr)
-        raise SystemExit(2) from None
 
 
 def _printed_version() -> bool:

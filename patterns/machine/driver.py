@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import math
-import os
 import re
 import warnings
 import weakref
@@ -16,7 +15,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec
 
 import zmq
 
-from zmesh.base.process.open_files import raise_file_limit
+from zmesh.base.system import raise_file_limit, register_at_fork
 from zmesh.errors import ConfigurationError, MessageTooLarge, NetworkError, RequestTimeout, UsageError
 from zmesh.patterns.machine.callers import current_caller
 from zmesh.patterns.machine.connections.backlog import BacklogOverflow
@@ -473,5 +472,4 @@ def _forget_after_fork() -> None:
 # were never closed.
 _inherited: list[object] = []
 _open_drivers: weakref.WeakSet[Driver[Any]] = weakref.WeakSet()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_after_fork)
+register_at_fork(after_in_child=_forget_after_fork)

@@ -14,7 +14,14 @@ from typing import Any, Final
 
 import zmq
 
-from zmesh.base.process.portability import open_descriptors, socket_at
+from zmesh.base.system import (
+    HAS_UNIX_SOCKETS,
+    duplicate_socket,
+    lock_file,
+    open_descriptors,
+    register_at_fork,
+    unlock_file,
+)
 from zmesh.errors import AddressInUse, ConfigurationError
 
 IPC: Final = "ipc://"
@@ -43,7 +50,7 @@ def claiming(listener: zmq.Socket[Any], endpoint: str) -> Iterator[None]:
     the path holds anything else that must not be deleted.
     """
     path = endpoint.removeprefix(IPC)
-    if not endpoint.startswith(IPC) or path[:1] in ("", "*", "@") or "\0" in path or not hasattr(socket, "AF_UNIX"):
+    if not endpoint.startswith(IPC) or path[:1] in ("", "*", "@") or "\0" in path or not HAS_UNIX_SOCKETS:
         yield
         return
     with _directory_lock(os.path.dirname(path) or "."):
@@ -65,16 +72,14 @@ def _identity(status: os.stat_result) -> tuple[int, int, int]:
 def _directory_lock(directory: str) -> Iterator[None]:
     """Lock a directory, so that two servers cannot bind the same path at once. If locking fails, continue anyway."""
     with contextlib.ExitStack() as held:
-        with contextlib.suppress(ImportError, OSError):
-            import fcntl
-
+        with contextlib.suppress(OSError):
             descriptor = os.open(directory, os.O_RDONLY)
             held.callback(os.close, descriptor)
             held.callback(_unlock, descriptor)
             until = time.monotonic() + LOCK_WAIT_S
             while time.monotonic() < until:
                 try:
-                    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    lock_file(descriptor)
                     break
                 except BlockingIOError:
                     time.sleep(LOCK_POLL_S)
@@ -83,10 +88,8 @@ def _directory_lock(directory: str) -> Iterator[None]:
 
 def _unlock(descriptor: int) -> None:
     """Release the file lock. Closing the descriptor is not enough, because a forked child may have a copy of it."""
-    import fcntl
-
     with contextlib.suppress(OSError):
-        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        unlock_file(descriptor)
 
 
 def _has_listener(endpoint: str, path: str) -> bool:
@@ -138,7 +141,7 @@ def disconnect_clients(context: zmq.Context[Any], addresses: Collection[str]) ->
         listeners = list(_authenticating.items())
     open_here = [bound for listener, bound in listeners if listener.context is context and not listener.closed]
     endpoints = [endpoint for bound in open_here for endpoint in bound]
-    if not endpoints or not hasattr(socket, "AF_UNIX"):
+    if not endpoints or not HAS_UNIX_SOCKETS:
         # Either no socket is listening, or this is Windows, which cannot list a process's sockets.
         return
     hosts = {_host(address) for address in addresses}
@@ -165,21 +168,6 @@ def _host(address: str) -> str:
     return address.strip("[]").removeprefix("::ffff:").partition("%")[0]
 
 
-def duplicate_socket(descriptor: int) -> socket.socket:
-    """Duplicate a socket's descriptor. Raises ``OSError`` if it is not a socket.
-
-    Other files must not be duplicated: closing the duplicate would release this process's POSIX locks on the file.
-    """
-    if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
-        raise OSError("not a socket")
-    duplicate = os.dup(descriptor)
-    try:
-        return socket_at(duplicate)
-    except OSError:
-        os.close(duplicate)
-        raise
-
-
 def _forget_after_fork() -> None:
     """Forget the parent's sockets, which appear closed in the child although they still listen in the parent."""
     global _lock  # Another thread may have held the lock during the fork.
@@ -188,5 +176,4 @@ def _forget_after_fork() -> None:
     _authenticating.clear()
 
 
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_after_fork)
+register_at_fork(after_in_child=_forget_after_fork)

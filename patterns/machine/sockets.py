@@ -16,6 +16,7 @@ from typing import Final
 import zmq
 
 from zmesh.base.process.hidden_conflicts import has_hidden_conflict
+from zmesh.base.process.open_files import file_limit_advice
 from zmesh.errors import AddressInUse, ConfigurationError, UsageError
 from zmesh.patterns.machine.frames import MAX_FRAME_BYTES
 from zmesh.patterns.machine.handlers import ACCEPTS_ERRORS
@@ -169,7 +170,8 @@ def _new_socket(context: Context, kind: int) -> Socket:
     except zmq.ZMQError as error:
         if error.errno != errno.EMFILE:
             raise
-        advice = "close some, start the process with a higher `ulimit -n`, or set zmq.MAX_SOCKETS on your context"
+        advice = file_limit_advice("close some, start the process with a higher `ulimit -n`")
+        advice += ", or set zmq.MAX_SOCKETS on your context"
         raise UsageError(f"there are too many open sockets or files: {advice}") from None
 
 

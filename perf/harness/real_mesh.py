@@ -26,8 +26,8 @@ from harness.runner import Measured
 from harness.usage import duration_values, loopback_bytes, memory_kib
 from zmesh.base.config import PRESETS, Timings
 from zmesh.base.model import now_ms
-from zmesh.base.process.open_files import raise_file_limit
 from zmesh.base.records import AgentRecord, MemberEventKind, NodeRecord
+from zmesh.base.system import raise_file_limit
 from zmesh.node.control.thread import ControlPlane
 from zmesh.registry.control_events import ControlNotice, PeerNotice
 from zmesh.security import Identity, Keystore, NodeKeys, Verifier

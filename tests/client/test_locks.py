@@ -16,7 +16,7 @@ import zmesh
 from tests.client.apis import Awaiting, output_of_client
 from tests.support.real_meshes import PATIENCE_S, config, node_of
 from tests.tools.programs import soon, start_node
-from zmesh.base.process.portability import socket_path
+from zmesh.base.system import socket_path
 from zmesh.node.clients.messages import SOCKET_NAME, nodes_directory
 from zmesh.state.strong.store import lease_in
 from zmesh.testing import inspect_node

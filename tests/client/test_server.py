@@ -19,8 +19,7 @@ import zmesh
 from tests.client.test_attached import stalled
 from tests.client.test_client import count, share
 from tests.support.real_meshes import PATIENCE_S, config, run
-from zmesh.base.process.open_files import raise_file_limit
-from zmesh.base.process.portability import PeerProcess, socket_path
+from zmesh.base.system import PeerProcess, raise_file_limit, socket_path
 from zmesh.node.clients import messages, server
 from zmesh.node.clients.messages import ClientHello, FrameReader, NodeReply, Op, ReplyKind, Request, frame
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from zmesh.base.process.portability import TcpCounters, tcp_counters
+from zmesh.base.system import TcpCounters, tcp_counters
 from zmesh.patterns import Limits, Pulse
 from zmesh.patterns.clone import (
     KTHXBAI,

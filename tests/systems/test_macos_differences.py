@@ -16,9 +16,8 @@ from zmesh import AgentNetwork, NetworkConfig
 from zmesh.base.process import hidden_conflicts, network_interfaces
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.hidden_conflicts import create_listener, has_hidden_conflict
-from zmesh.base.process.network_interfaces import mdns_host_names
-from zmesh.base.process.portability import socket_path
-from zmesh.base.process.private_sockets import bind_privately, is_unresponsive
+from zmesh.base.system import bind_privately, is_unresponsive, socket_path
+from zmesh.base.system.network_interfaces import mdns_host_names
 from zmesh.errors import AddressInUse
 from zmesh.gateway.server import ServerSettings, serving
 from zmesh.patterns.gap_detection import NumberedPublisher
@@ -65,7 +64,7 @@ def other():
 async def test_no_listener_binds_a_port_that_accepts_connections(monkeypatch, tmp_path, other):
     """Linux refuses the ``bind`` that macOS allows, so the other program is simulated."""
     port = node_port()
-    monkeypatch.setattr(hidden_conflicts, "sys", type("sys", (), {"platform": "darwin"}))
+    monkeypatch.setattr(hidden_conflicts, "bind_detects_overlap", lambda: False)
     create_connection = socket.create_connection
 
     def connect(address, timeout):

@@ -1,4 +1,4 @@
-"""Only ``zmesh/base/process/portability.py`` names what only Linux has."""
+"""Only ``zmesh/base/system/posix.py`` names what only Linux has."""
 
 import ast
 import re
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-PLACE = ROOT / "zmesh/base/process/portability.py"
+PLACE = ROOT / "zmesh/base/system/posix.py"
 EMULATION = ast.parse((Path(__file__).parent / "macos/sitecustomize.py").read_text(encoding="utf-8"))
 TABLES = {each.targets[0].id: each.value for each in EMULATION.body if isinstance(each, ast.Assign)}
 # macOS has these, with another meaning or only in part.
@@ -61,4 +61,4 @@ def test_no_other_module_names_them() -> None:
         for line in path.read_text(encoding="utf-8").splitlines()
         if any(word in line for word in words) and LINUX.search(line)
     ]
-    assert found == [], "move these to zmesh/base/process/portability.py, with a portable way beside each"
+    assert found == [], "move these to zmesh/base/system/posix.py, with a portable way beside each"

@@ -1,4 +1,4 @@
-"""The ways of ``zmesh/base/process/portability.py`` that Linux does not take.
+"""The ways of ``zmesh/base/system/posix.py`` that Linux does not take.
 
 Functions of macOS's C library are written out.
 """
@@ -19,11 +19,10 @@ from types import SimpleNamespace
 
 import pytest
 
-from zmesh.base.process import portability as system
-from zmesh.base.process.network_interfaces import LOOPBACK, POINT_TO_POINT, family_of, is_useful
-from zmesh.base.process.open_files import raise_file_limit
-from zmesh.base.process.portability import READABLE, WRITABLE, PeerProcess
 from zmesh.base.sqlite.files import SETTINGS, connect
+from zmesh.base.system import READABLE, WRITABLE, PeerProcess, raise_file_limit
+from zmesh.base.system import posix as system
+from zmesh.base.system.network_interfaces import LOOPBACK, POINT_TO_POINT, family_of, is_useful
 from zmesh.registry.discovery import addresses
 from zmesh.transport.tls import ListenerContext
 

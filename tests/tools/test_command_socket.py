@@ -31,7 +31,7 @@ from tests.tools.programs import (
     slow,
     start_node,
 )
-from zmesh.base.process.portability import socket_path
+from zmesh.base.system import socket_path
 
 VARYING = ("time_ms", "last_heartbeat", "message_id", "wall_ms", "connection")
 

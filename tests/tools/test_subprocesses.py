@@ -22,7 +22,7 @@ from tests.tools.workers.applications import (
     wait_until_gone,
     write_app,
 )
-from zmesh.base.process.portability import process_parents
+from zmesh.base.system import process_parents
 
 CHILDREN = """
 import multiprocessing, subprocess
@@ -91,7 +91,7 @@ def test_a_node_has_only_the_children_of_its_code(tmp_path: Path) -> None:
 def test_the_guard_is_no_child_and_ends_with_a_process_that_has_no_subprocesses() -> None:
     source = """if True:
         import os
-        from zmesh.base.process.portability import process_parents
+        from zmesh.base.system import process_parents
         from zmesh.tools.subprocesses import start_guard
         start_guard()
         print(list(process_parents().values()).count(os.getpid()))

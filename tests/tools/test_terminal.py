@@ -20,15 +20,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.tools.programs import node_on_a_terminal, run_via_node, start_node
+from zmesh.base.system import is_interactive, restore_terminals
 from zmesh.tools.framework.console import Console, ConsoleLogHandler, Report, logging_to
 from zmesh.tools.framework.terminal import (
     END_OF_INPUT,
     LineEditor,
     cells,
     fitting,
-    is_interactive,
     piped_lines,
-    restore_terminals,
     typed_lines,
 )
 

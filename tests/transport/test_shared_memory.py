@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from zmesh.base.process.portability import open_memory_file
+from zmesh.base.system import open_memory_file
 from zmesh.errors import ProtocolViolation
 from zmesh.transport.shared_memory import (
     NO_SLOT,
@@ -209,7 +209,7 @@ for module in (fcntl, os):
     for name in [name for name in dir(module) if "SEAL" in name or name.startswith(("MFD_", "memfd"))]:
         delattr(module, name)
 
-from zmesh.base.process.portability import open_memory_file
+from zmesh.base.system import open_memory_file
 from zmesh.transport.shared_memory import SharedMemoryReader, SharedMemoryWriter
 from zmesh.transport.tls import ListenerContext
 

@@ -18,8 +18,7 @@ from tests.node.control.mesh import no_more_files
 from tests.security.crypto.diallers import CarelessDialler
 from tests.support.real_meshes import in_loop
 from tests.transport.ends import MIB, MOMENT_S, PATIENCE_S, End, ends, turns, until
-from zmesh.base.process.open_files import raise_file_limit
-from zmesh.base.process.portability import open_memory_file
+from zmesh.base.system import open_memory_file, raise_file_limit
 from zmesh.security import Identity
 from zmesh.security.crypto.handshake import PROOF_BYTES
 from zmesh.security.crypto.keys import z85_decode

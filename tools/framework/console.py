@@ -26,6 +26,7 @@ from typing import NoReturn, TextIO
 import msgspec
 
 from zmesh.base.model import clean, now_ms
+from zmesh.base.system import READER_GONE_ERRORS, prepare_output
 from zmesh.errors import (
     ConfigurationError,
     InvitationError,
@@ -313,7 +314,7 @@ def run_program(program: str, body: Callable[[], int]) -> int:
 
 def output_lost(error: OSError) -> NoReturn:
     """End the program because it cannot write any more. The reason is only printed if there may be a reader."""
-    if error.errno in (errno.EPIPE, errno.EIO):  # EIO means that the terminal is gone
+    if error.errno in READER_GONE_ERRORS:
         raise BrokenPipeError from error
     discard_output()
     raise NetworkError(f"cannot write to standard output: {error.strerror}") from error
@@ -328,6 +329,7 @@ def _prepare_streams() -> None:
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):  # the lowest free number is assigned first
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_RDWR), mode, encoding="utf-8"))
+    prepare_output()
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")
 

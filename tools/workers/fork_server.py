@@ -17,7 +17,7 @@ import time
 from typing import Final
 
 from zmesh.base.interpreter.patches import stabilize_set_literals
-from zmesh.base.process.portability import adopt_orphans, wait_for_input
+from zmesh.base.system import adopt_orphans, wait_for_input
 from zmesh.tools.hash_seed import HashSeed
 from zmesh.tools.subprocesses import limit_wait_for_pools, start_guard
 

@@ -16,8 +16,9 @@ from typing import Final
 from zmesh import AgentNetwork
 from zmesh.base.interpreter.stacks import SourceLine, format_stack
 from zmesh.base.model import now_ms
-from zmesh.base.process.portability import PROC, thread_cpu_ticks
 from zmesh.base.process.tracebacks import is_user_file
+from zmesh.base.system import thread_cpu_ticks
+from zmesh.base.system.posix import PROC
 from zmesh.errors import NetworkError
 from zmesh.functions.jobs.diagnostics.labels import read_label
 from zmesh.functions.jobs.workers.eviction import Hang, evict_jobs

@@ -20,6 +20,7 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     version.py      the version of zmesh
     http/           HTTP clients for etcd and Consul
     interpreter/    all patches of Python, and all uses of asyncio's private names
-    process/        this process and its operating system: event loop, tasks, timers, threads, forks
+    process/        this process: event loop, tasks, timers, threads, forks
     sqlite/         SQLite files with group commit, encryption, and reserved space for a full disk
+    system/         the operating system: one interface, with implementations for POSIX and Windows
 """

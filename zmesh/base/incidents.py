@@ -16,6 +16,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.model import message_sources
+from zmesh.base.process.open_files import file_limit_advice
 from zmesh.base.public import exported_from
 
 if TYPE_CHECKING:
@@ -391,7 +392,7 @@ def lateness_cause(own: int, peer: NodeRecord | None) -> LatenessCause | None:
     nodes = [("this node", own)] if peer is None else [("this node", own), (peer.node_id, peer.shortage)]
     for name, shortage in nodes:
         if shortage & Shortage.FILES:
-            remedy = "close some, or raise the limit with `ulimit -n`"
+            remedy = file_limit_advice("close some, or raise the limit with `ulimit -n`")
             return IncidentKind.NO_MORE_FILES, f"{name} is at or near its limit of open files: {remedy}"
         if shortage & Shortage.CPU:
             remedy = "run fewer processes on its machine, or raise its CPU limit"

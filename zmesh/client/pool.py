@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from zmesh.base.process.portability import NO_SIGPIPE
+from zmesh.base.system import NO_SIGPIPE
 from zmesh.client.attachment import Search
 from zmesh.client.connection import CHECK_S, READ_BYTES, Connection, MustResend, OpenCall, TimeLimits, disown_inherited
 from zmesh.errors import NotJoined, ProtocolViolation

@@ -27,6 +27,7 @@ from zmesh.base.model import (
     message_sources,
 )
 from zmesh.base.process.loop import finished
+from zmesh.base.process.open_files import file_limit_advice
 from zmesh.base.process.startup_watchdog import starting
 from zmesh.base.public import exported_from
 from zmesh.base.statistics import NodeActivity, Statistics
@@ -93,8 +94,8 @@ def _explain_fd_limit() -> Iterator[None]:
         if getattr(error, "errno", None) not in (errno.EMFILE, errno.ENFILE):
             raise
         raise ConfigurationError(
-            "this process has too few file descriptors left to start a node: close some, or start it with a higher "
-            "limit (`ulimit -n`)"
+            "this process has too few file descriptors left to start a node: "
+            + file_limit_advice("close some, or start it with a higher limit (`ulimit -n`)")
         ) from error
 
 

@@ -26,6 +26,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.public import exported_from
+from zmesh.base.system import HAS_POSIX_SIGNALS
 from zmesh.base.version import __version__
 from zmesh.errors import UsageError
 from zmesh.testing.conditions import require
@@ -265,6 +266,9 @@ class _Interrupts:
 
         A blocked signal stays blocked after exec.
         """
+        if not HAS_POSIX_SIGNALS:
+            yield
+            return
         resource_tracker.ensure_running()  # the first time, it lets interrupts through
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
         try:

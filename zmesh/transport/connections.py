@@ -24,8 +24,8 @@ import zmq
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.incidents import IncidentLog
-from zmesh.base.process.portability import clock_with_sleep, has_abstract_sockets
 from zmesh.base.process.tasks import Tasks
+from zmesh.base.system import clock_with_sleep, has_abstract_sockets
 from zmesh.security.crypto.keys import fingerprint_of
 from zmesh.transport.inbound import IncomingConnections
 from zmesh.transport.interfaces import (

@@ -18,8 +18,8 @@ from typing import ClassVar, Final
 import zmq
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.process.portability import has_hung_up
 from zmesh.base.process.timers import TIMER_STEP_S
+from zmesh.base.system import has_hung_up
 from zmesh.errors import ProtocolViolation
 from zmesh.transport.interfaces import FrameReceiver, SharedPlaneState
 from zmesh.transport.zeromq import NOBLOCK, OK, ZAP_DOMAINS, ZAP_ENDPOINT, ZAP_VERSION, has_input

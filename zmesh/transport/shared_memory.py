@@ -21,7 +21,7 @@ from functools import partial
 from typing import Final
 
 from zmesh.base.limits import MAX_PART_BYTES
-from zmesh.base.process.portability import cannot_shrink, open_memory_file, seal_size
+from zmesh.base.system import cannot_shrink, open_memory_file, seal_size
 from zmesh.errors import ProtocolViolation
 
 KIB: Final = 1024

@@ -32,9 +32,9 @@ from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.base.process.forks import close_direct, direct_descriptors
 from zmesh.base.process.hidden_conflicts import create_listener
-from zmesh.base.process.portability import keep_alive, limit_unacknowledged, path_of_bytes, set_no_delay
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import in_thread, look_up
+from zmesh.base.system import keep_alive, limit_unacknowledged, path_of_bytes, set_no_delay
 from zmesh.errors import ProtocolViolation
 from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.security.crypto.tls_certificates import TlsCertificate, fingerprint_of_certificate

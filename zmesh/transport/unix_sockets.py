@@ -40,7 +40,7 @@ from typing import Final
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.limits import MAX_PART_BYTES
 from zmesh.base.process.forks import close_direct, direct_descriptors
-from zmesh.base.process.portability import PeerProcess, abstract_address, packet_socket
+from zmesh.base.system import PeerProcess, abstract_address, packet_socket
 from zmesh.errors import ProtocolViolation
 from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof, ListenerProof, hello_bytes
 from zmesh.transport.inbound import IncomingConnection, IncomingConnections

@@ -9,7 +9,6 @@ peer, which must not look dead while it is busy.
 from __future__ import annotations
 
 import atexit
-import os
 import threading
 import time
 from collections import deque
@@ -19,6 +18,7 @@ from typing import Final
 
 import zmq
 
+from zmesh.base.system import register_at_fork
 from zmesh.errors import MessageTooLarge
 from zmesh.patterns.machine.frames import NOBLOCK
 
@@ -160,5 +160,4 @@ class DrainThread:
 drain_thread: Final = DrainThread()
 # Stop the thread at exit, before the interpreter destroys the sockets that the thread reads.
 atexit.register(drain_thread.stop)
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=drain_thread.reset)
+register_at_fork(after_in_child=drain_thread.reset)

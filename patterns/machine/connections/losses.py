@@ -7,7 +7,7 @@ from collections import deque
 from contextlib import suppress
 from typing import Final
 
-from zmesh.base.process.portability import tcp_counters
+from zmesh.base.system import tcp_counters
 from zmesh.patterns.machine.connections.traffic import TrafficMeter
 from zmesh.patterns.machine.protocol import Frames
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 import zmq
 
 from zmesh.base.process.hidden_conflicts import ROUTING_ID_ADVICE, IgnoredPeers
-from zmesh.base.process.portability import reports_unanswered_probes
+from zmesh.base.system import reports_unanswered_probes
 from zmesh.patterns.machine.connections.backlog import Backlog
 from zmesh.patterns.machine.connections.losses import LossCounter
 from zmesh.patterns.machine.connections.monitor import EndpointStatus, SocketMonitor, logger, status_of

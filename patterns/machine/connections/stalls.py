@@ -19,7 +19,7 @@ from typing import Final
 
 import zmq
 
-from zmesh.base.process.portability import limit_probe_interval
+from zmesh.base.system import limit_probe_interval
 from zmesh.patterns.machine.connections.backlog import held_bytes
 from zmesh.patterns.machine.connections.traffic import TrafficMeter
 from zmesh.patterns.machine.protocol import Frames

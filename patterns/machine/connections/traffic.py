@@ -12,8 +12,7 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Final
 
-from zmesh.base.process.portability import TcpCounters, tcp_counters
-from zmesh.patterns.machine.listeners import duplicate_socket
+from zmesh.base.system import TcpCounters, duplicate_socket, tcp_counters
 from zmesh.patterns.machine.protocol import Progress
 
 # A large message is assumed to be in transit if at least this many bytes move between two samples. The threshold is

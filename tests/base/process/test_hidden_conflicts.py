@@ -3,7 +3,7 @@
 import pytest
 
 from zmesh.base.process.hidden_conflicts import IgnoredPeers
-from zmesh.base.process.portability import TcpCounters
+from zmesh.base.system import TcpCounters
 
 SENT = 301
 

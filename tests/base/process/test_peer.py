@@ -5,7 +5,7 @@ import socket
 import struct
 from types import SimpleNamespace
 
-from zmesh.base.process.portability import PeerProcess
+from zmesh.base.system import PeerProcess
 
 
 def test_the_kernel_names_this_process():

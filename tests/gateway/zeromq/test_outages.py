@@ -13,7 +13,7 @@ from tests.gateway.zeromq.test_agents import ProgramAgent, registered
 from tests.gateway.zeromq.test_frontend import with_frontend
 from tests.support.real_meshes import Mesh, until
 from zmesh import Capability, Choice
-from zmesh.base.process.portability import tcp_counters
+from zmesh.base.system import tcp_counters
 
 SO_ATTACH_FILTER = 26
 SO_DETACH_FILTER = 27

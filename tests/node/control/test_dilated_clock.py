@@ -14,7 +14,7 @@ import zmq
 from tests.node.control.mesh import PATIENCE_S, Mesh, Node, wait_for, wait_until_all_see_all, wait_until_connected
 from zmesh.base.config import Timings
 from zmesh.base.incidents import IncidentKind, IncidentLog, Shortage, lateness_cause
-from zmesh.base.process.portability import run_queue_waits
+from zmesh.base.system import run_queue_waits
 from zmesh.node.control.connections import CONNECT_TIMEOUT_S, ControlLinks, Reactor
 from zmesh.node.control.dilated_clock import DEFER_S, DilatedClock, Lateness, OverloadReporter
 from zmesh.registry.protocol.self_state import HeartbeatSender

@@ -21,8 +21,8 @@ from tests.node.control.mesh import (
     wait_until_heard,
 )
 from zmesh.base.model import now_ms
-from zmesh.base.process.portability import CAN_LIMIT_UNACKNOWLEDGED
 from zmesh.base.records import NodeRecord, RelayAddress, RelayPart, addresses_of, contact_of, relays_of
+from zmesh.base.system import CAN_LIMIT_UNACKNOWLEDGED
 from zmesh.node.control.connections import client_socket
 from zmesh.node.control.dial_probes import DialResult, DirectChecks
 from zmesh.node.control.membership import MembershipDriver

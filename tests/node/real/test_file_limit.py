@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.processes import PROGRAMS, start
 from tests.support.real_meshes import PATIENCE_S, Mesh, run, until
-from zmesh.base.process.portability import socket_path
+from zmesh.base.system import socket_path
 from zmesh.tools.commands import doctor
 from zmesh.tools.framework.command_socket import describe_unresponsive_node
 

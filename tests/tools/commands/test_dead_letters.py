@@ -14,7 +14,7 @@ import pytest
 
 import zmesh
 from tests.tools.programs import PATIENCE_S, NodeHere, config_of, node_here, run_here, run_via_node
-from zmesh.base.process.portability import PeerProcess
+from zmesh.base.system import PeerProcess
 from zmesh.node.files.file_service import service_address
 from zmesh.security import Keystore, acting_user
 from zmesh.testing import inspect_node

@@ -22,8 +22,8 @@ from zmesh.base.config import EtcdAddress
 from zmesh.base.http.session import MAX_SHOWN, OK, HttpSession, reason_of, ssl_error_behind
 from zmesh.base.limits import DefaultTimeout
 from zmesh.base.process.loop import LoopThread, outcome
-from zmesh.base.process.portability import keep_alive
 from zmesh.base.process.tasks import cancel_and_wait, sliding_timeout
+from zmesh.base.system import keep_alive
 from zmesh.errors import (
     ConfigurationError,
     LeaseGone,

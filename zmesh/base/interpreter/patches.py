@@ -90,6 +90,12 @@ def replacing_stream(name: Literal["stdin", "stdout", "stderr"], replacement: Te
         yield
 
 
+def add_socket_methods(loop: object, watcher: object) -> None:
+    """Give the default event loop of Windows the watcher's methods. Its own only raise ``NotImplementedError``."""
+    for name in ("add_reader", "add_writer", "remove_reader", "remove_writer"):
+        setattr(loop, name, getattr(watcher, name))
+
+
 # -- the user's classes ------------------------------------------------------------------------------------------------
 
 

@@ -14,20 +14,18 @@ from __future__ import annotations
 import errno
 import os
 import socket
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from zmesh.base.process.portability import TcpCounters
+from zmesh.base.system import TcpCounters, bind_detects_overlap, listen_exclusively
 
-_STRICT_SYSTEMS: Final = frozenset(("linux", "win32"))
 PROBE_TIMEOUT_S: Final = 0.2  # a connection within the machine takes microseconds, unless a firewall drops it
 
 
 def has_hidden_conflict(host: str, port: int) -> bool:
     """Whether somebody listens at an address that overlaps ``host:port``, although ``bind`` would succeed."""
-    if sys.platform in _STRICT_SYSTEMS or port == 0:
+    if bind_detects_overlap() or port == 0:
         return False
     return any(_accepts(address, port) for address in _overlapping_addresses(host))
 
@@ -36,14 +34,14 @@ def create_listener(address: tuple[Any, ...], family: int, backlog: int, is_dual
     """Like ``socket.create_server``, but a port that is in use raises ``EADDRINUSE`` on every system."""
     if has_hidden_conflict("*" if is_dual_stack else address[0], address[1]):
         raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))
-    return socket.create_server(address, family=family, backlog=backlog, dualstack_ipv6=is_dual_stack)
+    return listen_exclusively(address, family, backlog, is_dual_stack)
 
 
 def _overlapping_addresses(host: str) -> Iterator[str]:
     if host not in ("*", "0.0.0.0", "::"):
         yield host
         return
-    from zmesh.base.process.network_interfaces import list_addresses  # slow to import
+    from zmesh.base.system.network_interfaces import list_addresses  # slow to import
 
     addresses = ["127.0.0.1", "::1"]
     with suppress(OSError):

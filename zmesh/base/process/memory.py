@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-from zmesh.base.process.portability import trim_heap
+from zmesh.base.system import trim_heap
 
 KEPT_BYTES: Final = 8 * 1024 * 1024  # glibc's threshold becomes twice this
 RETURN_S: Final = 60.0

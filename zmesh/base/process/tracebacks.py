@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import os
 from collections.abc import Iterator
 from types import FrameType, TracebackType
 from typing import Final
@@ -12,7 +13,13 @@ OMISSION: Final = "\n[... truncated ...]\n"
 # modules that do not belong to the user's program
 LIBRARIES: Final = ("zmesh.", "asyncio.", "uvloop.", "concurrent.futures.", "contextlib")
 _STANDARD_LIBRARY: Final = (contextlib.__file__.rpartition("contextlib")[0], "<frozen", "<string>")
-_OWN_FILES: Final = (__file__.rpartition("base")[0], "-packages/zmq/", "-packages/uvloop/", "/bin/zmesh-node")
+_OWN_FILES: Final = (
+    __file__.rpartition("base")[0],
+    f"-packages{os.sep}zmq{os.sep}",
+    "-packages/uvloop/",
+    "/bin/zmesh-node",
+    "zmesh-node.exe",
+)
 
 
 def is_standard_file(path: str) -> bool:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from zmesh.base.process.portability import clock_with_sleep
+from zmesh.base.system import clock_with_sleep
 from zmesh.client.sender import BlockingSender, ReplyStream, RequestSender, run_blocking
 from zmesh.errors import LockLost, NetworkError, PeerLost, Refused, RequestTimeout, UsageError
 from zmesh.node.clients.messages import Op, Options, decode

@@ -14,7 +14,6 @@ import zmq
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.model import now_ms
-from zmesh.base.process.portability import CAN_LIMIT_UNACKNOWLEDGED
 from zmesh.base.process.timers import earliest
 from zmesh.base.records import (
     Alive,
@@ -25,6 +24,7 @@ from zmesh.base.records import (
     contact_of,
     relays_of,
 )
+from zmesh.base.system import CAN_LIMIT_UNACKNOWLEDGED
 from zmesh.errors import MessageTooLarge, ProtocolViolation
 from zmesh.node.control.admission import AdmittedNode
 from zmesh.node.control.connections import (

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Final
 
 from zmesh.base.incidents import IncidentKind, IncidentLog, Shortage
-from zmesh.base.process.open_files import file_limit, too_many_files, uses_share_of_files
+from zmesh.base.process.open_files import file_limit_advice, too_many_files, uses_share_of_files
+from zmesh.base.system import file_limit
 from zmesh.node.control.dilated_clock import OverloadReporter
 from zmesh.transport.listener_guard import ListenerGuard
 from zmesh.transport.zeromq import BoundSockets
@@ -59,7 +60,7 @@ class ShortageMonitor:
             f"this node can neither accept nor open connections, because {too_many_files()}"
             if is_paused
             else f"this process has nearly reached its limit of {file_limit()} open files, at which it cannot "
-            "connect to other nodes: close some, or raise it with `ulimit -n`"
+            f"connect to other nodes: {file_limit_advice('close some, or raise it with `ulimit -n`')}"
         )
         self._incidents.begin(IncidentKind.NO_MORE_FILES, source=self._node_id, reason=reason)
         return Shortage.FILES

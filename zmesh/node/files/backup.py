@@ -23,20 +23,21 @@ from typing import BinaryIO, Final
 from msgspec import Struct
 
 from zmesh.base.model import now_ms
-from zmesh.base.process.portability import full_sync, read_from_disk
 from zmesh.base.sqlite.encryption import KEY, StorageKey, find_key, key_file
 from zmesh.base.sqlite.files import connect, is_of_contents, with_suffix_added
+from zmesh.base.system import file_access, full_sync, open_private, read_from_disk, rename
 from zmesh.base.version import __version__
 from zmesh.errors import JournalError, UsageError
 from zmesh.node.files.file_service import COPY_PREFIX, BeginCopy, FileClient, FinishCopies, NoFileService, ReleaseCopies
 from zmesh.security.auditing.log import DIRECTORY as AUDIT
 from zmesh.security.backup_file import MAX_DEPTH, BackupEntry, BackupHeader, BackupReader, BackupWriter
-from zmesh.security.crypto.keys import OTHERS, FileLock, sync_directory
+from zmesh.security.crypto.keys import FileLock, sync_directory
 from zmesh.security.keystore import RESTORED_ON, Keystore, StateFiles, default_node_name
 from zmesh.state.backup import purge_raft_copy
 
 # The names of all that is left out. Any other file is stored, so a new kind of file needs no change here.
 TRANSIENT: Final = (
+    *("clients", "door", "files"),  # On Windows, these sockets are regular files.
     "*.address",
     *("lock", "*.lock", "running.json", "gateway.json"),  # they belong to a running process
     *("reserve", "*-reserve"),  # empty space
@@ -81,6 +82,7 @@ def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> Ma
             _verify(new, target, key)
             _publish(new, target)
             status = target.stat()
+            access = file_access(target, status)
     except OSError as error:
         is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
         remedy = (
@@ -91,7 +93,7 @@ def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> Ma
         raise JournalError(f"the backup failed ({error.strerror}): {remedy}") from error
     running = [node.node_id for node in keystore.running()]
     where = str(key_file(directory)) if key is not None else ""
-    return MadeBackup(keystore.names(), running, count, status.st_size, where, not status.st_mode & OTHERS)
+    return MadeBackup(keystore.names(), running, count, status.st_size, where, access.is_private)
 
 
 def _check_target(target: Path, directory: Path) -> None:
@@ -161,7 +163,7 @@ def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | Non
         key_id=key.key_id if key is not None else "",
     )
     with ExitStack() as stack:
-        file = stack.enter_context(open(new, "wb", opener=lambda path, flags: os.open(path, flags, 0o600)))
+        file = stack.enter_context(open(new, "wb", opener=open_private))
         writer = BackupWriter(file, header, key)
         count = 0
         # The other files come first: what they say of a journal must not be ahead of it.
@@ -326,5 +328,5 @@ def _verify(new: Path, target: Path, key: StorageKey | None) -> None:
 def _publish(new: Path, target: Path) -> None:
     if os.path.lexists(target):
         raise UsageError(f"another program created {target} in the meantime: choose a new file name for the backup")
-    new.rename(target)
+    rename(new, target)
     sync_directory(target.parent)

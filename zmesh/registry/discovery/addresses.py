@@ -24,11 +24,11 @@ from msgspec.structs import replace
 
 from zmesh.base.backoff import Backoff
 from zmesh.base.config import parse_peer_address
-from zmesh.base.process.network_interfaces import InterfaceChanges, first_card, list_addresses
-from zmesh.base.process.portability import boot_identity
 from zmesh.base.process.tasks import Tasks
 from zmesh.base.process.threads import look_up
 from zmesh.base.records import MAX_HOSTS
+from zmesh.base.system import boot_identity
+from zmesh.base.system.network_interfaces import InterfaceChanges, first_card, list_addresses
 from zmesh.errors import ConfigurationError
 
 IPV4_WILDCARDS = frozenset({"0.0.0.0"})
@@ -264,7 +264,7 @@ def _interface_addresses(*, are_connected: bool = False) -> dict[str, str]:
     """
     addresses = {}
     for host, name in list_addresses(are_connected=are_connected):
-        needs_zone = ":" in host and ipaddress.ip_address(host).is_link_local
+        needs_zone = ":" in host and "%" not in host and ipaddress.ip_address(host).is_link_local
         address = f"{host}%{name}" if needs_zone else host
         addresses[address] = name
     return addresses

@@ -9,8 +9,8 @@ from contextlib import closing, suppress
 from typing import Final, Protocol
 
 from zmesh.base.process.forks import close_direct
-from zmesh.base.process.network_interfaces import InterfaceChanges
 from zmesh.base.process.tasks import Tasks
+from zmesh.base.system.network_interfaces import InterfaceChanges
 from zmesh.security.crypto.handshake import PROOF_BYTES, DiallerProof
 from zmesh.transport.interfaces import ControlAddress
 from zmesh.transport.relay.codec import (

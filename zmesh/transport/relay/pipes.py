@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from typing import Final
 
 from zmesh.base.process.forks import close_direct, direct_descriptors
-from zmesh.base.process.portability import keep_alive, limit_unacknowledged, set_no_delay
+from zmesh.base.system import keep_alive, limit_unacknowledged, set_no_delay
 from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, UNACKED_MS
 
 CHUNK_BYTES: Final = 256 * 1024  # at one read, and so the maximum that one direction of a pipe holds

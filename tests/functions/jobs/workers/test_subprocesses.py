@@ -8,7 +8,7 @@ import pytest
 import zmesh
 from tests.tools.programs import config_of, soon, start_node
 from tests.tools.workers.applications import is_running, notes, wait_until_gone, write_app
-from zmesh.base.process.portability import process_age_s
+from zmesh.base.system import process_age_s
 
 JOBS = """
 import subprocess

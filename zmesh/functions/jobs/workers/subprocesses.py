@@ -15,7 +15,7 @@ from types import FrameType
 from typing import Any, Final, TypeAlias
 
 from zmesh.base.interpreter.internals import object_waited_for
-from zmesh.base.process.portability import is_in_session, process_age_s, process_parents
+from zmesh.base.system import is_in_this_session, process_age_s, process_parents
 
 Subprocess: TypeAlias = "subprocess.Popen[Any] | asyncio.subprocess.Process"
 _AGE_TOLERANCE_S: Final = 0.25  # the two ages come from different clocks, which are read one after the other
@@ -30,7 +30,7 @@ def awaited_subprocesses(stacks: Iterable[list[tuple[FrameType, int]]], attempt_
 
 def kill_with_descendants(process: Subprocess) -> None:
     """Spares a process that has left this session, as a daemon does, and its descendants."""
-    parents = {pid: parent for pid, parent in process_parents().items() if is_in_session(pid, os.getsid(0))}
+    parents = {pid: parent for pid, parent in process_parents().items() if is_in_this_session(pid)}
     pids = [process.pid] if process.returncode is None and parents.get(process.pid) == os.getpid() else []
     for pid in pids:
         with suppress(OSError):

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
-from zmesh.base.process.portability import interface_change_socket
+from zmesh.base.system import interface_change_socket
 
 SCUTIL_TIMEOUT_S: Final = 5.0  # it normally answers within milliseconds
 # By family: the offset and the length of the address within its ``struct sockaddr``.
@@ -70,6 +70,10 @@ def is_useful(host: str, interface: str, flags: int) -> bool:
 
 def list_addresses(*, are_connected: bool = False) -> list[tuple[str, str]]:
     """Each IP address with the name of its interface. Those of one interface stand together. Raises ``OSError``."""
+    if sys.platform == "win32":
+        from zmesh.base.system.windows.adapters import adapter_addresses
+
+        return adapter_addresses(are_connected=are_connected)
     found: dict[str, list[str]] = {}
     for family, entry in _entries():
         if family in ADDRESS_SPANS and (entry.flags & RUNNING or not are_connected):

@@ -1,7 +1,7 @@
-"""Linux-only system calls, each with a portable fallback. No other module uses them directly.
+"""The implementation of ``zmesh.base.system`` for Linux and macOS. Its docstrings define the interface.
 
-Features are detected at run time, so a Linux without ``/proc`` works too. The numbers of macOS are from the
-headers of its kernel, which are named beside them. This module imports quickly, and on Windows too.
+Each Linux-only system call has a portable fallback. Features are detected at run time, so a Linux without ``/proc``
+takes the same paths as macOS. The constants of macOS come from its kernel's headers, which are named beside them.
 """
 
 # mypy: warn-unused-ignores=False, warn-unreachable=False, disable-error-code=attr-defined
@@ -12,6 +12,7 @@ from __future__ import annotations
 import errno
 import math
 import os
+import resource
 import select
 import selectors
 import signal
@@ -25,7 +26,22 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple, Protocol
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TextIO
+
+from zmesh.base.system.common import (
+    INPUT_READ_BYTES,
+    DiskSpace,
+    FileAccess,
+    InputReader,
+    Poll,
+    SelectorPoll,
+    TcpCounters,
+    set_option,
+)
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
 
 PROC: Final = Path("/proc")
 _IMPORTED_IN: Final = os.getpid()
@@ -50,59 +66,9 @@ def _c_error() -> OSError:
 
 # -- waiting for descriptors -------------------------------------------------------------------------------------------
 
-READABLE: Final = 0x1  # as EPOLLIN
-WRITABLE: Final = 0x4  # as EPOLLOUT
-
-
-class Poll(Protocol):
-    """A level-triggered poll with the methods of epoll. A descriptor is unregistered before it is closed."""
-
-    def register(self, descriptor: int, events: int, /) -> None: ...
-
-    def unregister(self, descriptor: int, /) -> None: ...
-
-    def poll(self, timeout_s: float, max_events: int, /) -> list[tuple[int, int]]:
-        """The ready descriptors with their events. A negative timeout waits for ever."""
-
-    def close(self) -> None: ...
-
-
-class _SelectorPoll:
-    """Implements ``Poll`` with the system's best selector, which is kqueue on macOS."""
-
-    def __init__(self) -> None:
-        self._selector = selectors.DefaultSelector()
-
-    def register(self, descriptor: int, events: int) -> None:
-        wanted = 0
-        if events & READABLE:
-            wanted |= selectors.EVENT_READ
-        if events & WRITABLE:
-            wanted |= selectors.EVENT_WRITE
-        if wanted:  # a selector refuses to watch for nothing
-            self._selector.register(descriptor, wanted)
-
-    def unregister(self, descriptor: int) -> None:
-        with suppress(KeyError):  # it was watched for nothing
-            self._selector.unregister(descriptor)
-
-    def poll(self, timeout_s: float, max_events: int) -> list[tuple[int, int]]:
-        ready: dict[int, int] = {}  # all of them: a selector has no rotation, so the last ones would starve
-        for key, events in self._selector.select(None if timeout_s < 0 else timeout_s):
-            found = ready.get(key.fd, 0)  # kqueue reports each direction by itself
-            if events & selectors.EVENT_READ:
-                found |= READABLE
-            if events & selectors.EVENT_WRITE:
-                found |= WRITABLE
-            ready[key.fd] = found
-        return list(ready.items())
-
-    def close(self) -> None:
-        self._selector.close()
-
 
 def new_poll() -> Poll:
-    poll: Poll = select.epoll() if hasattr(select, "epoll") else _SelectorPoll()
+    poll: Poll = select.epoll() if hasattr(select, "epoll") else SelectorPoll(selectors.DefaultSelector())
     return poll
 
 
@@ -131,31 +97,27 @@ def has_hung_up(descriptor: int) -> bool:
     return bool(poll.poll(0))
 
 
+def watch_sockets(loop: AbstractEventLoop) -> None:
+    """Make sure that the loop has ``add_reader`` and ``add_writer``. Only the default loop of Windows lacks them."""
+
+
 # -- TCP ---------------------------------------------------------------------------------------------------------------
 
+# A non-blocking ``connect`` returns this error number while it waits for the peer.
+CONNECT_IN_PROGRESS: Final = errno.EINPROGRESS
+PORT_TAKEN_ERRORS: Final = (errno.EADDRINUSE,)
 _MACOS_RXT_CONNDROPTIME: Final = 0x80  # netinet/tcp.h, in seconds
 _MACOS_PERSIST_TIMEOUT: Final = 0x40  # the same, for a peer that does not read
 
 
-def _set_option(connection: Any, level: int, option: int | None, value: int) -> None:
-    """macOS refuses all options once the peer has reset the connection. The next read or write reports that."""
-    if option is not None:
-        with suppress(OSError):
-            connection.setsockopt(level, option, value)
+def bind_detects_overlap() -> bool:
+    """Whether binding one address of a port fails while another program listens on all of them. macOS allows it."""
+    return sys.platform == "linux"
 
 
-def set_no_delay(connection: Any) -> None:
-    """Disable Nagle's algorithm. ``connection`` is a socket, or asyncio's wrapper of one."""
-    _set_option(connection, socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-
-
-def keep_alive(connection: Any, idle_s: int = 60, interval_s: int = 10, probes: int = 3) -> None:
-    """Probe a silent connection, and end it if the peer has vanished. The defaults are those of ZeroMQ's sockets."""
-    _set_option(connection, socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    idle = getattr(socket, "TCP_KEEPIDLE", getattr(socket, "TCP_KEEPALIVE", None))
-    _set_option(connection, socket.IPPROTO_TCP, idle, idle_s)
-    _set_option(connection, socket.IPPROTO_TCP, getattr(socket, "TCP_KEEPINTVL", None), interval_s)
-    _set_option(connection, socket.IPPROTO_TCP, getattr(socket, "TCP_KEEPCNT", None), probes)
+def listen_exclusively(address: tuple[Any, ...], family: int, backlog: int, is_dual_stack: bool) -> socket.socket:
+    """Create a TCP listener that shares its address with no other socket. Raises ``OSError``."""
+    return socket.create_server(address, family=family, backlog=backlog, dualstack_ipv6=is_dual_stack)
 
 
 CAN_LIMIT_UNACKNOWLEDGED: Final = hasattr(socket, "TCP_USER_TIMEOUT")
@@ -164,10 +126,10 @@ CAN_LIMIT_UNACKNOWLEDGED: Final = hasattr(socket, "TCP_USER_TIMEOUT")
 def limit_unacknowledged(connection: Any, timeout_ms: int) -> None:
     """End the connection if the peer takes none of the sent data for so long. TCP would retry for many minutes."""
     if CAN_LIMIT_UNACKNOWLEDGED:
-        _set_option(connection, socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
+        set_option(connection, socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
     elif sys.platform == "darwin":
         for option in (_MACOS_RXT_CONNDROPTIME, _MACOS_PERSIST_TIMEOUT):
-            _set_option(connection, socket.IPPROTO_TCP, option, math.ceil(timeout_ms / 1000))
+            set_option(connection, socket.IPPROTO_TCP, option, math.ceil(timeout_ms / 1000))
 
 
 _SO_ATTACH_FILTER: Final = 26  # asm-generic/socket.h
@@ -187,18 +149,6 @@ def drop_connection_requests(listener: socket.socket, *, is_on: bool) -> None:
     listener.setsockopt(
         socket.SOL_SOCKET, _SO_ATTACH_FILTER, struct.pack("HP", len(_DROP_SYN), program.buffer_info()[0])
     )
-
-
-class TcpCounters(NamedTuple):
-    """What the kernel has counted on one TCP connection."""
-
-    received_bytes: int
-    sent_bytes: int  # acknowledged by the peer; on macOS, transmitted for the first time
-    has_send_queue: bool  # whether more than one segment is unsent or unacknowledged
-    # For how long the peer's system has answered nothing, despite retransmissions or probes. Only Linux reports this.
-    unanswered_s: float = 0.0
-    # Whether any data at all is unsent or unacknowledged. Only Linux reports this.
-    has_unacknowledged: bool = False
 
 
 # ``struct tcp_info`` in linux/tcp.h: retransmits, probes, unacked, last_data_recv, last_ack_recv, bytes_acked,
@@ -241,6 +191,7 @@ def limit_probe_interval(connection: socket.socket, interval_s: float) -> None:
 
 # -- Unix sockets ------------------------------------------------------------------------------------------------------
 
+HAS_UNIX_SOCKETS: Final[bool] = True
 _UCRED: Final = struct.Struct("iII")  # ids of users have no sign, and some directories give out all 32 bits
 # sys/un.h
 _MACOS_SOL_LOCAL = 0
@@ -327,6 +278,143 @@ def socket_path(path: Path) -> Iterator[str]:
             yield f"{private}/to/{path.name}"
 
 
+# -- private sockets ---------------------------------------------------------------------------------------------------
+# A private socket has a path, and connects only the processes of one user. A server calls ``authenticate`` for each new
+# connection. Both ends then check ``is_of_this_user`` before they trust the other.
+
+
+def bind_privately(path: Path) -> socket.socket:
+    """A socket at this path, ready to listen. Raises ``OSError``."""
+    path.unlink(missing_ok=True)  # left by a killed process
+    listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+    try:
+        with socket_path(path) as name:
+            listener.bind(name)
+            os.chmod(name, 0o600)
+    except BaseException:
+        listener.close()
+        raise
+    return listener
+
+
+def is_of_this_user(connection: Any) -> bool:
+    """Whether the process at the other end has the same user, according to the kernel."""
+    return PeerProcess.of(connection).uid == os.geteuid()
+
+
+def is_unresponsive(error: OSError, pid: int) -> bool:
+    """Whether an error in connecting to the socket of process ``pid`` means that the process is not accepting.
+
+    Its queue of connections is then full, or will be. Linux reports a full queue as ``EAGAIN``. macOS reports
+    ``ECONNREFUSED``, as it does for the socket file of a process that has ended.
+    """
+    if isinstance(error, ConnectionRefusedError):
+        return is_process_stopped(pid)
+    return isinstance(error, TimeoutError | BlockingIOError)
+
+
+def private_socket() -> socket.socket:
+    """A new socket for ``connect_privately``."""
+    return socket.socket(socket.AF_UNIX)
+
+
+def connect_privately(connection: socket.socket, path: Path) -> None:
+    """Connect to a socket of ``bind_privately``, without waiting until its process accepts. Raises ``OSError``."""
+    with socket_path(path) as name:
+        connection.connect(name)
+
+
+async def authenticate(listener: socket.socket, connection: socket.socket) -> None:
+    """Run the listener's handshake, which only Windows needs. A failure closes the socket, and raises ``OSError``."""
+
+
+def private_transport_factory(loop: AbstractEventLoop) -> Callable[..., Any]:
+    """The loop's equivalent of ``create_connection`` for a private socket that has been authenticated."""
+    return loop.create_unix_connection
+
+
+# -- files and their permissions ---------------------------------------------------------------------------------------
+
+
+def open_private(path: Path | str, flags: int, mode: int = 0o600) -> int:
+    """Like ``os.open``. The file is binary, and can be renamed while it is open. By default, a new file is private."""
+    return os.open(path, flags, mode)
+
+
+def make_private_directory(path: Path) -> None:
+    """Create a directory whose contents only this user can reach. Raises ``OSError``."""
+    path.mkdir(mode=0o700)
+
+
+def set_mode(descriptor: int, mode: int) -> None:
+    """Give a new file the permissions that the umask may have taken away."""
+    os.fchmod(descriptor, mode)
+
+
+def rename(source: Path, target: Path) -> None:
+    """Rename, replacing a file or an empty directory. This is durable after ``sync_path`` of the target's parent."""
+    source.rename(target)
+
+
+def remove_file(path: Path) -> None:
+    """Remove a file if it exists, even though another process may be reading it. Raises ``OSError``."""
+    path.unlink(missing_ok=True)
+
+
+def why_name_is_unusable(directory: Path, name: str) -> str:
+    """Explain why the system cannot store a file of this name in the directory. Returns "" if it can."""
+    return ""
+
+
+def file_access(file: Path | int, status: os.stat_result) -> FileAccess:
+    """Find out who can use a file, given its path or descriptor, and its status. Raises ``OSError``."""
+    mode = stat.S_IMODE(status.st_mode)
+    return FileAccess(
+        other_owner="" if status.st_uid == os.geteuid() else _name_of_user(status.st_uid),
+        is_private=not mode & 0o077,
+        can_others_write=bool(mode & 0o022),
+        permissions=f"mode {mode:04o}",
+    )
+
+
+def how_to_restrict(path: Path, mode: int) -> str:
+    """The command that makes a file or directory private, quoted for a message."""
+    return f"`chmod {mode:o} {path}`"
+
+
+def user_name(*, is_effective: bool = False) -> str:
+    """The user who has started this process, or with ``is_effective`` the user whose permissions it has."""
+    return _name_of_user(os.geteuid() if is_effective else os.getuid())
+
+
+def _name_of_user(uid: int) -> str:
+    import pwd
+
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
+
+
+# -- locks -------------------------------------------------------------------------------------------------------------
+
+
+def lock_file(descriptor: int, *, is_shared: bool = False, waits: bool = False) -> None:
+    """Lock a file until it is closed. Raises ``BlockingIOError`` if it is taken, unless the caller ``waits``."""
+    import fcntl
+
+    operation = fcntl.LOCK_SH if is_shared else fcntl.LOCK_EX
+    if not waits:
+        operation |= fcntl.LOCK_NB
+    fcntl.flock(descriptor, operation)
+
+
+def unlock_file(descriptor: int) -> None:
+    import fcntl
+
+    fcntl.flock(descriptor, fcntl.LOCK_UN)
+
+
 def try_lock(name: str) -> ExitStack | None:
     """Take a lock of this machine, which leaves no file behind. Returns None while another process holds it.
 
@@ -346,13 +434,12 @@ def try_lock(name: str) -> ExitStack | None:
 
 
 def _lock_temporary_file(name: str, held: ExitStack) -> None:
-    import fcntl
     import tempfile
 
     path = Path(tempfile.gettempdir(), name)
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
     held.callback(os.close, descriptor)
-    fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    lock_file(descriptor)
     if not os.fstat(descriptor).st_nlink:  # its last holder has removed it, and a third may hold a new one
         raise BlockingIOError(errno.EAGAIN, "another process now holds the lock")
     held.callback(path.unlink, missing_ok=True)
@@ -442,8 +529,6 @@ def trim_heap() -> None:
 # -- disks -------------------------------------------------------------------------------------------------------------
 
 _UNSUPPORTED: Final = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY)
-# For each connection to SQLite that writes, beside ``synchronous``. It changes nothing where fsync is a full sync.
-SQLITE_FULL_SYNC: Final = "PRAGMA fullfsync = ON"
 
 
 def full_sync(descriptor: int) -> None:
@@ -458,6 +543,21 @@ def full_sync(descriptor: int) -> None:
             if error.errno not in _UNSUPPORTED:  # as on a network's file system
                 raise
     os.fsync(descriptor)
+
+
+def sync_path(path: Path) -> None:
+    """Write a file's contents, or a directory's renames, to the disk. Raises ``OSError``."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        full_sync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def disk_space(directory: Path) -> DiskSpace:
+    disk = os.statvfs(directory)
+    free_blocks = disk.f_bavail if os.geteuid() else disk.f_bfree
+    return DiskSpace(disk.f_blocks * disk.f_frsize, free_blocks * disk.f_frsize)
 
 
 def allocate(descriptor: int, start: int, size: int) -> bool:
@@ -485,6 +585,12 @@ def read_from_disk(descriptor: int) -> None:
 
 
 # -- processes ---------------------------------------------------------------------------------------------------------
+
+CAN_FORK: Final[bool] = True
+# This means that there are signal masks, timer signals, and ``loop.add_signal_handler``.
+HAS_POSIX_SIGNALS: Final[bool] = True
+HANGUP: Final = signal.SIGHUP
+register_at_fork: Final = os.register_at_fork
 
 _FORKED_FLAG: Final = 0x40  # PF_FORKNOEXEC of Linux: the process runs no program of its own
 _MACOS_SHORT_INFO: Final = 13  # PROC_PIDT_SHORTBSDINFO in sys/proc_info.h
@@ -517,6 +623,10 @@ def _state_of(pid: int) -> _ProcessState | None:
         return None
     status, flags = _MACOS_STATUS_AND_FLAGS.unpack(answer.raw)
     return _ProcessState(status == _MACOS_STOPPED, not flags & _MACOS_HAS_EXECUTED)
+
+
+def check_python() -> None:
+    """Raise ``ConfigurationError`` if a node needs a newer Python on this system than the package does."""
 
 
 def is_forked() -> bool:
@@ -567,8 +677,6 @@ def adopt_orphans() -> None:
 
 def mark_descendants() -> int | None:
     """Set an unused resource limit, which all descendants inherit, to a random number. Returns that, if it can."""
-    import resource
-
     mark = sys.maxsize - int.from_bytes(os.urandom(8)) % (sys.maxsize // 2)
     with suppress(AttributeError, OSError, ValueError):
         resource.prlimit(0, _RLIMIT_LOCKS, (mark, resource.RLIM_INFINITY))
@@ -576,7 +684,12 @@ def mark_descendants() -> int | None:
     return None
 
 
-def is_in_session(pid: int, session: int) -> bool:
+def is_in_this_session(pid: int) -> bool:
+    """Whether a process is running, and has not detached itself from this process's session."""
+    return _is_in_session(pid, os.getsid(0))
+
+
+def _is_in_session(pid: int, session: int) -> bool:
     """False if the process has ended."""
     try:
         return os.getsid(pid) == session
@@ -589,7 +702,7 @@ def signal_marked(mark: int, session: int, signum: int, spared: int) -> bool:
     has_found = False
     for pid in sorted(process_parents().keys() - {spared}):
         with suppress(OSError):  # it has ended, or belongs to another user
-            if is_in_session(pid, session) and b" %d " % mark in (PROC / f"{pid}/limits").read_bytes():
+            if _is_in_session(pid, session) and b" %d " % mark in (PROC / f"{pid}/limits").read_bytes():
                 os.kill(pid, signum)
                 has_found = True
     return has_found
@@ -614,11 +727,29 @@ def thread_cpu_ticks(pid: int) -> dict[int, int]:
 
 def resident_bytes() -> int:
     """The physical memory that this process uses. Without ``/proc``, the most that it has ever used."""
-    import resource
-
     with suppress(OSError):
         return int((PROC / "self/statm").read_bytes().split()[1]) * resource.getpagesize()
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+
+CAN_RAISE_FILE_LIMIT: Final[bool] = True
+# The hard limit of macOS is infinite, but the soft limit must not exceed OPEN_MAX.
+UNLIMITED_FILES: Final = 10_240
+
+
+def raise_file_limit() -> None:
+    """Raise the limit of open files as far as the system allows. The default is often 1,024, and 256 on macOS."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = UNLIMITED_FILES if hard == resource.RLIM_INFINITY else hard
+    if 0 <= soft < wanted:
+        with suppress(ValueError, OSError):  # A sandbox may forbid it.
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def file_limit() -> int:
+    """How many files and connections this process may have open."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return soft if soft >= 0 else UNLIMITED_FILES
 
 
 def open_descriptors() -> list[int]:
@@ -637,6 +768,21 @@ def open_descriptors() -> list[int]:
 def socket_at(descriptor: int) -> socket.socket:
     """A socket object that owns this descriptor. Where Python can, it keeps the mode in spite of a default timeout."""
     return socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
+
+
+def duplicate_socket(descriptor: int) -> socket.socket:
+    """Duplicate a socket's descriptor. Raises ``OSError`` if it is not a socket.
+
+    Other files must not be duplicated: closing the duplicate would release this process's POSIX locks on the file.
+    """
+    if not stat.S_ISSOCK(os.fstat(descriptor).st_mode):
+        raise OSError("not a socket")
+    duplicate = os.dup(descriptor)
+    try:
+        return socket_at(duplicate)
+    except OSError:
+        os.close(duplicate)
+        raise
 
 
 def is_output_of_container(status: os.stat_result) -> bool:
@@ -690,3 +836,131 @@ def interface_change_socket() -> socket.socket | None:
 
 # A flag for ``send``. It matters only in a program that has stopped ignoring SIGPIPE, as Python does by default.
 NO_SIGPIPE: Final = getattr(socket, "MSG_NOSIGNAL", 0)
+
+ADDRESS_COMMAND: Final = "`ip address`, or `ifconfig` on a Mac"
+# This tells the user how to lift a restriction by which the system hides other machines. Linux has none by default.
+DISCOVERY_ADVICE: Final = (
+    "allow your terminal in System Settings > Privacy & Security > Local Network" if sys.platform == "darwin" else ""
+)
+
+
+# -- the terminal ------------------------------------------------------------------------------------------------------
+
+# A write to standard output fails with one of these errors if its pipe or terminal is gone.
+READER_GONE_ERRORS: Final = (errno.EPIPE, errno.EIO)
+
+_changed: dict[int, list[Any]] = {}  # original modes of changed terminals, by descriptor: a process has one terminal
+
+
+def is_interactive(stdin: TextIO, stdout: TextIO) -> bool:
+    """Whether a user can type here and see the output: both are terminals, and this is the foreground job."""
+    if not (stdin.isatty() and stdout.isatty()) or os.environ.get("TERM", "dumb") == "dumb":
+        return False
+    return _in_foreground(stdin.fileno())
+
+
+def prepare_output() -> None:
+    """Make standard output accept escape sequences and UTF-8. Only Windows has to be asked."""
+
+
+def write_to_terminal(descriptor: int, data: bytes) -> int:
+    """Write bytes in the encoding of the standard streams. Returns how many were written."""
+    return os.write(descriptor, data)
+
+
+def input_reader(descriptor: int, requests: socket.socket | None) -> InputReader:
+    """A reader of standard input. While it waits, debuggers can ask it for a line on the socket ``requests``."""
+    return _WaitingReader(descriptor, requests)
+
+
+class _WaitingReader:
+    """Waits for the input and for a pipe, to which ``stop`` writes."""
+
+    def __init__(self, descriptor: int, requests: socket.socket | None) -> None:
+        self._descriptor = descriptor
+        self._requests = requests
+        self._wake_reader, self._wake_writer = os.pipe()
+
+    def read(self) -> bytes | None:
+        while True:
+            watched = [self._descriptor, self._wake_reader]
+            if self._requests is not None:
+                watched.append(self._requests.fileno())
+            readable = wait_for_input(watched)
+            if self._wake_reader in readable:
+                return None
+            if self._requests is None or self._requests.fileno() not in readable:
+                break
+            _serve_request(self._descriptor, self._wake_reader, self._requests)
+        try:
+            return os.read(self._descriptor, INPUT_READ_BYTES)
+        except OSError:  # EIO means that the terminal hung up, so there is no more input.
+            return b""
+
+    def stop(self) -> None:
+        os.write(self._wake_writer, b"w")  # Closing is not enough, because a forked process may have a copy.
+        os.close(self._wake_writer)
+
+    def close(self) -> None:
+        os.close(self._wake_reader)
+
+
+def _serve_request(descriptor: int, wake: int, requests: socket.socket) -> None:
+    """Read a line for a debugger. The terminal itself echoes and edits that line, because the loop may be blocked."""
+    import termios
+
+    _, descriptors, _, _ = socket.recv_fds(requests, 1, 1)
+    if not descriptors:  # This process has too many open files.
+        return
+    with socket.socket(fileno=descriptors[0]) as reader, suppress(OSError, termios.error):
+        mode = termios.tcgetattr(descriptor)
+        termios.tcsetattr(descriptor, termios.TCSANOW, _changed.get(descriptor, mode))
+        try:
+            is_typed = wait_for_input((descriptor, wake, reader.fileno())) == [descriptor]
+            line = os.read(descriptor, INPUT_READ_BYTES) if is_typed else b""
+        finally:
+            termios.tcsetattr(descriptor, termios.TCSANOW, mode)
+        reader.sendall(line)
+
+
+@contextmanager
+def reading_keys(descriptor: int, redraw: Callable[[], None]) -> Iterator[None]:
+    """Read single characters without echo. Ctrl-C and Ctrl-Z still work, and ``fg`` shows the typed line again."""
+    import termios
+    import tty
+
+    _changed[descriptor] = termios.tcgetattr(descriptor)
+
+    def enter() -> None:
+        if _in_foreground(descriptor):
+            tty.setcbreak(descriptor, termios.TCSADRAIN)  # not TCSAFLUSH, which would discard characters typed earlier
+
+    def resumed(_signum: int, _frame: FrameType | None) -> None:
+        enter()
+        redraw()
+
+    previous = signal.signal(signal.SIGCONT, resumed)
+    enter()
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGCONT, previous)
+        restore_terminals()
+
+
+def restore_terminals() -> None:
+    """Restore the original modes of all terminals. Also called before an exit that runs no ``finally``."""
+    while _changed:
+        import termios
+
+        descriptor, attributes = _changed.popitem()
+        if _in_foreground(descriptor):
+            with suppress(termios.error):  # it hung up, so there is nothing to restore
+                termios.tcsetattr(descriptor, termios.TCSADRAIN, attributes)
+
+
+def _in_foreground(descriptor: int) -> bool:
+    try:
+        return os.tcgetpgrp(descriptor) == os.getpgrp()
+    except OSError:  # not our controlling terminal, or gone: changing its mode could stop us with SIGTTOU
+        return False

@@ -1,0 +1,128 @@
+"""``add_reader`` and ``add_writer`` for the default event loop of Windows, which lacks them. ZeroMQ needs them."""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
+from queue import SimpleQueue
+from typing import TYPE_CHECKING, Final
+
+from zmesh.base.system.common import set_no_delay
+
+if TYPE_CHECKING:
+    from asyncio import AbstractEventLoop
+
+# It takes the readers, the writers and a timeout in seconds, and returns the readable and the writable sockets.
+Select = Callable[[Collection[int], Collection[int], float | None], tuple[list[int], list[int]]]
+_Callbacks = dict[int, Callable[[], object]]
+_WAKEUP_READ_BYTES: Final = 4096
+
+
+class SocketWatcher:
+    """Runs callbacks on an event loop whenever their sockets are ready. Call its methods on the loop's thread.
+
+    The loop and a thread take turns. The thread waits until some sockets are ready, the loop runs their callbacks, and
+    only then does the thread wait again. Otherwise it would report the same unread data over and over. The thread
+    exists only while there are sockets to watch.
+    """
+
+    def __init__(self, loop: AbstractEventLoop, select: Select) -> None:
+        self._loop = loop
+        self._select = select
+        self._readers: _Callbacks = {}
+        self._writers: _Callbacks = {}
+        # Each item asks the thread to wait for these readers and writers. None ends the thread.
+        self._turns: SimpleQueue[tuple[_Callbacks, _Callbacks] | None] = SimpleQueue()
+        self._wakeup: socket.socket | None = None
+        self._is_thread_waiting = False
+
+    def add_reader(self, watched: int | socket.socket, callback: Callable[..., object], *args: object) -> None:
+        self._readers[_descriptor_of(watched)] = partial(copy_context().run, callback, *args)
+        self._update_thread()
+
+    def add_writer(self, watched: int | socket.socket, callback: Callable[..., object], *args: object) -> None:
+        self._writers[_descriptor_of(watched)] = partial(copy_context().run, callback, *args)
+        self._update_thread()
+
+    def remove_reader(self, watched: int | socket.socket) -> bool:
+        return self._remove(self._readers, _descriptor_of(watched))
+
+    def remove_writer(self, watched: int | socket.socket) -> bool:
+        return self._remove(self._writers, _descriptor_of(watched))
+
+    def _remove(self, callbacks: _Callbacks, descriptor: int) -> bool:
+        if callbacks.pop(descriptor, None) is None:
+            return False
+        self._update_thread()
+        return True
+
+    def _update_thread(self) -> None:
+        """Start, stop or interrupt the thread, because the set of sockets has changed."""
+        if self._wakeup is None:
+            self._wakeup, woken = socket.socketpair()
+            set_no_delay(self._wakeup)
+            self._turns = SimpleQueue()
+            threading.Thread(target=self._run, args=(woken, self._turns), name="zmesh-sockets", daemon=True).start()
+            self._begin_turn(self._turns)
+        elif not (self._readers or self._writers):
+            self._turns.put(None)
+            self._wakeup.close()
+            self._wakeup = None
+        elif self._is_thread_waiting:
+            self._is_thread_waiting = False
+            with suppress(OSError):  # The thread has ended with the loop.
+                self._wakeup.send(b"\0")
+
+    def _begin_turn(self, turns: object) -> None:
+        if turns is self._turns:  # Otherwise, the last turn belonged to a thread that has ended.
+            self._is_thread_waiting = True
+            self._turns.put((dict(self._readers), dict(self._writers)))
+
+    def _run(self, woken: socket.socket, turns: SimpleQueue[tuple[_Callbacks, _Callbacks] | None]) -> None:
+        with woken, suppress(RuntimeError):  # A closed loop raises this error.
+            while turn := turns.get():
+                readers, writers = turn
+                try:
+                    readable, writable = self._select([woken.fileno(), *readers], writers, None)
+                    if woken.fileno() in readable:
+                        readable.remove(woken.fileno())
+                        woken.recv(_WAKEUP_READ_BYTES)
+                except OSError:
+                    self._loop.call_soon_threadsafe(self._forget_closed_sockets, turns)
+                    continue
+                ready_readers = {descriptor: readers[descriptor] for descriptor in readable}
+                ready_writers = {descriptor: writers[descriptor] for descriptor in writable}
+                self._loop.call_soon_threadsafe(self._run_callbacks, turns, ready_readers, ready_writers)
+
+    def _run_callbacks(self, turns: object, readers: _Callbacks, writers: _Callbacks) -> None:
+        if turns is not self._turns:
+            return
+        self._is_thread_waiting = False
+        for registered, ready in ((self._readers, readers), (self._writers, writers)):
+            for descriptor, callback in ready.items():
+                self._loop.call_soon(_run_if_registered, registered, descriptor, callback)
+        self._loop.call_soon(self._begin_turn, turns)
+
+    def _forget_closed_sockets(self, turns: object) -> None:
+        """Drop closed sockets, as epoll does. A single one would make every further ``select`` fail."""
+        for descriptor in {*self._readers, *self._writers}:
+            try:
+                self._select([descriptor], [], 0)
+            except OSError:
+                self.remove_reader(descriptor)
+                self.remove_writer(descriptor)
+        self._begin_turn(turns)
+
+
+def _descriptor_of(watched: int | socket.socket) -> int:
+    return watched if isinstance(watched, int) else watched.fileno()
+
+
+def _run_if_registered(registered: _Callbacks, descriptor: int, callback: Callable[[], object]) -> None:
+    # Since the socket became ready, it may have been removed, and a new socket may have got its descriptor.
+    if registered.get(descriptor) is callback:
+        callback()
