@@ -9,8 +9,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 # -- waiting for descriptors -------------------------------------------------------------------------------------------
 
-READABLE: Final = 0x1  # as EPOLLIN
-WRITABLE: Final = 0x4  # as EPOLLOUT
+READABLE: Final = 0x1  # This equals EPOLLIN.
+WRITABLE: Final = 0x4  # This equals EPOLLOUT.
 
 
 class Poll(Protocol):
@@ -46,7 +46,8 @@ class SelectorPoll:
             self._selector.unregister(descriptor)
 
     def poll(self, timeout_s: float, max_events: int) -> list[tuple[int, int]]:
-        ready: dict[int, int] = {}  # all of them: a selector has no rotation, so the last ones would starve
+        # Return all ready descriptors. A selector does not rotate them, so a limit would starve the last ones.
+        ready: dict[int, int] = {}
         for key, events in self._selector.select(None if timeout_s < 0 else timeout_s):
             found = ready.get(key.fd, 0)  # kqueue reports each direction by itself
             if events & selectors.EVENT_READ:
@@ -88,8 +89,8 @@ class TcpCounters(NamedTuple):
     """What the kernel has counted on one TCP connection."""
 
     received_bytes: int
-    sent_bytes: int  # acknowledged by the peer; on macOS, transmitted for the first time
-    has_send_queue: bool  # whether more than one segment is unsent or unacknowledged
+    sent_bytes: int  # The peer has acknowledged these bytes. macOS counts them when they are first transmitted.
+    has_send_queue: bool  # More than one segment is unsent or unacknowledged.
     # For how long the peer's system has answered nothing, despite retransmissions or probes. Only Linux reports this.
     unanswered_s: float = 0.0
     # Whether any data at all is unsent or unacknowledged. Only Linux reports this.

@@ -51,7 +51,7 @@ _IMPORTED_IN: Final = os.getpid()
 def c_function(name: str) -> Any:
     """A function of the C library, or None if it has none of this name."""
     try:
-        import ctypes  # slow to import, and some builds of Python lack it
+        import ctypes  # It is slow to import, and some builds of Python lack it.
 
         return getattr(ctypes.CDLL(None, use_errno=True), name)
     except (ImportError, OSError, AttributeError, TypeError):
@@ -106,8 +106,8 @@ def watch_sockets(loop: AbstractEventLoop) -> None:
 # A non-blocking ``connect`` returns this error number while it waits for the peer.
 CONNECT_IN_PROGRESS: Final = errno.EINPROGRESS
 PORT_TAKEN_ERRORS: Final = (errno.EADDRINUSE,)
-_MACOS_RXT_CONNDROPTIME: Final = 0x80  # netinet/tcp.h, in seconds
-_MACOS_PERSIST_TIMEOUT: Final = 0x40  # the same, for a peer that does not read
+_MACOS_RXT_CONNDROPTIME: Final = 0x80  # This option of netinet/tcp.h takes seconds.
+_MACOS_PERSIST_TIMEOUT: Final = 0x40  # This is the equivalent for a peer that does not read.
 
 
 def bind_detects_overlap() -> bool:
@@ -196,7 +196,7 @@ _UCRED: Final = struct.Struct("iII")  # ids of users have no sign, and some dire
 # sys/un.h
 _MACOS_SOL_LOCAL = 0
 _MACOS_LOCAL_PEERPID = 2
-MAX_SOCKET_PATH_BYTES: Final = 103  # on macOS; Linux allows 107
+MAX_SOCKET_PATH_BYTES: Final = 103  # This is the limit of macOS. Linux allows 107.
 _SHORT_DIRECTORY: Final = "/tmp"  # the temporary directory of a user of macOS has 49 bytes
 
 
@@ -285,7 +285,7 @@ def socket_path(path: Path) -> Iterator[str]:
 
 def bind_privately(path: Path) -> socket.socket:
     """A socket at this path, ready to listen. Raises ``OSError``."""
-    path.unlink(missing_ok=True)  # left by a killed process
+    path.unlink(missing_ok=True)  # A killed process may have left the file.
     listener = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         with socket_path(path) as name:
@@ -540,7 +540,7 @@ def full_sync(descriptor: int) -> None:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
             return
         except OSError as error:
-            if error.errno not in _UNSUPPORTED:  # as on a network's file system
+            if error.errno not in _UNSUPPORTED:  # Network file systems may not support it.
                 raise
     os.fsync(descriptor)
 
@@ -594,11 +594,12 @@ register_at_fork: Final = os.register_at_fork
 
 _FORKED_FLAG: Final = 0x40  # PF_FORKNOEXEC of Linux: the process runs no program of its own
 _MACOS_SHORT_INFO: Final = 13  # PROC_PIDT_SHORTBSDINFO in sys/proc_info.h
-_MACOS_STATUS_AND_FLAGS: Final = struct.Struct("=12xI16xI28x")  # of ``struct proc_bsdshortinfo``
+_MACOS_STATUS_AND_FLAGS: Final = struct.Struct("=12xI16xI28x")  # These are two fields of ``struct proc_bsdshortinfo``.
 _MACOS_STOPPED = 4  # SSTOP
 _MACOS_HAS_EXECUTED = 0x4000  # PROC_FLAG_EXEC
-MAX_PROBED_DESCRIPTORS: Final = 16_384  # where no directory lists the open ones: asking for so many takes 20 ms
-_RLIMIT_LOCKS: Final = 10  # which Linux has not enforced since version 2.4.25
+# If no directory lists the open descriptors, this many are probed, which takes 20 ms.
+MAX_PROBED_DESCRIPTORS: Final = 16_384
+_RLIMIT_LOCKS: Final = 10  # Linux has not enforced this limit since version 2.4.25.
 _PR_SET_CHILD_SUBREAPER: Final = 36
 
 
@@ -611,7 +612,8 @@ class _ProcessState(NamedTuple):
 def _state_of(pid: int) -> _ProcessState | None:
     with suppress(OSError, ValueError, IndexError):
         directory = PROC / ("self" if pid == os.getpid() else str(pid))
-        fields = (directory / "stat").read_bytes().rpartition(b")")[2].split()  # those after the program's name
+        # Take the fields after the program's name, which may contain spaces.
+        fields = (directory / "stat").read_bytes().rpartition(b")")[2].split()
         parent = None if fields[0] == b"Z" else int(fields[1])
         return _ProcessState(fields[0] == b"T", bool(int(fields[6]) & _FORKED_FLAG), parent)
     if (ask := c_function("proc_pidinfo")) is None:
@@ -849,7 +851,7 @@ DISCOVERY_ADVICE: Final = (
 # A write to standard output fails with one of these errors if its pipe or terminal is gone.
 READER_GONE_ERRORS: Final = (errno.EPIPE, errno.EIO)
 
-_changed: dict[int, list[Any]] = {}  # original modes of changed terminals, by descriptor: a process has one terminal
+_changed: dict[int, list[Any]] = {}  # This maps the descriptor of each changed terminal to its original mode.
 
 
 def is_interactive(stdin: TextIO, stdout: TextIO) -> bool:
@@ -933,7 +935,8 @@ def reading_keys(descriptor: int, redraw: Callable[[], None]) -> Iterator[None]:
 
     def enter() -> None:
         if _in_foreground(descriptor):
-            tty.setcbreak(descriptor, termios.TCSADRAIN)  # not TCSAFLUSH, which would discard characters typed earlier
+            # TCSAFLUSH would discard the characters that were typed earlier.
+            tty.setcbreak(descriptor, termios.TCSADRAIN)
 
     def resumed(_signum: int, _frame: FrameType | None) -> None:
         enter()
