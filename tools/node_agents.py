@@ -9,6 +9,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import logging
+import os
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
@@ -107,7 +108,8 @@ def load_application(specs: Sequence[str]) -> Application:
             is_repeated = (definition.start, definition.stop) in hooks
             hooks.append((definition.start, definition.stop))
             definitions.append(replace(definition, start=None, stop=None) if is_repeated else definition)
-        module = _imported(spec.partition(":")[0], spec)
+        module_name, _, _ = _split_spec(spec)
+        module = _imported(module_name, spec)
         lifespans.update(dict.fromkeys(_lifespans(module)))
         _warn_of_undeclared_lifespan(module)
         middleware.update(dict.fromkeys(_middleware(module)))
@@ -124,7 +126,7 @@ def load_definitions(spec: str) -> list[AgentDefinition]:
     or an object or class with decorated methods or a method ``handle(message)``. The manual lists its optional
     attributes.
     """
-    module_name, colon, object_name = spec.partition(":")
+    module_name, colon, object_name = _split_spec(spec)
     if not module_name or (colon and not object_name):
         raise ConfigurationError(f"--agent {spec!r} must be MODULE or MODULE:OBJECT, as in my_agents:summarize")
     module = _imported(module_name, spec)
@@ -291,12 +293,19 @@ def _is_own(value: Any, module: ModuleType) -> bool:
     return f"{getattr(value, '__module__', '')}.".startswith(f"{module.__name__}.")
 
 
+def _split_spec(spec: str) -> tuple[str, str, str]:
+    """Partition ``MODULE:OBJECT`` at its colon. The colon of an absolute Windows path belongs to the module."""
+    drive = Path(spec).drive if Path(spec).is_absolute() else ""
+    module_name, colon, object_name = spec[len(drive) :].partition(":")
+    return drive + module_name, colon, object_name
+
+
 def _imported(name: str, spec: str) -> ModuleType:
     """Import a module by its name, or by the path of its file."""
     # an installed script has its own directory on the path, not the user's
     directory = Path.cwd()
     file = None
-    if name.endswith(".py") or "/" in name:
+    if name.endswith(".py") or os.path.dirname(name):
         file = user_path(name).absolute()
         if not file.exists():
             raise ConfigurationError(f"--agent {spec}: there is no file {file}")

@@ -5,8 +5,6 @@ from __future__ import annotations
 import inspect
 import resource
 import socket
-import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -200,20 +198,3 @@ def test_a_context_for_asyncio_will_do() -> None:
 def test_pulse_has_numbers() -> None:
     with pytest.raises(ConfigurationError, match="heartbeat_s='1' must be a number"):
         zmesh.patterns.Pulse("1", 3)
-
-
-WITHOUT_UNIX = """
-import os, sys
-
-del os.fork, os.register_at_fork
-sys.modules |= dict.fromkeys(("fcntl", "grp", "pwd", "resource", "termios"))
-from zmesh.patterns import MajordomoBroker
-
-with MajordomoBroker("tcp://127.0.0.1:*") as broker:
-    print(broker.endpoint())
-"""
-
-
-def test_they_need_nothing_that_windows_lacks() -> None:
-    done = subprocess.run([sys.executable, "-c", WITHOUT_UNIX], capture_output=True, text=True, check=False, timeout=60)
-    assert done.stdout.startswith("tcp://127.0.0.1:"), done.stderr

@@ -24,6 +24,7 @@ from zmesh.base.model import (
     clean,
     payload_fields,
 )
+from zmesh.base.system import DISCOVERY_ADVICE
 from zmesh.frontend.summaries import summarize
 from zmesh.tools.framework.console import Incomplete, Report
 
@@ -324,6 +325,8 @@ def banner(
         *_item("agents", [f"{agent.agent_id}  {', '.join(agent.capabilities)}" for agent in agents]),
         *_item("next machine", CODE_ADVICE if takes_codes else next_machine(join)),
     ]
+    if DISCOVERY_ADVICE:
+        lines += _item("no peers?", [DISCOVERY_ADVICE])
     fields = {
         "node_id": info.node_id,
         "mesh": info.mesh,

@@ -25,7 +25,9 @@ def install_advice(extra: str) -> str:
     """
     import shutil  # It is slow to import, and every client loads this module.
 
-    python = shlex.quote(sys.executable or "python3")
+    from zmesh.base.system import quote_program
+
+    python = quote_program(sys.executable or "python3")
     if importlib.util.find_spec("pip") is not None:
         installer = f"{python} -m pip install"
     elif shutil.which("uv") is not None:

@@ -10,6 +10,7 @@ from typing import Final
 from zmesh.base.config import NetworkConfig, parse_peer_address
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.model import NodeStatus
+from zmesh.base.system import DISCOVERY_ADVICE
 from zmesh.errors import InvitationError, RequestTimeout
 from zmesh.messaging.runtime import NodeRuntime
 from zmesh.node.admin.pairing import NearbyMesh, Pairing, how_to_join
@@ -138,4 +139,6 @@ class Joiner:
         reason = f"no node responded at {addresses} within {self._timeout_s:g} s; still trying"
         if self._config.bootstrap and self._home.is_alone():
             reason += ". This machine has created its own mesh: to join another one, use a string from 'zmesh invite'"
+        if DISCOVERY_ADVICE:
+            reason += f". If a node runs there, {DISCOVERY_ADVICE}"
         self._incidents.report(IncidentKind.NOBODY_ANSWERED, source=addresses, reason=reason, always=True)

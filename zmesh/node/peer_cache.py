@@ -14,6 +14,7 @@ from zmesh.base.config import parse_peer_address
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.loop import finished
 from zmesh.base.process.tasks import Tasks
+from zmesh.base.system import DISCOVERY_ADVICE
 from zmesh.errors import (
     ConfigurationError,
     KeystoreError,
@@ -171,6 +172,8 @@ class PeerCache:
             f"no peers found within {waited_s:g} s, not even at the {addresses} where they were last seen: start "
             "another node, or pass the address of a running one with --bootstrap tcp://HOST:PORT; still searching"
         )
+        if DISCOVERY_ADVICE:
+            reason += f". If other nodes are running, {DISCOVERY_ADVICE}"
         self._report(IncidentKind.NOBODY_FOUND, reason)
 
     # -- while this node has peers -------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ from typing import Final
 
 from zmesh.base.system import interface_change_socket
 
+POLL_INTERVAL_S: Final = 1.0
 SCUTIL_TIMEOUT_S: Final = 5.0  # it normally answers within milliseconds
 # By family: the offset and the length of the address within its ``struct sockaddr``.
 ADDRESS_SPANS: Final[dict[int, tuple[int, int]]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
@@ -100,9 +101,13 @@ class InterfaceChanges:
 
     def __init__(self) -> None:
         self._socket = interface_change_socket()
+        self._last_polled: list[tuple[str, str]] = []
 
     async def wait(self, timeout_s: float) -> None:
         """Wait for a change since the last call, or for the timeout. Returns at once if there are no notices."""
+        if sys.platform == "win32":
+            with suppress(TimeoutError, RuntimeError):  # Python refuses new threads while it exits.
+                await asyncio.wait_for(self._poll_in_thread(), timeout_s)
         if self._socket is None:
             return
         loop = asyncio.get_running_loop()
@@ -115,6 +120,15 @@ class InterfaceChanges:
         finally:
             loop.remove_reader(self._socket.fileno())
         self.take()
+
+    async def _poll_in_thread(self) -> None:
+        """Return once the addresses differ. Windows lists them so slowly that polling on the loop would stall it."""
+        previous = self._last_polled
+        while True:
+            self._last_polled = await asyncio.to_thread(list_addresses, are_connected=True)
+            if self._last_polled != previous:
+                return
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def take(self) -> bool:
         """Whether there was a notice since the last call."""

@@ -861,6 +861,13 @@ def is_interactive(stdin: TextIO, stdout: TextIO) -> bool:
     return _in_foreground(stdin.fileno())
 
 
+def quote_program(path: str) -> str:
+    """A program's path, as the user types it to begin a shell command."""
+    import shlex
+
+    return shlex.quote(path)
+
+
 def prepare_output() -> None:
     """Make standard output accept escape sequences and UTF-8. Only Windows has to be asked."""
 

@@ -11,6 +11,7 @@ import ctypes
 import errno
 import io
 import os
+import re
 import socket
 import stat
 import struct
@@ -53,6 +54,12 @@ def _console_mode(descriptor: int) -> int | None:
 
 def is_interactive(stdin: TextIO, stdout: TextIO) -> bool:
     return all(stream.isatty() and _console_mode(stream.fileno()) is not None for stream in (stdin, stdout))
+
+
+def quote_program(path: str) -> str:
+    if re.fullmatch(r"[\w.:\\-]+", path):
+        return path
+    return f'& "{path}"'  # PowerShell runs a quoted path only with this operator.
 
 
 def prepare_output() -> None:
