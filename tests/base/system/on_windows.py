@@ -23,7 +23,7 @@ from zmesh.node.clients.server import accepting_clients
 from zmesh.node.files.backup import back_up_machine
 from zmesh.security import Keystore
 from zmesh.security.crypto.keys import FileLock, read_private, write_private
-from zmesh.tools.main import main
+from zmesh.tools.cli import main
 from zmesh.tools.node_agents import load_definitions
 
 DACL_SECURITY_INFORMATION = 4
@@ -48,8 +48,10 @@ class Safety(unittest.IsolatedAsyncioTestCase):
         self.home = self.public / "home"
         self.keystore = Keystore(self.home, "default")
 
-    async def join(self, name):
+    async def asyncSetUp(self):
         asyncio.get_running_loop().set_debug(False)
+
+    async def join(self, name):
         config = zmesh.NetworkConfig(home=self.home, node_id=name, mdns=False, listen="127.0.0.1:0")
         network = zmesh.AgentNetwork(config)
         await network.join_network([])

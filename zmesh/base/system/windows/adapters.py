@@ -45,7 +45,6 @@ class _Adapter(ctypes.Structure):
         ("Mtu", ULONG),
         ("IfType", ULONG),
         ("OperStatus", c_int),
-        ("Ipv6IfIndex", ULONG),
     )
 
 
@@ -87,7 +86,7 @@ def adapter_addresses(*, are_connected: bool) -> list[tuple[str, str]]:
             continue
         for unicast in _linked_list(_UnicastAddress, adapter.FirstUnicastAddress):
             if unicast.DadState in _VALID_DAD_STATES:
-                found.append((_host_of(unicast.Address, adapter.Ipv6IfIndex), adapter.FriendlyName))
+                found.append((_host_of(unicast.Address), adapter.FriendlyName))
     return found
 
 
@@ -98,10 +97,11 @@ def _linked_list(structure: type[ctypes.Structure], address: int | None) -> Iter
         address = entry.Next
 
 
-def _host_of(address: _SocketAddress, zone: int) -> str:
+def _host_of(address: _SocketAddress) -> str:
     sockaddr = ctypes.string_at(address.lpSockaddr, address.iSockaddrLength)
     if int.from_bytes(sockaddr[:2], "little") == socket.AF_INET:
         return socket.inet_ntop(socket.AF_INET, sockaddr[4:8])
     host = socket.inet_ntop(socket.AF_INET6, sockaddr[8:24])
     # The zone of a link-local address must be the adapter's number, and not its name.
+    zone = int.from_bytes(sockaddr[24:28], "little")
     return f"{host}%{zone}" if host.startswith("fe80:") else host
