@@ -13,10 +13,10 @@ import pytest
 from perf.harness.servers import free_port, node_port
 from tests.support.real_meshes import PATIENCE_S, in_loop
 from zmesh import AgentNetwork, NetworkConfig
-from zmesh.base.process import hidden_conflicts, network_interfaces
+from zmesh.base.process import hidden_conflicts
 from zmesh.base.process.forks import direct_descriptors
 from zmesh.base.process.hidden_conflicts import create_listener, has_hidden_conflict
-from zmesh.base.system import bind_privately, is_unresponsive, socket_path
+from zmesh.base.system import bind_privately, is_unresponsive, network_interfaces, socket_path
 from zmesh.base.system.network_interfaces import mdns_host_names
 from zmesh.errors import AddressInUse
 from zmesh.gateway.server import ServerSettings, serving

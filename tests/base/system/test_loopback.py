@@ -6,6 +6,7 @@ from contextlib import ExitStack
 
 import pytest
 
+from tests.base.system.running import on_asyncio
 from zmesh.base.system import raise_file_limit
 from zmesh.base.system.windows.loopback import (
     HOST,
@@ -53,6 +54,7 @@ async def receive(connection):
     return await asyncio.get_running_loop().sock_recv(connection, 1024)
 
 
+@on_asyncio
 async def test_data_passes_both_ways_after_the_handshake(server):
     client = server.client(server.listener.secret)
     client.sendall(b"hello")
@@ -66,6 +68,7 @@ async def test_data_passes_both_ways_after_the_handshake(server):
     assert await reply == b"welcome"
 
 
+@on_asyncio
 async def test_client_tells_nothing_to_a_listener_without_the_secret(server):
     client = server.client(b"the secret of a node that has died")
     client.sendall(b"a join string")
@@ -81,6 +84,7 @@ async def test_client_tells_nothing_to_a_listener_without_the_secret(server):
     assert await receive(connection) == b""
 
 
+@on_asyncio
 async def test_listener_refuses_its_own_proof(server):
     client = server.plain_client()
     connection = server.accept()
@@ -93,6 +97,7 @@ async def test_listener_refuses_its_own_proof(server):
     assert connection.fileno() < 0
 
 
+@on_asyncio
 async def test_listener_refuses_the_handshake_of_an_earlier_connection(server):
     # The test forwards a real handshake, so that it can record the client's part.
     reply = asyncio.create_task(receive(server.client(server.listener.secret)))
@@ -111,6 +116,7 @@ async def test_listener_refuses_the_handshake_of_an_earlier_connection(server):
         await server.authenticate(server.accept())
 
 
+@on_asyncio
 async def test_silent_connections_are_limited_and_end_with_the_listener(server):
     raise_file_limit()
     handshakes = []

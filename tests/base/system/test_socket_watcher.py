@@ -8,6 +8,7 @@ import threading
 
 import pytest
 
+from tests.base.system.running import on_asyncio
 from zmesh.base.system.windows.socket_watcher import SocketWatcher
 
 
@@ -33,9 +34,11 @@ def pair():
         yield one, other
         for thread in threading.enumerate():
             if thread.name == "zmesh-sockets":
-                thread.join()
+                thread.join(60)
+                assert not thread.is_alive()
 
 
+@on_asyncio
 async def test_reader_runs_until_it_has_read_everything_and_can_be_added_again(pair):
     one, other = pair
     watcher = new_watcher()
@@ -48,6 +51,7 @@ async def test_reader_runs_until_it_has_read_everything_and_can_be_added_again(p
         assert not watcher.remove_reader(one)
 
 
+@on_asyncio
 async def test_callback_does_not_run_after_its_removal(pair):
     watcher = new_watcher()
     calls = asyncio.Queue()
@@ -62,6 +66,7 @@ async def test_callback_does_not_run_after_its_removal(pair):
     assert calls.empty()
 
 
+@on_asyncio
 async def test_closed_socket_does_not_stop_the_others(pair):
     one, _ = pair
     watcher = new_watcher()
