@@ -29,6 +29,7 @@ from zmesh.base.system.windows.api import check, handle_of, kernel32
 READER_GONE_ERRORS: Final = (errno.EPIPE, errno.EINVAL)
 
 _INPUT_POLL_S: Final = 0.02
+_CONSOLE_WAIT_MS: Final = 100  # A reader notices ``stop`` within this time.
 _ESCAPE_SEQUENCE_MODES: Final = 0x1 | 0x4  # ENABLE_PROCESSED_OUTPUT and ENABLE_VIRTUAL_TERMINAL_PROCESSING
 # An ``INPUT_RECORD`` has its type, and for a key: whether it is down, its repetitions, its code, and its character.
 _INPUT_RECORD: Final = struct.Struct("<H2xiHH2x2s4x")
@@ -106,7 +107,8 @@ class _PollingReader:
                         return keys.encode()
                 elif not is_pipe or self._has_piped_data():
                     return os.read(self._descriptor, INPUT_READ_BYTES)
-                self._stopped.wait(_INPUT_POLL_S)
+                else:
+                    self._stopped.wait(_INPUT_POLL_S)
         except OSError:  # The pipe or the console was closed.
             return b""
         return None
@@ -123,7 +125,9 @@ class _PollingReader:
         return available.value > 0
 
     def _read_keys(self) -> str:
+        """Wait briefly for console events, and return the keys among them."""
         console = handle_of(self._descriptor)
+        kernel32.WaitForSingleObject(console, _CONSOLE_WAIT_MS)
         count = DWORD()
         check(kernel32.GetNumberOfConsoleInputEvents(console, byref(count)))
         record = ctypes.create_string_buffer(_INPUT_RECORD.size)
