@@ -13,8 +13,10 @@ import socket
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
+from zmesh.base.process.threads import in_thread
 from zmesh.base.system import interface_change_socket
 
 POLL_INTERVAL_S: Final = 1.0
@@ -125,7 +127,7 @@ class InterfaceChanges:
         """Return once the addresses differ. Windows lists them so slowly that polling on the loop would stall it."""
         previous = self._last_polled
         while True:
-            self._last_polled = await asyncio.to_thread(list_addresses, are_connected=True)
+            self._last_polled = await in_thread(partial(list_addresses, are_connected=True))
             if self._last_polled != previous:
                 return
             await asyncio.sleep(POLL_INTERVAL_S)
