@@ -15,7 +15,7 @@ LOWEST = ROOT / "build" / "lowest"
 TEST_TOOLS = ["hypothesis", "jsonschema", "numpy", "opentelemetry-sdk", "pydantic"]
 TESTS_BY_DEPENDENCY = {
     "aiohttp uvloop": "state/real/test_etcd.py::test_with_tls_the_machine_has_to_know_who_signed",
-    "cronsim": "functions/jobs/test_cron.py",
+    "cronsim tzdata": "functions/jobs/test_cron.py",
     "cryptography": "transport/real/test_tls.py::test_requests_and_large_payloads_go_over_tls",
     "dnspython": "registry/discovery/test_dns.py",
     "h11 starlette uvicorn": "gateway/test_tls.py::test_the_mesh_issues_a_certificate_that_browsers_can_trust",

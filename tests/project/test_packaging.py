@@ -144,9 +144,10 @@ def test_what_is_imported_is_what_is_required() -> None:
     outside.discard("typing_extensions")  # type checkers include it, and test_layers.py forbids it at run time
     assert {MODULES.get(name, name) for name in required} >= outside
     assert {MODULES.get(name, name) for name in required} - {
+        "tzdata",
         "uvloop",
         "websockets",
-    } <= outside  # uvicorn finds the second by itself
+    } <= outside  # zoneinfo finds tzdata by itself, and uvicorn finds websockets.
 
 
 def test_the_links_are_relative_links() -> None:
