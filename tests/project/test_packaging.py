@@ -214,6 +214,31 @@ def test_the_directories_do_not_import_under_their_own_names(name: str) -> None:
     assert f"ImportError: import zmesh.{name} instead" in done.stderr
 
 
+@pytest.fixture
+def without_links(tmp_path: Path) -> Path:
+    """The sources as Git for Windows checks them out, with a text file in place of each link."""
+    for name in ("zmesh", "patterns", "tools"):
+        shutil.copytree(ROOT / name, tmp_path / name, symlinks=True)
+    for name in ("pyproject.toml", "setup.cfg", "setup.py", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, tmp_path)
+    for name in ("patterns", "tools"):
+        (tmp_path / "zmesh" / name).unlink()
+        (tmp_path / "zmesh" / name).write_text(f"../{name}", encoding="utf-8")
+    return tmp_path
+
+
+def test_a_checkout_without_links_builds_a_complete_wheel(without_links: Path) -> None:
+    _succeed(sys.executable, "-c", "from setuptools import build_meta; build_meta.build_wheel('.')", cwd=without_links)
+    (wheel,) = without_links.glob("*.whl")
+    with zipfile.ZipFile(wheel) as archive:
+        assert {f"{package.replace('.', '/')}/__init__.py" for package in _listed_packages()} <= set(archive.namelist())
+
+
+def test_a_program_in_a_checkout_without_links_imports_everything(without_links: Path) -> None:
+    where, _ = _succeed(sys.executable, "-c", IMPORT_ALL, cwd=without_links).split()
+    assert Path(where) == without_links / "zmesh"
+
+
 @pytest.mark.slow
 def test_a_lost_link_fails_the_build(checkout: Path, tmp_path: Path) -> None:
     lost = tmp_path / "lost"
