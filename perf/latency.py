@@ -22,7 +22,7 @@ from functools import partial
 from itertools import product
 
 from harness import mesh, paced, summary, two_machines
-from harness.launcher import CURVE, TLS, TRANSPORTS, UNIX, Job, forking, measure_client
+from harness.launcher import TLS, TRANSPORTS, TRANSPORTS_WITHOUT_TLS, Job, forking, measure_client
 from harness.runner import OURS, Contender, Goal, Measured, at_least, benchmark_parser, loop_names, paired, run_script
 from harness.summary import Summary, Table, Workload
 from harness.two_machines import RemoteCase
@@ -33,7 +33,6 @@ IN_FLIGHT = 1000
 DURATION_S = 0.7
 ONE_AT_A_TIME = "request-reply/1"
 MANY_IN_FLIGHT = f"request-reply/{IN_FLIGHT}"
-PYZMQ_TRANSPORTS = (UNIX, CURVE)
 PYZMQ = ("baselines.echo", "baselines.request")
 ROUND_TRIP_TABLE = Table("Round trip of one request at a time", ("p50_us", "p99_us"), lower_is_better=True)
 RATE_TABLE = Table(f"{IN_FLIGHT:,} concurrent requests", ("requests_per_second",))
@@ -64,7 +63,7 @@ def one_at_a_time(scale: float, loops: list[str]) -> Iterator[Contender]:
     count = max(100, int(20_000 * scale))
     job = Job("", count, PAYLOAD_BYTES, min(count, 1_000), duration_s=DURATION_S * scale)
     yield from _ours(job, loops)
-    for transport, loop in product(PYZMQ_TRANSPORTS, ["", *loops]):
+    for transport, loop in product(TRANSPORTS_WITHOUT_TLS, ["", *loops]):
         variant = f"add-reader,dealer-router,{transport},{loop}" if loop else f"dealer-router,{transport},blocking"
         yield paired(measure_client, variant, replace(job, loop=loop, transport=transport), *PYZMQ)
 
@@ -73,12 +72,12 @@ def many_in_flight(scale: float, loops: list[str]) -> Iterator[Contender]:
     """Yield the zmesh and pyzmq variants to benchmark with concurrent requests."""
     job = Job("", max(IN_FLIGHT, int(600_000 * scale)), PAYLOAD_BYTES, 5_000, IN_FLIGHT, duration_s=DURATION_S * scale)
     yield from _ours(job, loops)
-    for loop, transport, kind in product(loops, PYZMQ_TRANSPORTS, ("futures", "window")):
+    for loop, transport, kind in product(loops, TRANSPORTS_WITHOUT_TLS, ("futures", "window")):
         raw = replace(job, loop=loop, transport=transport, pattern=kind)
         yield paired(
             measure_client, f"dealer-router,{transport},{kind},{loop}", raw, *PYZMQ, is_detail=kind == "window"
         )
-    for transport in PYZMQ_TRANSPORTS:
+    for transport in TRANSPORTS_WITHOUT_TLS:
         yield paired(measure_client, f"dealer-router,{transport},blocking", replace(job, transport=transport), *PYZMQ)
 
 
@@ -96,7 +95,7 @@ def paced_workloads(rate: int, scale: float, loops: list[str]) -> Iterator[Workl
     """Yield the cases of ``--rate`` on one machine."""
     for name, traffic in paced.TRAFFIC.items():
         contenders = []
-        for transport, loop in product(PYZMQ_TRANSPORTS, [*loops, ""]):
+        for transport, loop in product(TRANSPORTS_WITHOUT_TLS, [*loops, ""]):
             system = OURS if loop else "pyzmq"
             job = Job("", pattern=name, transport=transport, loop=loop, duration_s=paced.DURATION_S * scale)
             measure = partial(_measure_paced, system, job, rate)

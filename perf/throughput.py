@@ -22,7 +22,7 @@ from itertools import product
 from typing import NamedTuple
 
 from harness import mesh, summary, two_machines
-from harness.launcher import CURVE, RUN_S, TCP, TRANSPORTS, UNIX, Group, Job, Values, forking
+from harness.launcher import CURVE, RUN_S, TCP, TRANSPORTS, TRANSPORTS_WITHOUT_TLS, UNIX, Group, Job, Values, forking
 from harness.runner import Contender, Goal, Measured, at_least, benchmark_parser, loop_names, paired, run_script
 from harness.summary import Summary, Table, Workload
 from harness.two_machines import RemoteCase
@@ -50,8 +50,6 @@ RULES = 1_000
 FAN_OUT = Load("fan-out/64", 64, 200_000, 1)
 BASELINES = (("push-pull", UNIX), ("push-pull", TCP), ("push-pull", CURVE), ("dealer-router", CURVE))
 FAN_OUT_BASELINES = (("pub-sub", UNIX), ("pub-sub", TCP), ("pub-sub", CURVE))
-# TLS is not listed, because broadcasts between machines always use PUB/SUB with CURVE.
-FAN_OUT_TRANSPORTS = (UNIX, CURVE)
 METRICS = ("messages_per_second", "megabytes_per_second")
 ONE_WAY_TABLE = Table("Throughput from one sender to one receiver", METRICS)
 POLICY_TABLE = Table(f"With an access policy of {RULES:,} rules", METRICS, baseline="no policy")
@@ -106,10 +104,12 @@ def contenders(load: Load, scale: float, loops: list[str], subscribers: int = 0)
     """Yield zmesh, and pyzmq both with blocking calls and on each event loop. Unencrypted TCP is only a detail."""
     job = partial(replace, _job(load, scale), subscribers=subscribers)
     sender = "mesh.publish" if subscribers else "mesh.send"
-    for loop, transport in product(loops, FAN_OUT_TRANSPORTS if subscribers else TRANSPORTS):
+    for loop, transport in product(loops, TRANSPORTS_WITHOUT_TLS if subscribers else TRANSPORTS):
         ours = job(loop=loop, transport=transport)
         yield paired(measure_one_way, f"{transport},acked,{loop}", ours, "mesh.receive", sender)
     for pattern, transport in FAN_OUT_BASELINES if subscribers else BASELINES:
+        if transport == UNIX and UNIX not in TRANSPORTS:
+            continue
         for loop in [""] if transport == TCP else ["", *loops]:
             variant = f"add-reader,{pattern},{transport},{loop}" if loop else f"{pattern},{transport}"
             raw = job(pattern=pattern, transport=transport, loop=loop)
@@ -120,11 +120,12 @@ def contenders(load: Load, scale: float, loops: list[str], subscribers: int = 0)
 
 def policy_contenders(scale: float, loops: list[str]) -> Iterator[Contender]:
     """Yield the configurations to compare: zmesh with a large access policy, and zmesh with no policy."""
+    transport = UNIX if UNIX in TRANSPORTS else CURVE
     for system, variant, rules in (("zmesh", f"{RULES} rules", RULES), ("unrestricted", "no policy", 0)):
         for loop in loops:
-            job = replace(_job(POLICY, scale), rules=rules, loop=loop)
+            job = replace(_job(POLICY, scale), rules=rules, loop=loop, transport=transport)
             sides = (replace(job, role=role) for role in ("mesh.receive", "mesh.send"))
-            yield Contender(system, f"{variant},{loop}", partial(measure_one_way, *sides), loop)
+            yield Contender(system, f"{variant},{loop}", partial(measure_one_way, *sides), loop, transport)
 
 
 def fan_out_case(subscribers: int) -> RemoteCase:

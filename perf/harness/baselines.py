@@ -76,6 +76,13 @@ def connected(kind: int, job: Job) -> Iterator[RawSocket]:
         yield socket
 
 
+def _runner_for(loop: str) -> asyncio.Runner:
+    """Return a runner whose event loop has ``add_reader``, which the default loop of Windows lacks."""
+    if launcher.IS_WINDOWS:
+        return asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)
+    return launcher.runner_for(loop)
+
+
 # -- one way and fan-out -----------------------------------------------------------------------------------------------
 
 
@@ -116,7 +123,7 @@ def receive(channel: Channel, job: Job) -> None:
     """Count the messages of a run: in an ``add_reader`` callback if ``job.loop`` is set, or with blocking calls."""
     with (
         opened(PATTERNS[job.pattern][1]) as socket,
-        launcher.runner_for(job.loop) if job.loop else nullcontext() as runner,
+        _runner_for(job.loop) if job.loop else nullcontext() as runner,
     ):
         if job.subscribers:
             connect(socket, job)
@@ -202,7 +209,8 @@ def echo(channel: Channel, job: Job) -> None:
     with opened(zmq.ROUTER) as socket:
         bind(socket, job, channel)
         if job.loop:
-            launcher.run_on_loop(job.loop, _watch(socket, partial(_echo_all, socket, NOBLOCK), channel.until_ended))
+            with _runner_for(job.loop) as runner:
+                runner.run(_watch(socket, partial(_echo_all, socket, NOBLOCK), channel.until_ended))
         else:
             _echo_all(socket, 0)
 
@@ -223,7 +231,8 @@ def request(channel: Channel, job: Job) -> None:
     """Measure the latency of one request at a time on a DEALER, or the throughput with ``job.in_flight`` open."""
     with connected(zmq.DEALER, job) as socket:
         if job.loop:
-            channel.tell(**launcher.run_on_loop(job.loop, _request_on_loop(socket, job)))
+            with _runner_for(job.loop) as runner:
+                channel.tell(**runner.run(_request_on_loop(socket, job)))
         else:
             _request_blocking(socket, job, job.warmup)
             channel.tell(**_request_blocking(socket, job, job.count))

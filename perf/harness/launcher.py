@@ -43,6 +43,7 @@ START_S = 60.0
 BATCH_BYTES = 64 * 1024
 BATCH_REQUESTS = 5  # requests that a task sends between two checks of the time limit
 ROLE_FLAG = "--role"
+PIPE_POLL_S = 0.01
 
 Values = Mapping[str, Any]
 T = TypeVar("T")
@@ -50,8 +51,11 @@ T = TypeVar("T")
 # These are the transports that a benchmark can use. With UNIX, large payloads may go through shared memory.
 UNIX, TCP, TLS, CURVE = "unix", "tcp", "tls", "curve"
 ENCRYPTED: Final = (TLS, CURVE)
-# These are the transports that zmesh supports. It has no unencrypted TCP.
-TRANSPORTS: Final = (UNIX, TLS, CURVE)
+IS_WINDOWS: Final = os.name == "nt"
+# These are the transports that zmesh supports. It has no unencrypted TCP, and on Windows no Unix sockets.
+TRANSPORTS: Final = ENCRYPTED if IS_WINDOWS else (UNIX, TLS, CURVE)
+# Bare pyzmq and broadcasts have no TLS.
+TRANSPORTS_WITHOUT_TLS: Final = tuple(transport for transport in TRANSPORTS if transport != TLS)
 
 
 class SideFailed(Exception):
@@ -140,6 +144,28 @@ class Job:
         return replace(self, address=peer["address"], server_key=peer.get("server_key", ""))
 
 
+def _wait_until_readable(pipe: IO[Any], timeout_s: float) -> bool:
+    """Wait up to ``timeout_s``, and return whether the pipe has data or its writer has closed it."""
+    if sys.platform == "win32":
+        import _winapi
+        import msvcrt
+
+        # Windows can select only sockets, so the pipe is polled.
+        deadline = time.monotonic() + timeout_s
+        while True:
+            try:
+                waiting_bytes, _ = _winapi.PeekNamedPipe(msvcrt.get_osfhandle(pipe.fileno()))
+            except BrokenPipeError:
+                return True
+            if waiting_bytes or time.monotonic() >= deadline:
+                return waiting_bytes > 0
+            time.sleep(PIPE_POLL_S)
+    # A large mesh has descriptors above the limit of ``select.select``.
+    readable = select.poll()
+    readable.register(pipe, select.POLLIN)
+    return bool(readable.poll(1000 * max(0.0, timeout_s)))
+
+
 class Channel:
     """A child process's connection to the benchmark script.
 
@@ -161,7 +187,7 @@ class Channel:
 
     def told_within(self, seconds: float) -> bool:
         """Wait up to ``seconds``, and return whether the script has said to continue."""
-        ready = bool(select.select([sys.stdin], [], [], seconds)[0])
+        ready = _wait_until_readable(sys.stdin, seconds)
         if ready:
             self.wait()
         return ready
@@ -235,6 +261,8 @@ def run_on_loop(name: str, main: Coroutine[Any, Any, T]) -> T:
 
 EXIT_S = 10.0  # A side is killed if it has not exited this long after its standard input was closed.
 EXIT_POLL_S = 0.005
+# On Windows, ``Popen`` ends a process at once for SIGTERM.
+KILL_SIGNAL = signal.SIGTERM if IS_WINDOWS else signal.SIGKILL
 
 
 class _ForkedSide:
@@ -305,7 +333,11 @@ def forking(*modules: str, role: Role = play_role) -> Iterator[None]:
     """Within the ``with`` block, start child processes by forking. They run ``role``.
 
     Forking is much faster than starting a new interpreter. ``modules`` are imported first, so children inherit them.
+    Windows cannot fork, so this has no effect there.
     """
+    if IS_WINDOWS:
+        yield
+        return
     for module in modules:
         with contextlib.suppress(ImportError):
             importlib.import_module(module)
@@ -341,11 +373,8 @@ class Process:
     def ask(self, timeout_s: float = START_S) -> dict[str, Any]:
         """Return the child process's next report. Raises ``SideFailed`` if the child process exits or times out."""
         deadline = time.monotonic() + timeout_s
-        # A large mesh has descriptors above the limit of ``select.select``.
-        readable = select.poll()
-        readable.register(self._output, select.POLLIN)
         while b"\n" not in self._buffer:
-            if not readable.poll(1000 * max(0.0, deadline - time.monotonic())):
+            if not _wait_until_readable(self._output, deadline - time.monotonic()):
                 raise SideFailed(f"{self.job.role} sent no report for {timeout_s:.0f} s")
             chunk = self._output.read(65536)
             if not chunk:
@@ -359,7 +388,7 @@ class Process:
         """Send a command to the child process. The default command tells a waiting child to continue."""
         try:
             self._input.write(f"{command}\n".encode())
-        except BrokenPipeError:
+        except OSError:  # A broken pipe is EINVAL on Windows.
             raise SideFailed(f"{self.job.role} ended early with exit code {self._child.wait()}") from None
 
     def order(self, command: str = "go", timeout_s: float = RUN_S) -> dict[str, Any]:
@@ -381,7 +410,7 @@ class Process:
 
     def kill(self) -> None:
         """Kill the child process, and wait for it to exit."""
-        self.signal(signal.SIGKILL)
+        self.signal(KILL_SIGNAL)
         self._child.wait()
 
     def close(self) -> None:
@@ -390,6 +419,10 @@ class Process:
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._child.wait(EXIT_S)
         self.kill()
+        if IS_WINDOWS:
+            # In a virtual environment, the child is only a launcher. Its interpreter ends a moment later, and until
+            # then the run's files cannot be deleted.
+            self._output.read()
         self._output.close()
 
     def __enter__(self) -> Self:
@@ -411,7 +444,7 @@ class Group:
     def __init__(self, *, ends_by_kill: bool = False, call_timeout_s: float = RUN_S) -> None:
         self._call_timeout_s = call_timeout_s
         self._ends_by_kill = ends_by_kill
-        self._directory = TemporaryDirectory(prefix="zmesh-perf-")
+        self._directory = TemporaryDirectory(prefix="zmesh-perf-", ignore_cleanup_errors=IS_WINDOWS)
         self.home = Path(self._directory.name)
         self.processes: list[Process] = []
         self.peer: Values = {}
@@ -475,7 +508,7 @@ class Group:
                 stack.enter_context(process)
                 if kind is not None or self._ends_by_kill:
                     # Kill all processes before waiting for any, so that none spends time on detecting the deaths.
-                    process.signal(signal.SIGKILL)
+                    process.signal(KILL_SIGNAL)
 
 
 def measure_client(*jobs: Job, metrics: Sequence[str] = (), ends_by_kill: bool = True) -> dict[str, float]:

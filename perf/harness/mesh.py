@@ -109,10 +109,12 @@ async def timed(network: zmesh.AgentNetwork, transport: str, timeout_s: float = 
     """Wait until the node uses ``transport``, and then yield a stopwatch.
 
     Enter this only after a warm-up message has been acknowledged, because nodes connect only on demand. Raises
-    ``WrongTransport`` if the traffic inside the ``with`` block uses another transport. Without /proc, nothing is
-    checked.
+    ``WrongTransport`` if the traffic inside the ``with`` block uses another transport. Without /proc, the traffic
+    is not checked.
     """
-    if not os.access(DESCRIPTORS, os.R_OK):
+    if launcher.IS_WINDOWS or not os.access(DESCRIPTORS, os.R_OK):
+        if transport == TLS:
+            await _wait_for_tls(network, timeout_s)
         yield Stopwatch()
         return
     await _wait_for_transport(network, transport, timeout_s)
@@ -131,6 +133,15 @@ async def timed(network: zmesh.AgentNetwork, transport: str, timeout_s: float = 
     if carried.total() - carried[transport] > STRAY_BYTES + STRAY_SHARE * carried.total():
         shares = ", ".join(f"{size / carried.total():.0%} over {name}" for name, size in (+carried).most_common())
         raise WrongTransport(f"the bytes of a run over {transport} went {shares}")
+
+
+async def _wait_for_tls(network: zmesh.AgentNetwork, timeout_s: float) -> None:
+    """Wait until the registry reports a TLS connection."""
+    deadline = time.monotonic() + timeout_s
+    while not any(node.connection == TLS for node in network.registry.nodes()):
+        if time.monotonic() > deadline:
+            raise WrongTransport(f"after {timeout_s:g} s the node has no TLS connection")
+        await asyncio.sleep(POLL_S)
 
 
 async def _wait_for_transport(network: zmesh.AgentNetwork, transport: str, timeout_s: float) -> None:

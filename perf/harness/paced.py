@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from harness.launcher import RUN_S, STALL_S, START_S, Channel, Group, Job, Process, SideFailed, Values
+from harness.launcher import IS_WINDOWS, RUN_S, STALL_S, START_S, Channel, Group, Job, Process, SideFailed, Values
 from harness.runner import OURS, Measured
 from harness.servers import SLOW_CONSUMERS, broker
 from harness.usage import CpuTicks, cpu_s, cpu_ticks, quantile
@@ -91,6 +91,8 @@ Send = Callable[[int, int], Awaitable[object]]
 
 def open_timer(timetable: Timetable) -> int | None:
     """Return a timerfd that becomes readable whenever a message is due, or None if the system has none."""
+    if IS_WINDOWS:
+        return None
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "timerfd_create"):
         return None

@@ -12,7 +12,7 @@ from itertools import groupby
 from pathlib import Path
 
 from harness import chart
-from harness.launcher import CURVE, TLS, UNIX
+from harness.launcher import CURVE, IS_WINDOWS, TLS, UNIX
 from harness.runner import OURS, Contender, Goal, Results, Row, file_to_write, format_number
 
 WIDTH = 100
@@ -34,6 +34,11 @@ ONE_MACHINE = (
     "machines, or TLS on request. pyzmq is bare ZeroMQ without acknowledgements: over a Unix socket in the Unix socket "
     "rows, and with CURVE in the others."
 )
+if IS_WINDOWS:
+    ONE_MACHINE = (
+        "All processes ran on this machine. zmesh uses ZeroMQ with CURVE, or TLS on request, on the default event "
+        "loop. pyzmq is bare ZeroMQ with CURVE and without acknowledgements, and its event loop is the selector loop."
+    )
 
 
 @dataclass(frozen=True, slots=True)
