@@ -24,6 +24,7 @@ help:
 	@echo 'make check     lint, types and import contracts'
 	@echo 'make examples  build the examples in C, Node.js, Rust and Zig, in build/examples'
 	@echo 'make test-bindings  format check, lint and tests of the Rust crate and the Zig module'
+	@echo 'make test-windows   install Wine, and test the Windows build of Python beside a Linux node; needs root'
 	@echo 'make mistakes  switch off safety rules and plant mistakes, one at a time, and see the tests catch each'
 	@echo 'make mutants   mutation testing of FILES with their tests (TESTS, SINCE, SAMPLE, SEED)'
 	@echo 'make docs      generate the reference pages for commands and settings'
@@ -119,6 +120,20 @@ $(LOWEST)/.installed: pyproject.toml tests/project/test_lowest_versions.py $(VEN
 	@$(BIN)/python -m tests.project.test_lowest_versions > $(LOWEST)/requirements.txt
 	@[ -x $(BIN)/uv ] && $(BIN)/uv pip install -q --cache-dir build/uv --python $(LOWEST) -r $(LOWEST)/requirements.txt || \
 	  PIP_PYTHON=$(LOWEST) $(BIN)/python $(PIP) -r $(LOWEST)/requirements.txt
+	@touch $@
+
+# Wine runs the Windows builds of Python and of the dependencies: see tests/systems/wine.py.
+CAN_INSTALL_WINE := [ "$$(id -u) $$(uname -m)" = '0 x86_64' ] && hash apt-get micromamba 2>/dev/null
+WINE_NEEDS := the tests of Windows need root, Debian on x86-64, and micromamba
+WINE_PACKAGES := wine wine64 binutils chromium iproute2
+build/wine/.installed: pyproject.toml tests/systems/wine.py | $(VENV)/.installed-dev
+	@$(CAN_INSTALL_WINE) || { echo '$(WINE_NEEDS)' >&2; exit 1; }
+	@dpkg -s $(WINE_PACKAGES) &>/dev/null || { \
+	  echo '== installing on this machine, with apt-get: $(WINE_PACKAGES)'; \
+	  apt-get update -qq && \
+	  DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $(WINE_PACKAGES) >/dev/null; }
+	@echo '== installing Python for Windows into $(@D)'
+	@$(BIN)/python -m tests.systems.wine install
 	@touch $@
 
 # Agent frameworks bring pytest plugins and limit the versions of other packages, so they stay out of the environment.
@@ -230,9 +245,20 @@ test-core: $(VENV)/.installed-dev
 test-bindings: $(VENV)/.installed-dev system-packages $(BINDINGS)
 	$(BIN)/python -m pytest -q tests/bindings
 
-.PHONY: test-standard test-extended
-test-standard test-extended: test-%: test-requirements
-	@$(BIN)/python -m tests.run $* $(TIER_OPTIONS)
+.PHONY: test-windows
+test-windows: build/wine/.installed
+	$(BIN)/python -m pytest -v tests/systems/under_wine.py
+
+.PHONY: test-standard
+test-standard: test-requirements
+	@$(BIN)/python -m tests.run standard $(TIER_OPTIONS)
+
+.PHONY: test-extended
+test-extended: test-requirements
+	@$(BIN)/python -m tests.run extended $(TIER_OPTIONS)
+ifeq ($(TESTS),)
+	@if $(CAN_INSTALL_WINE); then $(MAKE) --no-print-directory test-windows; else echo 'skipped: $(WINE_NEEDS)' >&2; fi
+endif
 
 .PHONY: test-all
 test-all: test test-standard test-extended

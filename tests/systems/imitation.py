@@ -1,11 +1,10 @@
-"""Imitations of other systems for any program: ``Program(machine.inside(on_a_mac(command(...))), ...)``."""
+"""An imitation of macOS for any program: ``Program(machine.inside(on_a_mac(command(...))), ...)``."""
 
 import os
 from collections.abc import Sequence
 from pathlib import Path
 
 MACOS = Path(__file__).with_name("macos")
-WINDOWS = Path(__file__).with_name("windows")
 RUN = 'PYTHONPATH="$0${PYTHONPATH:+:$PYTHONPATH}" exec "$@"'
 OPEN_FILES = 256  # the default of macOS
 
@@ -21,8 +20,3 @@ def on_a_mac(command: Sequence[str]) -> list[str]:
         return ["sh", "-c", script, str(MACOS), *command]
     hide = "mount -t tmpfs -o ro none /sys && mount -t tmpfs -o ro none /proc"
     return ["unshare", "--mount", "sh", "-c", f"{hide} && {script}", str(MACOS), *command]
-
-
-def on_windows(command: Sequence[str]) -> list[str]:
-    """The command line that runs ``command`` with a Python that lacks the names of Unix."""
-    return ["sh", "-c", RUN, str(WINDOWS), *command]
