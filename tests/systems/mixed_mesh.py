@@ -81,17 +81,24 @@ def publish_durably() -> None:
 
 
 async def send_durably() -> None:
-    """Store messages for an agent that does not exist yet, and wait to be killed."""
-    async with zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="sender")) as network:
+    """Store messages for an agent that does not read them, and wait to be killed."""
+    async with zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="pc/sender")) as network:
         agent = await network.register_agent(21)
+        await network.registry.wait_for_agent(22, TIMEOUT_S)
         for number in range(WAITING):
             await agent.send(22, f"{number}{AWKWARD_TEXT}".encode(), durable=True)
         print("all are stored", flush=True)
         await asyncio.Event().wait()
 
 
+async def receive_nothing() -> None:
+    async with zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="server/receiver")) as network:
+        await network.register_agent(22)
+        await asyncio.Event().wait()
+
+
 async def receive_durably() -> None:
-    async with zmesh.AgentNetwork() as network:
+    async with zmesh.AgentNetwork(zmesh.NetworkConfig(node_id="server/receiver")) as network:
         agent = await network.register_agent(22)
         for number in range(WAITING):
             assert (await anext(agent)).payload == f"{number}{AWKWARD_TEXT}".encode()

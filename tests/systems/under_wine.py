@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -69,10 +69,12 @@ class LinuxUser:
     def terminal(self, line: str) -> closing[Terminal]:
         return closing(Terminal(self.command(line), home=self.directory, more=self._settings))
 
-    def serve(self, options: str = "") -> Program:
-        node = self.start(f"zmesh-node --json --agent mixed_mesh {options}")
-        node.event("banner")
-        return node
+    @contextmanager
+    def serve(self, options: str = "") -> Iterator[Program]:
+        """Run a node with the functions of ``mixed_mesh.py``, and kill it at the end."""
+        with self.start(f"zmesh-node --json --agent mixed_mesh {options}") as node:
+            node.event("banner")
+            yield node
 
 
 class WindowsUser(LinuxUser):
@@ -263,8 +265,11 @@ def test_durable_events_wait_for_a_killed_subscriber(
 
 
 @pytest.mark.usefixtures("pc")
-def test_durable_messages_survive_the_kill_of_their_sender(linux: LinuxUser, windows: WindowsUser) -> None:
-    with windows.start("python mixed_mesh.py send_durably") as sender:
+def test_durable_messages_survive_the_kill_of_both_ends(linux: LinuxUser, windows: WindowsUser) -> None:
+    with (
+        linux.start("python mixed_mesh.py receive_nothing"),
+        windows.start("python mixed_mesh.py send_durably") as sender,
+    ):
         sender.line("all are stored")
-    with windows.start("zmesh-node --name sender"):
+    with windows.start("zmesh-node --name pc/sender"):
         linux.run("python mixed_mesh.py receive_durably")
