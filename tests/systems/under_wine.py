@@ -135,7 +135,7 @@ def test_a_reader_of_the_readme_pairs_with_linux_and_runs_its_programs() -> None
             (user.directory / name).write_text(program, encoding="utf-8")
 
     with linux.terminal("zmesh-node") as server:
-        server.expect("server is ready")
+        server.expect("zmesh> ")
         with windows.terminal("zmesh-node") as pc:
             code = pc.expect(r"(?s)code.*?(\d{3})(?: |\x1b\[C)(\d{3})")
             server.expect("asks to join this mesh")

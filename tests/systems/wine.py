@@ -60,6 +60,9 @@ def install() -> None:
 
     # Wine's WMI aborts the process in ``platform.system()``. Python can do without it.
     (PYTHON / "DLLs" / "_wmi.pyd").unlink()
+    # Wine lacks ``CopyFile2``, which shutil uses only if ``_winapi`` has it.
+    with (PYTHON / "Lib" / "shutil.py").open("a", encoding="ascii") as source:
+        source.write("\nvars(_winapi).pop('CopyFile2', None)\n")
     _supply_bcryptprimitives()
     _disable_tcp_maxrt()
 
