@@ -101,7 +101,7 @@ def test_every_path_in_pages_and_sources_exists() -> None:
 
 OPTIONS_OF_OTHERS = {
     *("--filename", "--from-file"),  # of kubectl
-    "--upgrade",  # of pip
+    *("--upgrade", "--prefer-binary"),  # of pip
     *("--no-cache-dir", "--name", "--restart", "--network", "--now", "--system", "--help", "--write-out", "--physical"),
     *(
         "--install",
