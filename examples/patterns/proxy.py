@@ -36,4 +36,5 @@ async def main() -> None:
             print(proxy.statistics())
 
 
-asyncio.run(main())
+with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # On Windows, zmq.asyncio needs this loop.
+    runner.run(main())

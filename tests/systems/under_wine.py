@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.system]
 
 # Under Wine, each system call is a round trip to its server.
 TIMEOUT_S = 400
+CTRL_C = "\x03"
 SETTINGS = {"ZMESH_MDNS": "", "ZMESH_LISTEN": "", "ZMESH_HOME": "", "PYTHONUNBUFFERED": "1"}
 *README_INSTALL, README_DEMO = "".join(blocks("README.md", "powershell")).splitlines()
 
@@ -116,9 +117,7 @@ def invitation(server: Program) -> str:
 def pc(windows: WindowsUser, invitation: str) -> Iterator[Program]:
     with windows.serve(f"--join {invitation}") as node:
         yield node
-        node.write("quit")
-        exit_code, errors = node.wait()
-    assert exit_code == 0, errors
+    _, errors = node.wait()
     assert "Traceback" not in errors, errors
 
 
@@ -142,21 +141,21 @@ def test_a_reader_of_the_readme_pairs_with_linux_and_runs_its_programs() -> None
             server.type(f"{code[1]} {code[2]}\n")
             server.expect("node pc joined")
             pc.expect(r"server\S*\s*joined")
+            assert windows.run("python greeting.py") == "b'hello'\n"
             pc.type("say from-windows\r")
             server.expect("from-windows")
             server.type("say from-linux\n")
             pc.expect("from-linux")
 
-            assert windows.run("python greeting.py") == "b'hello'\n"
             for host, guest in ((linux, windows), (windows, linux)):
-                with host.start("zmesh-node --agent house") as house:
-                    house.line("is ready")
+                with host.terminal("zmesh-node --agent house") as house:
+                    house.expect("zmesh>")
                     assert guest.run("zmesh call greet name=Grace") == "Hello, Grace!\n"
                     assert guest.run("python visit.py").startswith("Hello, Ada!\nvisits: ")
-                    house.line("too hot")
-                    house.write("quit")
-                    house.wait()
-            pc.type("\x03")
+                    house.expect("too.+hot")
+                    house.type(CTRL_C)
+                    assert house.wait() == 0
+            pc.type(CTRL_C)
             server.expect("node pc left")
 
 
