@@ -217,7 +217,7 @@ class TestMixedMesh:
             ("call double_linux number=21", "42"),
             ("topics", "to.linux"),
             ("ping server", "server"),
-            ("raft status", "leader"),
+            ("raft status", "led by server"),
             ("doctor", "free"),
             ("state put colour blue", ""),
             ("jobs list", ""),
