@@ -1,4 +1,9 @@
-# A mesh in a cluster, of the image that deploy/Dockerfile makes. The other pods wait for their join strings:
+# A mesh in a cluster. Only the workers' image contains the application, so a deploy restarts no voter:
+#
+#   docker build --tag zmesh-server --target server --file deploy/Dockerfile .
+#   docker build --tag zmesh-node --file deploy/Dockerfile .
+#
+# All pods but the founder wait for their join strings. Create these once:
 #
 #   kubectl apply --filename deploy/kubernetes.yaml
 #   kubectl rollout status statefulset/zmesh-founder
@@ -38,7 +43,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch}
       containers:
         - name: node
-          image: zmesh-node
+          image: zmesh-server
           resources:
             requests: {cpu: 250m, memory: 256Mi}
           env:
@@ -81,7 +86,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 1000, fsGroup: 1000, fsGroupChangePolicy: OnRootMismatch}
       containers:
         - name: node
-          image: zmesh-node
+          image: zmesh-server
           resources:
             requests: {cpu: 250m, memory: 256Mi}
           env:
@@ -115,6 +120,9 @@ metadata:
   name: zmesh-worker
 spec:
   replicas: 2
+  strategy:
+    # An old worker stops only after its replacement is ready.
+    rollingUpdate: {maxUnavailable: 0, maxSurge: 25%}
   selector:
     matchLabels: {app: zmesh-worker}
   template:

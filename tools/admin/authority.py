@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
-from zmesh.base.model import IF_CA_IS_LOST, now_ms
+from zmesh.base.model import if_ca_is_lost, now_ms
 from zmesh.tools.admin.policy import signed_again
 from zmesh.tools.framework.console import Report
 from zmesh.tools.framework.context import CommandContext, table_reports
@@ -44,7 +44,7 @@ async def authority_list(context: CommandContext) -> Reports:
     found = [holder for holder in context.network.authority() if "/" not in holder.node_id]
     if not found:
         absence = "no CA machine is reachable: start a node on the machine that created the mesh"
-        yield Report("", [absence, IF_CA_IS_LOST])
+        yield Report("", [absence, if_ca_is_lost(context.network.config.home)])
     for report in table_reports("authority", found, row):
         yield report
 

@@ -332,6 +332,7 @@ def banner(
         "addresses": list(info.addresses),
         "transport": "tls" if uses_tls else "zeromq",
         "discovery": dict(info.discovery),
+        "has_authority": info.has_authority,
         "has_policy": info.has_policy,
         "agents": [{"agent_id": agent.agent_id, "capabilities": list(agent.capabilities)} for agent in agents],
         "join": join,

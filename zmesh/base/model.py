@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from numbers import Real
+from os import PathLike
 
 import msgspec
 
@@ -31,11 +32,15 @@ DESCRIPTION_HASH_KEY = "function"  # in the metadata of a function's agent: the 
 ACTOR_KEY = "function.actor"
 UNREACHABLE_KEY = "zmesh.unreachable"  # This metadata key marks a replaceable agent that has lost its link.
 ECHO = "echo"  # the capability of the built-in agent of ``zmesh-node``
-# This follows advice that sends the user to the machine that created a mesh.
-IF_CA_IS_LOST = (
-    "If the mesh's first machine was lost or reinstalled, run `zmesh authority restore CODE` on a remaining member. "
-    "Without a recovery code, start over: stop each member, move the mesh's directory out of ~/.zmesh, and pair again"
-)
+
+
+def if_ca_is_lost(home: PathLike[str]) -> str:
+    """The sentences that follow any advice to use the machine that created a mesh. ``home`` is this machine's."""
+    return (
+        "If the mesh's first machine was lost or reinstalled, run `zmesh authority restore CODE` on a remaining "
+        "member. Without a recovery code, start over: stop each member, move the mesh's directory out of its zmesh "
+        f"home (here, {home}), and pair again"
+    )
 
 
 def in_utc(name: str, moment: object) -> datetime:

@@ -376,6 +376,7 @@ class Node:
         return Pairing(
             hello=PairingHello(self.home.identity.node_id, self.home.identity.mesh, self.home.identity.mesh_id),
             incarnation=self.record.incarnation,
+            home=self.config.home,
             seeds=[parse_peer_address(address) for address in self.config.bootstrap],
             listen_on=(
                 self._environment.listen_host,

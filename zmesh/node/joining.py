@@ -121,9 +121,9 @@ class Joiner:
             return
         address, mesh = found
         if not allow_other_mesh:
-            raise InvitationError(how_to_join(address, mesh, by_program=True))
+            raise InvitationError(how_to_join(address, mesh, self._config.home, by_program=True))
         if not mesh.door:  # if its pairing port is open, this node asks there to be admitted, and shows a code
-            reason = how_to_join(address, mesh, by_program=False)
+            reason = how_to_join(address, mesh, self._config.home, by_program=False)
             self._incidents.report(IncidentKind.OTHER_MESH, source=address, reason=reason, always=True)
 
     def _report_no_answer(self, seeds: Sequence[str]) -> None:

@@ -7,6 +7,7 @@ on. All of this is kept in a key directory on each machine, which ``Keystore`` o
 
     api.py                 the public names of this package
     keystore.py            ``Keystore``: the key directory, and the identities of this machine's nodes
+    founding.py            creates a mesh at a node's first start
     rulings_file.py        the encoding of rulings, and the file that has them
     inventory_file.py      the file of known machines and invitations
     propagation.py         ``Reach``: the machines on which a decision has taken effect

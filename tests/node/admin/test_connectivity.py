@@ -6,7 +6,9 @@ import asyncio
 from pathlib import Path
 from types import SimpleNamespace
 
-from zmesh import DialCheck, Incident, NetworkConfig, NodeInfo, NodeStatus
+import pytest
+
+from zmesh import AuthorityMember, DialCheck, Incident, NetworkConfig, NodeInfo, NodeStatus
 from zmesh.base.records import NodeRecord, RelayAddress, RelayPart
 from zmesh.node.admin.connectivity import check_dialling
 from zmesh.testing import World, direct
@@ -79,7 +81,22 @@ def test_doctor_gives_the_one_way_connection_as_the_reason_for_a_silent_member(t
         registry=SimpleNamespace(nodes=lambda: silent, agents=list),
         problems=lambda: [Incident(kind="not_dialled", source="server", reason="it has no way back", count=1)],
         config=NetworkConfig(home=tmp_path),
+        authority=list,
         info=lambda: SimpleNamespace(mesh="default", relays=()),
     )
     server, desk = members(network)
     assert (server.advice, desk.advice.split()[0]) == ("it has no way back", "check")
+
+
+@pytest.mark.parametrize("has_ca", [False, True])
+def test_doctor_advises_to_forget_a_machine_only_while_a_ca_is_connected(tmp_path: Path, has_ca: bool) -> None:
+    network = SimpleNamespace(
+        registry=SimpleNamespace(nodes=lambda: [listed("desk", NodeStatus.DISCONNECTED)], agents=list),
+        problems=list,
+        config=NetworkConfig(home=tmp_path),
+        authority=lambda: [AuthorityMember(node_id="server", is_founding=True, is_there=has_ca)],
+        info=lambda: SimpleNamespace(mesh="default", relays=()),
+    )
+    (desk,) = members(network)
+    assert ("zmesh forget desk" in desk.advice) == has_ca
+    assert ("zmesh authority restore" in desk.advice and str(tmp_path) in desk.advice) != has_ca

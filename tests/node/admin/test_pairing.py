@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import pytest
 
@@ -186,6 +187,7 @@ class Desk:
         self.pairing = Pairing(
             hello=PairingHello("desk", "own", "m"),
             incarnation=100,
+            home=Path("/data/zmesh"),
             seeds=seeds,
             listen_on=(HOST, 0),
             is_alone=lambda: is_alone,

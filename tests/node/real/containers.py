@@ -22,6 +22,7 @@ from tests.support.namespaces import Machine, make_bridge, make_machine
 from tests.tools.programs import PATIENCE_S, ROOT, soon
 
 USER = 1000
+PATH = f"{sys.prefix}/bin:/usr/bin:/bin"
 AS_USER = ["setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "--no-new-privs", "--pdeathsig=keep"]
 PACKAGES = [ROOT / name for name in ("zmesh", "tools", "patterns")]
 SYSTEM = ["/usr", "/bin", "/lib", "/lib64", sys.base_prefix, os.path.realpath(sys.base_prefix), sys.prefix, *PACKAGES]
@@ -100,7 +101,7 @@ class Container:
         self._stack = stack
         self._root = root
         self._mounts = {f"{path}:ro": Path(path) for path in SYSTEM if os.path.exists(path)} | dict(mounts)
-        variables = {"PATH": f"{sys.prefix}/bin:/usr/bin:/bin", "ZMESH_PRESET": "patient", **variables}
+        variables = {"PATH": PATH, "ZMESH_PRESET": "patient", **variables}
         settings = [f"{name}={value}" for name, value in variables.items()]
         self._enter = ["unshare", f"--root={root}", *AS_USER, "env", "-i", f"--chdir={workdir}", *settings]
         self.log.touch()
@@ -120,6 +121,10 @@ class Container:
             self._process = self.machine.start(isolated, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         self._stack.enter_context(self._process)
         self._stack.callback(self._process.kill)
+
+    def wait_for_log(self, text: str) -> None:
+        soon(lambda: self._process.poll() is not None or text in self.log.read_text(), f"it does not log {text!r}")
+        assert text in self.log.read_text()
 
     def pid(self) -> int:
         """The id of its first process, as seen from outside."""

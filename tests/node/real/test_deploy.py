@@ -6,6 +6,7 @@ Their commands, variables and volumes are read from the files, and run in the na
 from __future__ import annotations
 
 import json
+import os
 import re
 import shlex
 import shutil
@@ -13,7 +14,9 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping
+import sysconfig
+import zipfile
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -22,16 +25,20 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from tests.node.real.containers import Container, Engine
+from tests.node.real.containers import PATH, Container, Engine
 from tests.support.namespaces import MachineFactory
 from tests.tools.programs import PATIENCE_S, run_via_node, soon, start_node
 
 DEPLOY = Path(__file__).parents[3] / "deploy"
 DOCKERFILE = (DEPLOY / "Dockerfile").read_text(encoding="utf-8")
 HEALTH_CHECK = json.loads(DOCKERFILE.partition("HEALTHCHECK")[2].partition("CMD ")[2].splitlines()[0])
-IMAGE_VARIABLES = dict(each.split("=", 1) for each in DOCKERFILE.partition("\nENV ")[2].splitlines()[0].split())
+IMAGE_VARIABLES = dict(
+    each.replace("$PATH", PATH).split("=", 1) for line in re.findall(r"\nENV (.*)", DOCKERFILE) for each in line.split()
+)
 IMAGE = dict(re.findall(r"^(CMD|VOLUME|WORKDIR) (.*)$", DOCKERFILE, re.MULTILINE))
-SERVICES = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))["services"]
+GUIDE = (DEPLOY.parent / "docs/guides/deployment.md").read_text(encoding="utf-8")
+COMPOSE = (DEPLOY / "compose.yaml").read_text(encoding="utf-8")
+SERVICES = yaml.safe_load(COMPOSE)["services"]
 MANIFEST = (DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")
 UNIT = dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "zmesh-node.service").read_text(encoding="utf-8"), re.MULTILINE))
 STOPS = (signal.SIGTERM, signal.SIGKILL, signal.SIGKILL)  # how each run of a deployment ends
@@ -88,6 +95,29 @@ def test_a_machine_is_not_ready_while_the_process_with_its_replica_is_suspended(
             assert b"runs its Raft replica is not responding" in probe()
             store.signal(signal.SIGCONT)
             soon(lambda: not probe(), "it is not ready again")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("arguments", [(), ("--agent", "app"), ("--agent", "app", "--workers", "1")])
+def test_a_node_with_an_empty_join_string_says_once_that_it_has_created_a_mesh(
+    engine: Engine, arguments: tuple[str, ...]
+) -> None:
+    for times in (1, 0):
+        node = from_image(engine, {"ZMESH_JOIN": ""}, {"/data": engine.volume("data")}, [])
+        node.start(["zmesh-node", *arguments])
+        node.wait_until_ready(HEALTH_CHECK)
+        engine.remove([node], signal.SIGTERM)
+        log = node.log.read_text()
+        assert log.count("INFO zmesh.node: created the mesh 'default' in /data/zmesh") == times
+        assert log.count("WARNING zmesh.node: ZMESH_JOIN is set but empty") == times
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("option", "address"), [("8080", "127.0.0.1:8080"), ("0.0.0.0:8080", "0.0.0.0:8080")])
+def test_the_log_shows_where_the_gateway_listens(engine: Engine, option: str, address: str) -> None:
+    node = from_image(engine, {}, {}, [])
+    node.start(["zmesh-node", "--http", option])
+    node.wait_for_log(f"listening on {address}")
 
 
 # -- systemd -----------------------------------------------------------------------------------------------------------
@@ -181,32 +211,53 @@ def from_image(engine: Engine, variables: dict[str, str], mounts: dict[str, Path
     return engine.create(IMAGE_VARIABLES | variables, mounts, IMAGE["WORKDIR"], names)
 
 
-def compose_up(engine: Engine) -> dict[str, Container]:
+def start_service(engine: Engine, name: str, layers: Mapping[str, Path] = {}) -> Container:
+    """Start one container of a service. ``layers`` has the directories in which a derived image differs."""
+    service = (SERVICES | services_of_guide())[name]
+    mounts = {each.partition(":")[2]: engine.volume(each.partition(":")[0]) for each in service["volumes"]}
+    aliases = service["networks"]["default"]["aliases"] if "networks" in service else []
+    command = [word.replace("$$", "$") for word in service.get("command", json.loads(IMAGE["CMD"]))]
+    container = from_image(engine, service.get("environment", {}), {**mounts, **layers}, [name, *aliases])
+    container.start([*INIT, *command] if service.get("init") else command)
+    return container
+
+
+def compose_up(engine: Engine, names: Iterable[str] = SERVICES) -> dict[str, Container]:
     """Start the services, and return those that keep running once they are healthy."""
     containers: dict[str, Container] = {}
-    for name, service in SERVICES.items():
-        for other, dependency in service.get("depends_on", {}).items():
+    for name in names:
+        for other, dependency in SERVICES[name].get("depends_on", {}).items():
             assert dependency["condition"] != "service_healthy", "a voter may need the others to become healthy"
             if dependency["condition"] == "service_completed_successfully":
                 assert containers[other].wait() == 0
-        mounts = {each.partition(":")[2]: engine.volume(each.partition(":")[0]) for each in service["volumes"]}
-        aliases = service["networks"]["default"]["aliases"] if "networks" in service else []
-        command = [word.replace("$$", "$") for word in service.get("command", json.loads(IMAGE["CMD"]))]
-        containers[name] = from_image(engine, service.get("environment", {}), mounts, [name, *aliases])
-        containers[name].start([*INIT, *command] if service.get("init") else command)
-    del containers["invitation"]
+        containers[name] = start_service(engine, name)
+    assert containers.pop("invitation").wait() == 0
     for container in containers.values():
         container.wait_until_ready(HEALTH_CHECK)
     return containers
 
 
-def test_only_one_service_builds_the_image() -> None:
-    assert [name for name, service in SERVICES.items() if "build" in service] == ["founder"]
+def test_only_one_service_builds_each_image() -> None:
+    built = [(each["image"], each["build"].get("target")) for each in SERVICES.values() if "build" in each]
+    assert built == [("zmesh-server", "server"), ("zmesh-node", None)]
+
+
+def test_the_image_of_the_voters_does_not_change_with_the_application() -> None:
+    server_stage, application_stage = DOCKERFILE.split("\nFROM server\n")
+    assert ("app.py" in server_stage, "app.py" in application_stage) == (False, True)
+    assert [name for name, service in SERVICES.items() if service["image"] != "zmesh-server"] == ["worker"]
+    assert re.findall(r"image: (\S+)", MANIFEST) == ["zmesh-server", "zmesh-server", "zmesh-node"]
 
 
 def test_compose_keeps_its_data_and_its_voters_through_down_and_up(engine: Engine) -> None:
+    (engine.volume("join") / "string").write_text("the servers' join string, where version 0.8 kept it")
+    join_strings = set()
     for run, stop in enumerate(STOPS):
         running = compose_up(engine)
+        assert running["worker"].output("sh", "-c", "find /join* -type f") == "/join/ephemeral\n"
+        join_strings.add(running["worker"].output("cat", "/join/ephemeral"))
+        assert len(join_strings) == 1
+        assert ("created the mesh" in running["founder"].log.read_text()) == (run == 0)
         check_application(running["worker"], run)
         founder = running.pop("founder")
         check_servers(founder)
@@ -214,6 +265,230 @@ def test_compose_keeps_its_data_and_its_voters_through_down_and_up(engine: Engin
         assert {json.loads(line)["port"] for line in members} >= {7650, 7660, 7670}, "a firewall opens these ports"
         engine.remove(list(running.values()), stop)
         engine.remove([founder], stop)
+
+
+@pytest.mark.slow
+def test_the_workers_join_string_is_replaced_when_it_is_old(engine: Engine) -> None:
+    file = engine.volume("join") / "ephemeral"
+    file.write_text("expired")
+    os.utime(file, (0, 0))
+    compose_up(engine, ["founder", "invitation"])
+    assert file.read_text().startswith("zmesh1.")
+
+
+@pytest.mark.slow
+def test_a_server_names_the_backup_that_repairs_a_founder_without_its_volume(engine: Engine) -> None:
+    def lose_founders_volume() -> None:
+        shutil.rmtree(engine.volume("founder"))
+
+    def run_on_founders_volume(*command: str) -> None:
+        container = from_image(engine, {}, {"/data": engine.volume("founder"), "/mnt": engine.volume("backups")}, [])
+        container.start(command)
+        assert container.wait() == 0
+
+    running = compose_up(engine, ["founder", "invitation", "server-1"])
+    running["server-1"].output("zmesh", "state", "put", "--strong", "run-0", "kept")
+    engine.remove(list(running.values()), signal.SIGTERM)
+    run_on_founders_volume("zmesh", "backup", "/mnt/monday")
+
+    lose_founders_volume()
+    founder = compose_up(engine, ["founder", "invitation"])["founder"]
+    founder.wait_for_log("created the mesh")
+    server = start_service(engine, "server-1")
+    assert server.wait() == 2
+    assert re.search("lost its volume.*keep this directory.*zmesh restore", server.log.read_text())
+    engine.remove([founder], signal.SIGTERM)
+
+    lose_founders_volume()
+    run_on_founders_volume("zmesh", "restore", "/mnt/monday")
+    check_application(compose_up(engine, ["founder", "invitation", "server-1", "worker"])["worker"], run=1)
+
+
+# -- the recipes of the guide ------------------------------------------------------------------------------------------
+
+# This client prints each answer, and exits at the first failure.
+CALLER = """
+import time, zmesh
+from app import greet
+mesh = zmesh.connect()
+while True:
+    answer = mesh.remote(greet)("Ada")
+    mesh.state.strong("answer", str).put(answer)
+    print(answer, flush=True)
+    time.sleep(0.05)
+"""
+
+SUBSCRIBER = """
+@zmesh.subscriber("visits", queue="counters", durable=True)
+def count(name: str) -> None:
+    print("visit of", name)
+"""
+
+# Like docker-proxy, this forwards a range of loopback ports to the founder.
+PORT_PROXY = """
+import asyncio, contextlib, sys
+
+async def copy(reader, writer):
+    with contextlib.closing(writer), contextlib.suppress(OSError):
+        while data := await reader.read(65536):
+            writer.write(data)
+
+async def forward(reader, writer):
+    _, port = writer.get_extra_info("sockname")
+    inner_reader, inner_writer = await asyncio.open_connection("founder", port)
+    await asyncio.gather(copy(reader, inner_writer), copy(inner_reader, writer))
+
+async def main(first, last):
+    servers = [await asyncio.start_server(forward, "127.0.0.1", port) for port in range(first, last + 1)]
+    print("forwarding", flush=True)
+    await servers[0].serve_forever()
+
+asyncio.run(main(*map(int, sys.argv[1].split("-"))))
+"""
+
+
+def services_of_guide() -> dict[str, Any]:
+    anchors, _, _ = COMPOSE.partition("\nservices:")
+    services = {}
+    for block in re.findall(r"```yaml\n(.*?)```", GUIDE, re.DOTALL):
+        services |= yaml.safe_load(anchors + block)["services"]
+    return services
+
+
+def files_of_guide(engine: Engine, more_code: str = "") -> Path:
+    """Create an application's directory, with the guide's Python files, and ``more_code`` at the end of app.py."""
+    directory = engine.volume()
+    (directory / "app.py").write_text((DEPLOY / "app.py").read_text() + more_code)
+    for name, source in re.findall(r"```python\n# (\S+)\n(.*?)```", GUIDE, re.DOTALL):
+        (directory / name).write_text(source)
+    return directory
+
+
+def build_own_image(engine: Engine, version: int) -> dict[str, Path]:
+    """Build the guide's image, with a package whose version ``greet`` reports. Returns the image's directories."""
+    app = files_of_guide(engine, "import dependency\n")
+    (app / "app.py").write_text((app / "app.py").read_text().replace("Hello", "Version {dependency.VERSION} greets"))
+    (app / "requirements.txt").write_text(f"--no-index\n--find-links .\ndependency=={version}\n")
+    with zipfile.ZipFile(app / f"dependency-{version}-py3-none-any.whl", "w") as wheel:
+        info = f"dependency-{version}.dist-info"
+        wheel.writestr("dependency.py", f"VERSION = {version}")
+        wheel.writestr(f"{info}/METADATA", f"Metadata-Version: 2.1\nName: dependency\nVersion: {version}\n")
+        wheel.writestr(f"{info}/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+        wheel.writestr(f"{info}/RECORD", "")
+
+    (create_venv,) = re.findall(r"\nRUN (.*?) &&", DOCKERFILE)
+    (writable,) = re.findall(r"chown -R zmesh (\S+)", DOCKERFILE)
+    (install,) = re.findall(r"\nRUN (.*)", GUIDE)
+    venv = engine.volume()
+    builder = from_image(engine, {}, {"/app:ro": app, writable: venv, "/tmp": engine.volume()}, [])
+    builder.start(["sh", "-c", f"{create_venv} && {install}"])
+    assert builder.wait() == 0
+
+    # Installing zmesh would need a package index, so the environment refers to the packages of this one.
+    (packages,) = venv.glob("lib/python*/site-packages")
+    (packages / "zmesh.pth").write_text(f"{DEPLOY.parent}\n{sysconfig.get_path('purelib')}\n")
+    program = Path(shutil.copy(Path(sys.prefix, "bin/zmesh-node"), venv / "bin"))
+    program.write_text(f"#!{writable}/bin/python\n{program.read_text()}")
+    return {"/app:ro": app, f"{writable}:ro": venv}
+
+
+def redeploy(docker: Callable[[list[str]], Iterable[str]]) -> int:
+    """Run redeploy.sh, and return its exit code. ``docker`` executes each command, and returns the lines to print."""
+    script = 'exec 3>&1; docker() { echo "$@" >&3; read -r lines; printf "%s\\n" $lines; }; . "$0" > /dev/null'
+    command = ["sh", "-c", script, DEPLOY / "redeploy.sh"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as shell:
+        for line in shell.stdout:
+            words = line.removeprefix("compose --file deploy/compose.yaml").split()
+            print(*docker(words), file=shell.stdin, flush=True)
+    return shell.returncode
+
+
+def test_a_deploy_without_running_workers_changes_nothing() -> None:
+    commands: list[list[str]] = []
+    assert redeploy(lambda words: commands.append(words) or []) != 0
+    assert commands == [["ps", "--quiet", "worker"]]
+
+
+@pytest.mark.slow
+def test_a_deploy_of_an_own_image_updates_its_packages_and_fails_no_call(engine: Engine) -> None:
+    def docker(words: list[str]) -> Iterable[str]:
+        match words:
+            case ["ps", "--quiet", "worker"]:
+                return workers
+            case ["up", "--detach", "--no-deps", "--no-recreate", "--wait", "--scale", "worker=2", "worker"]:
+                workers["new"] = start_service(engine, "worker", new_image)
+                workers["new"].wait_until_ready(HEALTH_CHECK)
+            case ["stop", name]:
+                engine.remove([workers[name]], signal.SIGTERM)
+            case ["rm", "--volumes", name]:
+                del workers[name]
+            case _:
+                pytest.fail(f"unexpected command: docker {words}")
+        return []
+
+    old_image = build_own_image(engine, version=1)
+    new_image = build_own_image(engine, version=2)
+    founder = compose_up(engine, ["founder", "invitation", "server-1", "server-2"])["founder"]
+    workers = {"old": start_service(engine, "worker", old_image)}
+    workers["old"].wait_until_ready(HEALTH_CHECK)
+    caller = from_image(engine, {"ZMESH_JOIN": (engine.volume("join") / "ephemeral").read_text()}, {}, [])
+    caller.start(["python", "-c", CALLER])
+    caller.wait_for_log("Version 1")
+    check_servers(founder)
+
+    assert redeploy(docker) == 0
+    assert list(workers) == ["new"]
+    answers = caller.log.read_text().count("Version 2")
+    soon(lambda: caller.pid() and caller.log.read_text().count("Version 2") > answers + 5, "the calls have stalled")
+
+
+@pytest.mark.slow
+def test_a_web_container_calls_a_function_and_publishes_durably(engine: Engine) -> None:
+    image = {"/app:ro": files_of_guide(engine, SUBSCRIBER), "/tmp": engine.volume()}
+    founder = compose_up(engine, ["founder", "invitation"])["founder"]
+    worker = start_service(engine, "worker", image)
+    worker.wait_until_ready(HEALTH_CHECK)
+    start_service(engine, "web-node").wait_until_ready(HEALTH_CHECK)
+    web = start_service(engine, "web", image)
+    web.wait_for_log("Listening at")
+    post = "from urllib.request import urlopen; print(urlopen('http://web:8000/visits/Ada', b'').read())"
+    assert "Hello Ada" in founder.output("python", "-c", post)
+    worker.wait_for_log("visit of Ada")
+    web.output(*HEALTH_CHECK)
+
+
+@pytest.mark.slow
+def test_a_script_on_the_host_joins_through_published_ports(engine: Engine) -> None:
+    (ports,) = re.findall(r'`ports: \["127.0.0.1:([\d-]+):\1"\]` to the founder', GUIDE)
+    ((invite, run_script),) = re.findall(r"JOIN=\$\(docker .* founder (.*)\)\n(.*)", GUIDE)
+    founder = compose_up(engine, ["founder", "invitation", "worker"])["founder"]
+    host = engine.create({"HOME": "/home"}, {"/home": files_of_guide(engine)}, "/home")
+    host.start(["python", "-c", PORT_PROXY, ports])
+    host.wait_for_log("forwarding")
+    assert "set ZMESH_JOIN" in host.run("python", "script.py").stderr
+    join = founder.output(*invite.split()).strip()
+    for _ in range(2):
+        assert "Hello Ada" in host.output("env", f"JOIN={join}", "sh", "-c", run_script)
+
+
+@pytest.mark.slow
+def test_an_own_program_is_healthy_while_it_runs_and_stops_gracefully(engine: Engine) -> None:
+    _, *health_check = services_of_guide()["program"]["healthcheck"]["test"]
+    founder = compose_up(engine, ["founder", "invitation"])["founder"]
+    image = {"/app:ro": files_of_guide(engine, "print('imported')\n")}
+    program = start_service(engine, "program", image)
+    program.wait_for_log("imported")
+    soon(lambda: program.run(*health_check).returncode == 0, "the program does not become healthy")
+    assert "Hello Ada" in founder.output("zmesh", "call", "greet", "Ada", "--timeout", "60")
+
+    python = program.output("cat", "/proc/1/task/1/children").strip()
+    program.output("sh", "-c", f"kill -STOP {python} && touch --date='2 minutes ago' /dev/shm/healthy")
+    assert program.run(*health_check).returncode == 1
+    program.output("sh", "-c", f"kill -CONT {python}")
+
+    os.kill(program.pid(), signal.SIGTERM)
+    program.wait()
+    founder.wait_for_log(" left")
 
 
 # -- Kubernetes --------------------------------------------------------------------------------------------------------
@@ -257,6 +532,12 @@ def test_pods_that_start_one_by_one_become_ready_and_keep_their_data(engine: Eng
         if run == 0:
             soon(lambda pod=worker: "no other machine" in pod.run("zmesh", "ready").stderr, "a lone worker is ready")
         engine.remove([worker], stop)
+
+
+def test_a_rollout_keeps_all_workers_and_gives_them_only_their_own_join_string() -> None:
+    _, _, _, workers, _ = yaml.safe_load_all(MANIFEST)
+    assert workers["spec"]["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
+    assert re.findall(r"zmesh-join[\w-]*", json.dumps(workers)) == ["zmesh-join-ephemeral"]
 
 
 def test_the_kubelet_leaves_the_modes_of_keys_alone() -> None:

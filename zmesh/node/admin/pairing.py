@@ -13,6 +13,7 @@ import itertools
 import logging
 import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from pathlib import Path
 from typing import Annotated, Final, TypeVar
 
 import msgspec
@@ -20,7 +21,7 @@ from msgspec import Meta
 
 from zmesh.base.config import PORTS_PER_NODE, endpoint_of, parse_peer_address
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.base.model import IF_CA_IS_LOST
+from zmesh.base.model import if_ca_is_lost
 from zmesh.base.process.hidden_conflicts import create_listener
 from zmesh.base.process.loop import outcome
 from zmesh.base.process.threads import in_thread
@@ -333,6 +334,7 @@ class Pairing:
         *,
         hello: PairingHello,
         incarnation: int,
+        home: Path,
         seeds: Sequence[tuple[str, int]],
         listen_on: tuple[str, int],
         is_alone: Callable[[], bool],
@@ -344,6 +346,7 @@ class Pairing:
         self._hello = hello
         self._hello_timeout_s = max(HELLO_TIMEOUT_S, least_wait_s)
         self._seeds = seeds
+        self._home = home
         self._incarnation = incarnation
         self._listen_on = listen_on
         self._is_alone = is_alone
@@ -377,7 +380,8 @@ class Pairing:
         """Report how to join without a code, unless this node has asked to join by one."""
         mesh = self._nearby[mesh_id]
         if mesh_id not in self._asked:
-            self._incidents.report(IncidentKind.OTHER_MESH, source=mesh.node_id, reason=advice(mesh), always=True)
+            reason = advice(mesh, self._home)
+            self._incidents.report(IncidentKind.OTHER_MESH, source=mesh.node_id, reason=reason, always=True)
 
     def _should_join(self, node: Announcement) -> bool:
         if not self._is_alone():
@@ -466,7 +470,7 @@ async def _hello_of(host: str, port: int, timeout_s: float) -> PairingHello:
     return hello
 
 
-def how_to_join(address: str, mesh: NearbyMesh, *, by_program: bool) -> str:
+def how_to_join(address: str, mesh: NearbyMesh, home: Path, *, by_program: bool) -> str:
     """Advice for a user who has given the address of another mesh, to a program or to ``zmesh-node``."""
     name = f", {mesh.name!r} of {mesh.node_id}" if mesh.node_id else ""
     what = f"{address} is a node of another mesh{name}, which this machine has not joined."
@@ -474,25 +478,26 @@ def how_to_join(address: str, mesh: NearbyMesh, *, by_program: bool) -> str:
         return (
             f"{what} To join it, run `zmesh-node --bootstrap {address}` on this machine, and enter the pairing code "
             "that it shows at the `zmesh-node` prompt of the other machine; or run `zmesh invite` on the machine that "
-            f"created that mesh, and pass the join string to NetworkConfig(join=...){_if_ca_is_lost(mesh)}"
+            f"created that mesh, and pass the join string to NetworkConfig(join=...), or set ZMESH_JOIN to it"
+            f"{_recovery_advice(mesh, home)}"
         )
     pairing_port = parse_peer_address(address)[1] + PORTS_PER_NODE
     return (
         f"{what} To join with a pairing code, run `zmesh-node` in a terminal on the machine that created the mesh, "
         f"and open its port {pairing_port}. Otherwise, run `zmesh invite` on that machine, and `zmesh-node --join "
-        f"STRING` on this one{_if_ca_is_lost(mesh)}"
+        f"STRING` on this one{_recovery_advice(mesh, home)}"
     )
 
 
-def advice(mesh: NearbyMesh) -> str:
+def advice(mesh: NearbyMesh, home: Path) -> str:
     """Advice on how to join without a code."""
     return (
         f"this machine is the only member of its mesh, but the mesh {mesh.name!r} of {mesh.node_id} ({mesh.hosts[0]}) "
         "is on the same network: to join it, run `zmesh invite` on the machine that created it, and `zmesh-node "
-        f"--join STRING` on this one{_if_ca_is_lost(mesh)}"
+        f"--join STRING` on this one{_recovery_advice(mesh, home)}"
     )
 
 
-def _if_ca_is_lost(mesh: NearbyMesh) -> str:
+def _recovery_advice(mesh: NearbyMesh, home: Path) -> str:
     """Further advice, unless an open pairing port shows that the mesh still has a CA."""
-    return "" if mesh.door else f". {IF_CA_IS_LOST}"
+    return "" if mesh.door else f". {if_ca_is_lost(home)}"
