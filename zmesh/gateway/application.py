@@ -43,9 +43,12 @@ from zmesh.gateway.services.functions import problem_of
 from zmesh.gateway.services.gateway import Gateway
 from zmesh.gateway.websocket import endpoint as websocket
 
-ROUTES: Final = (rest, jobs, mcp, a2a, dashboard, websocket)  # modules with lists ``routes`` and ``open_routes``
-PREFLIGHT_S: Final = 600  # how long browsers cache the permissions of pages from other origins
-CLIENT_HAS_GONE: Final = 499  # not a standard status; the client has disconnected, and does not read it
+# Each of these modules may have a list ``routes``, which need a token, and a list ``open_routes``, which do not.
+ROUTES: Final = (rest, jobs, mcp, a2a, dashboard, websocket)
+# Browsers may cache the answer to a CORS preflight request for this long.
+PREFLIGHT_S: Final = 600
+# As in nginx, this status stands for a client that has disconnected. Nobody reads the response.
+CLIENT_HAS_GONE: Final = 499
 
 
 @exported_from("zmesh.gateway")
@@ -165,9 +168,11 @@ class _Authenticator:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         connection = HTTPConnection(scope)
         gateway = gateway_of(connection)
-        scope["state"]["caller"] = caller = authenticate(connection)
+        caller = authenticate(connection)
+        scope["state"]["caller"] = caller
         gateway.load.count(caller.name)
-        scope["state"]["authorized"] = authorized = AuthorizedRequest(caller)
+        authorized = AuthorizedRequest(caller)
+        scope["state"]["authorized"] = authorized
         with authorized, gateway.network.continue_trace(connection.headers if scope["type"] == "http" else {}):
             await self._app(scope, receive, send)
 

@@ -36,15 +36,16 @@ def coerce_text(text: str, schema: object) -> Raw:
     """The value that a text means under this schema, in JSON. The receiver of the value still validates it."""
     if accepts_string(schema):
         return raw_of(text)
-    word = text.strip().rstrip(".!")
-    spellings = word.casefold(), text.casefold()
+    word = text.strip().rstrip(".!").casefold()
     choices = alternatives(schema)
     names = [name for each in choices for name in _values_of(each) if isinstance(name, str)]
-    for name in [text] if text in names else names:
-        if name.casefold() in spellings:
+    if text in names:
+        return raw_of(text)
+    for name in names:
+        if name.casefold() in (word, text.casefold()):
             return raw_of(name)
-    if spellings[0] in _BOOLEANS and any(each.get("type") == "boolean" for each in choices):
-        return raw_of(_BOOLEANS[spellings[0]])
+    if word in _BOOLEANS and any(each.get("type") == "boolean" for each in choices):
+        return raw_of(_BOOLEANS[word])
     return json_or_string(text)
 
 

@@ -14,7 +14,8 @@ from zmesh.base.public import exported_from
 from zmesh.frontend.errors import Overloaded
 
 MIB: Final = 1024 * 1024
-# New objects before a garbage collection. With Python's 700, collections take a quarter of the time of a busy gateway.
+# Garbage is collected after this many new objects. With Python's default of 700, collections take a quarter of a busy
+# gateway's time.
 COLLECT_AFTER: Final = 20_000
 
 
@@ -43,7 +44,8 @@ class LoadLimiter:
         self._limits = limits
         self._open = 0
         self.body_bytes = 0
-        self._buckets: dict[str, tuple[float, float]] = {}  # by token name: the requests left, and when
+        # This maps a token's name to the requests that it has left, and the monotonic time of its last request.
+        self._buckets: dict[str, tuple[float, float]] = {}
 
     @contextmanager
     def request(self) -> Iterator[PayloadReservation]:
@@ -63,8 +65,8 @@ class LoadLimiter:
         now = monotonic()
         rate = self._limits.requests_per_s
         burst = self._limits.burst
-        left, at = self._buckets.get(name, (float(burst), now))
-        left = min(float(burst), left + (now - at) * rate)
+        left, counted_at = self._buckets.get(name, (float(burst), now))
+        left = min(float(burst), left + (now - counted_at) * rate)
         if left < 1:
             wait_s = math.ceil((1 - left) / rate)
             raise Overloaded(

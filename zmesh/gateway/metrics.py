@@ -287,7 +287,8 @@ def _refusals(network: AgentNetwork, statistics: Statistics, node: Mapping[str, 
     for (frontend, cause), count in counts.items():
         by_frontend.add_metric([*node.values(), frontend, cause], count)
     for name, cause in (("token", "token"), ("token_limits", "limits")):
-        family.add_metric([*node.values(), name], sum(count for key, count in counts.items() if key[1] == cause))
+        total = sum(count for (_, counted_cause), count in counts.items() if counted_cause == cause)
+        family.add_metric([*node.values(), name], total)
     yield from (family, by_frontend)
 
 

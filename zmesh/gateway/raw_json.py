@@ -17,7 +17,9 @@ from msgspec import Raw
 
 from zmesh.frontend.json_input import decode_json
 
-MAX_DECODED_BYTES: Final = 1024 * 1024  # of a list or an object; a string takes only its own size
+# A list or an object is decoded only up to this size. A string needs no limit, because decoding does not multiply its
+# size.
+MAX_DECODED_BYTES: Final = 1024 * 1024
 CACHED_DECODERS: Final = 256
 EMPTY_OBJECT: Final = Raw(b"{}")
 
@@ -66,7 +68,7 @@ def is_null(raw: Raw) -> bool:
 
 
 def decoded(raw: Raw) -> Any:
-    """A value that the gateway needs itself."""
+    """Decode a value that the gateway needs itself."""
     if len(raw) > MAX_DECODED_BYTES and not is_string(raw):
         raise msgspec.DecodeError(f"a value has {len(raw):,} bytes, but the limit here is {MAX_DECODED_BYTES:,}")
     return decode_json(msgspec.json.decode, bytes(raw))
@@ -96,7 +98,10 @@ def _fields(raw: Raw, names: tuple[str, ...], *, forbid_unknown: bool) -> dict[s
 
 @lru_cache(CACHED_DECODERS)
 def _object_decoder(names: tuple[str, ...], forbid_unknown: bool) -> msgspec.json.Decoder[Any]:
-    """msgspec skips the unknown fields of a ``Struct`` without allocating anything."""
+    """Build a decoder for these fields only.
+
+    msgspec skips the unknown fields of a ``Struct`` without allocating anything.
+    """
     fields = [(f"field{at}", Raw, msgspec.field(default=Raw(), name=name)) for at, name in enumerate(names)]
     return msgspec.json.Decoder(msgspec.defstruct("Fields", fields, forbid_unknown_fields=forbid_unknown))
 

@@ -104,6 +104,7 @@ class SchemaValidator:
     def _check(self, schema: _Keywords | bool, value: Any) -> object:
         self._steps_left -= 1
         if self._steps_left < 0:
+            # Unlike a ``Mismatch``, this error is not caught by a union, so it ends the whole check.
             raise RecursionError
         if isinstance(schema, bool):
             if not schema:
@@ -185,7 +186,10 @@ def _json_type(value: object) -> JsonType | None:
 
 
 def _check_bounds(what: str, number: float, *bounds: float | None) -> None:
-    """``bounds`` are in the order of ``_COMPARISONS``."""
+    """Raise ``Mismatch`` if a number is out of bounds.
+
+    ``bounds`` has the minimum and the maximum, and optionally the exclusive minimum and the exclusive maximum.
+    """
     for symbol, bound in zip(_COMPARISONS, bounds, strict=False):
         if bound is not None and not _COMPARISONS[symbol](number, bound):
             raise Mismatch("", f"expected {what} {symbol} {bound}, got {number}")

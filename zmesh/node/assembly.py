@@ -58,7 +58,7 @@ from zmesh.registry.control_events import ControlNotice, PeerNotice, RelaysNotic
 from zmesh.registry.registry import Registry
 from zmesh.security import Verifier, revocations
 from zmesh.security.crypto.sealing import Sealer
-from zmesh.security.policy.enforcer import AccessControl, certified_roles
+from zmesh.security.policy.enforcer import AccessControl, certified_roles, former_roles
 from zmesh.state.channel import Service
 from zmesh.state.lazy_start import LazyStart, load_state
 
@@ -185,7 +185,7 @@ class Node:
         self._role_changes = self._rulings.role_changes()
         self._roles_of = certified_roles(verifier, self._wall_ms, lambda: self._role_changes)
         self.access = AccessControl(identity.node_id, self.registry, self._roles_of)
-        self.access.former_roles_of = certified_roles(verifier, None, lambda: self._role_changes)
+        self.access.former_roles_of = former_roles(verifier, lambda: self._role_changes)
         self.access.revocation_of = self._why_revoked
         self.sealer = Sealer(
             lambda: self.home.identity, verifier, self.registry.certificate_of, self._wall_ms, self._revocation_of

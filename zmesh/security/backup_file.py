@@ -35,8 +35,10 @@ T = TypeVar("T")
 
 FORMAT: Final = 1
 PIECE_BYTES: Final = 1024 * 1024
-MAX_FRAME_BYTES: Final = PIECE_BYTES + 64  # with the nonce and the tag
-MAX_DEPTH: Final = 16  # parts of a path; it also ends a cycle of symbolic links
+# Encryption adds a nonce and a tag to each piece.
+MAX_FRAME_BYTES: Final = PIECE_BYTES + 64
+# A path has at most this many parts. The limit also ends a cycle of symbolic links.
+MAX_DEPTH: Final = 16
 HASH_BYTES: Final = 32
 _LENGTH: Final = struct.Struct("!I")
 _FIRST_LINE: Final = re.compile(rb"zmesh backup (\d{1,6})\n")
@@ -47,21 +49,25 @@ class BackupHeader(Struct, frozen=True, kw_only=True):
 
     mesh: str  # the name of the directory
     mesh_id: str
-    machine: str  # the name that the machine with the root CA key gives to a node without one
+    # On the machine with the root CA key, a node that is started without a name gets this one.
+    machine: str
     made_ms: int
     software: str
-    key_id: str = ""  # of the ``StorageKey``; empty if nothing is encrypted
+    # This identifies the ``StorageKey``. It is empty if the backup is not encrypted.
+    key_id: str = ""
 
 
 class BackupEntry(Struct, frozen=True):
     """The description of one file in a backup."""
 
-    path: str  # below the mesh's directory
+    path: str  # relative to the mesh's directory
     size: int
     changed_ms: int
 
 
 class _Cipher:
+    """The keys that encrypt a backup's frames and authenticate its checksum. Without a storage key, there are none."""
+
     def __init__(self, key: StorageKey | None) -> None:
         self.box = SecretBox(key.derive("backup")) if key is not None else None
         self._signing = key.derive("backup end") if key is not None else b""
@@ -85,15 +91,15 @@ class BackupWriter:
         self._write_frame(_json(header))
 
     def add(self, entry: BackupEntry, source: BinaryIO) -> None:
-        self._write_sealed(_json(entry))
+        self._write_encrypted(_json(entry))
         for begin in range(0, entry.size, PIECE_BYTES):
-            self._write_sealed(source.read(min(PIECE_BYTES, entry.size - begin)))
+            self._write_encrypted(source.read(min(PIECE_BYTES, entry.size - begin)))
 
     def end(self) -> None:
         self._write_frame(b"")
         self._file.write(self._hash.digest() + self._cipher.signed(self._hash.digest()))
 
-    def _write_sealed(self, data: bytes) -> None:
+    def _write_encrypted(self, data: bytes) -> None:
         self._write_frame(data if self._cipher.box is None else self._cipher.box.encrypt(data))
 
     def _write_frame(self, data: bytes) -> None:
@@ -153,7 +159,7 @@ class BackupReader:
         if not hmac.compare_digest(cipher.signed(self._digest), self._signature):
             raise self.damaged("its trailer does not match its contents")
         while frame := self._read_frame():
-            entry = self._parsed(self._opened(frame, cipher), BackupEntry)
+            entry = self._parsed(self._decrypt(frame, cipher), BackupEntry)
             parts = entry.path.split("/")
             if len(parts) > MAX_DEPTH or "\0" in entry.path or {"", ".", ".."} & set(parts):
                 raise JournalError(
@@ -164,7 +170,7 @@ class BackupReader:
 
     def _pieces(self, left: int, cipher: _Cipher) -> Iterator[bytes]:
         while left:
-            piece = self._opened(self._read_frame(), cipher)
+            piece = self._decrypt(self._read_frame(), cipher)
             if not 0 < len(piece) <= left:
                 raise self.damaged("a file in it has the wrong size")
             left -= len(piece)
@@ -177,7 +183,7 @@ class BackupReader:
             raise self.damaged("a block has an invalid length")
         return self._file.read(size)
 
-    def _opened(self, frame: bytes, cipher: _Cipher) -> bytes:
+    def _decrypt(self, frame: bytes, cipher: _Cipher) -> bytes:
         try:
             return frame if cipher.box is None else cipher.box.decrypt(frame)
         except (CryptoError, ValueError):

@@ -174,6 +174,8 @@ class Credentials:
 
 
 class _MaskedExit:
+    """Masks an exception only while the wrapped context manager's ``__exit__`` runs."""
+
     def __init__(self, credentials: Credentials, observer: AbstractContextManager[Any]) -> None:
         self._credentials = credentials
         self._observer = observer
@@ -248,7 +250,10 @@ def _in_body(body: bytes | bytearray) -> Iterator[bytes]:
     text = bytes(body[:MAX_SEARCHED_BYTES] + b"\n" + body[-MAX_SEARCHED_BYTES:] if is_long else body)
     # The text of a prompt or of a reply may have source code, such as ``key=len``, which is no form.
     is_form = re.fullmatch(rb"[\w.%-]+=\S*\s*", text) is not None
-    for parameters in [text] if is_form else re.findall(rb"\?[\w.%-]+=[^\s\"<]*", text.replace(b"\\u0026", b"&")):
+    queries = [text]
+    if not is_form:
+        queries = re.findall(rb"\?[\w.%-]+=[^\s\"<]*", text.replace(b"\\u0026", b"&"))
+    for parameters in queries:
         yield from _in_parameters(parameters)
     for name, value in chain.from_iterable(pattern.findall(text) for pattern in _BODY_FIELDS):
         # Models sign their reasoning in a field with this name.

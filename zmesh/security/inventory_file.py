@@ -15,8 +15,10 @@ from msgspec.structs import replace
 
 from zmesh.security.crypto.keys import FileLock, StoredRecord, load, save
 
-MAX_ENTRIES: Final = 16_384  # of machines, some 500 bytes each. Beyond that, the longest silent ones are dropped
-MAX_USED: Final = 8  # invitations that are remembered for one machine
+# The file holds this many machines, at about 500 bytes each. Beyond that, those silent for longest are dropped.
+MAX_ENTRIES: Final = 16_384
+# This many used invitations are remembered for each machine.
+MAX_USED: Final = 8
 REMEMBER_MS: Final = 7 * 86_400_000  # how long an expired invitation is remembered
 LOCK_TIMEOUT_S: Final = 5.0  # a transaction takes milliseconds
 LABEL_DIGITS: Final = 12
@@ -32,17 +34,19 @@ class MachineEntry(Struct, frozen=True, array_like=True):
 
     name: str
     holder: bytes  # the hash of its keys
-    issued_ms: int = 0  # of its newest certificate
+    # The next three fields describe the machine's newest certificate.
+    issued_ms: int = 0
     not_after_ms: int = 0
     certificate: bytes = b""
     admitted_ms: int = 0
-    invitations: tuple[str, ...] = ()  # the labels of those that it has used
+    invitations: tuple[str, ...] = ()  # the labels of the invitations that it has used
     contact_ms: int = 0
     software: str = ""
-    home: str = ""  # the holder of the authority whose directory it shares, if any
+    # If this name is only a further name of a CA machine, ``home`` is that machine's main name.
+    home: str = ""
 
     def joined(self, other: MachineEntry) -> MachineEntry:
-        """All that both entries know."""
+        """Merge two entries of one machine: the newest certificate, the latest contact, and the first admission."""
         certified = max(self, other, key=lambda each: (each.issued_ms, each.not_after_ms, each.certificate))
         heard = max(self, other, key=lambda each: (each.contact_ms, each.software))
         return MachineEntry(
@@ -65,14 +69,17 @@ class InvitationEntry(Struct, frozen=True, array_like=True):
     label: str
     expires_ms: int
     roles: tuple[str, ...]
-    left: int  # machines that it still admits
+    # The invitation still admits this many machines.
+    left: int
     is_used: bool
-    machines: int = 0  # for how many it was made
+    # The invitation was created for this many machines.
+    machines: int = 0
     made_ms: int = 0
-    by: str = ""  # the machine that has made it, and alone accepts it
+    # Only this machine, which created the invitation, accepts it.
+    by: str = ""
 
     def joined(self, other: InvitationEntry) -> InvitationEntry:
-        """All that both entries know."""
+        """Merge two entries of one invitation. The more restrictive expiry and count win."""
         return InvitationEntry(
             self.label,
             min(self.expires_ms, other.expires_ms),
@@ -95,7 +102,7 @@ class InventoryRecords(StoredRecord):
 
 
 def combined(parts: Iterable[InventoryRecords], now_ms: int) -> InventoryRecords:
-    """All that these records know, in one order, without invitations that expired long ago."""
+    """Merge and sort these records, and drop invitations that expired long ago."""
     machines: dict[tuple[str, bytes], MachineEntry] = {}
     invitations: dict[str, InvitationEntry] = {}
     for part in parts:
@@ -123,7 +130,10 @@ def _differ(before: InventoryRecords, after: InventoryRecords, slack_ms: int) ->
 
 
 class InventoryFile:
-    """The file. Its methods block and raise ``KeystoreError``; several threads and processes may use it."""
+    """Reads and updates the file, which several threads and processes may share.
+
+    The methods block, and raise ``KeystoreError``.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "inventory.msgpack"
@@ -132,7 +142,10 @@ class InventoryFile:
         return load(self._path, InventoryRecords) or InventoryRecords()
 
     def add(self, records: InventoryRecords, now_ms: int, slack_ms: int = 0) -> None:
-        """Store these entries with those that are there, unless only contacts are later, by ``slack_ms`` at most."""
+        """Merge these entries into the file.
+
+        The write is skipped if only contact times would change, and by at most ``slack_ms``.
+        """
         lock = FileLock(self._path.with_suffix(".lock"))
         lock.acquire(LOCK_TIMEOUT_S)
         try:

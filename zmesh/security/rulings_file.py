@@ -46,18 +46,22 @@ from zmesh.security.protocol.rulings import (
     check_ruling,
 )
 
-# part of what is signed, so that a signature for another purpose is not valid here
+# This prefix is signed too, so that a signature for another purpose is not valid here.
 CONTEXT: Final = b"zmesh ruling 1\0"
-MAX_REMEMBERED: Final = 8192  # rulings with genuine signatures, in a cache
-MAX_REFUSED: Final = 16  # invalid rulings, before the rest of a message is ignored
-MAX_MEMBERS: Final = 4096  # machines whose certificates are stored, some 300 bytes each
-MAX_BYTES: Final = 4096  # a ruling with two certificates has about 800
+# This many verified rulings are cached.
+MAX_REMEMBERED: Final = 8192
+# After this many invalid rulings, the rest of a message is ignored.
+MAX_REFUSED: Final = 16
+# The certificates of this many machines are stored, at about 300 bytes each.
+MAX_MEMBERS: Final = 4096
+# This limits the size of one ruling. One with two certificates has about 800 bytes.
+MAX_BYTES: Final = 4096
 
 
 class _SignedBody(msgspec.Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     body: bytes
     signature: bytes
-    certificate: bytes  # of the signer; empty for the root CA key
+    certificate: bytes  # the signer's certificate; empty for the root CA key
 
 
 _decode_signed = msgspec.msgpack.Decoder(_SignedBody).decode
@@ -159,7 +163,8 @@ class Rulings:
         """Internal."""
         self.history = PolicyHistory(path.with_name("policies") if path is not None else None)
         """Internal."""
-        self._members: dict[str, bytes] = {}  # by machine: the certificate that was recorded last
+        # This maps each machine to the certificate that was last recorded for it.
+        self._members: dict[str, bytes] = {}
         self._seen: tuple[int, int, int] | None = None  # inode, size and time of the file that was read last
         self.refresh()
 
@@ -220,6 +225,7 @@ class Rulings:
             found = self._book.objection(chain)
         if found is not None:
             return found
+        # The chain of ``desk/2`` has the machine's certificate in second place.
         machine = 1 if "/" in chain.names[0] else 0
         ruling = self.release_of(chain.names[machine], chain.public_keys[machine].holder, chain.issued_ms)
         return None if ruling is None else (chain.names[machine], ruling)
@@ -228,25 +234,36 @@ class Rulings:
         """The ruling that has taken the name away from these keys, which were certified for it at ``issued_ms``."""
         with self._lock:
             ruling = self._book.in_force_for(NameRelease.of(name).subject, holder)
-        release = release_in(ruling) if ruling is not None and issued_ms < ruling.number else None
-        return ruling if release is not None and release.successor != holder else None
+        # The number of a release is a time. It does not affect certificates that were issued since.
+        if ruling is None or issued_ms >= ruling.number:
+            return None
+        release = release_in(ruling)
+        if release is None or release.successor == holder:
+            return None
+        return ruling
 
     def is_forgotten(self, certificate: bytes) -> bool:
         """Whether this chain is refused because its machine was forgotten, and not revoked."""
         with suppress(CertificateRefused):
-            found = self.objection(prove(certificate, self._mesh_id, self._authority_public)[2])
-            return found is not None and release_in(found[1]) is not None
+            _, _, chain = prove(certificate, self._mesh_id, self._authority_public)
+            found = self.objection(chain)
+            if found is not None:
+                _, ruling = found
+                return release_in(ruling) is not None
         return False
 
     def evidence_against(self, certificate: bytes) -> tuple[bytes, ...]:
         """Internal. The ruling that makes this chain invalid. The owner of the chain gets no other ruling."""
         try:
-            chain = prove(certificate, self._mesh_id, self._authority_public)[2]
+            _, _, chain = prove(certificate, self._mesh_id, self._authority_public)
         except CertificateRefused:
             return ()
         found = self.objection(chain)
+        if found is None:
+            return ()
+        _, ruling = found
         with self._lock:
-            return () if found is None else tuple(each.data for each in self._book if each.ruling is found[1])
+            return tuple(each.data for each in self._book if each.ruling is ruling)
 
     def in_force(self) -> list[Ruling]:
         """For each key with rulings, the one that is in force, the oldest first."""
@@ -391,7 +408,8 @@ class Rulings:
             self._read()  # changes that another process has stored meanwhile
             save(self._path, RulingsFile(self.data()))
             self._seen = _stamp(self._path.stat())
-            with suppress(KeystoreError):  # tried again with the next ruling; other machines have the history too
+            # A failure is retried with the next ruling, and other machines have the history too.
+            with suppress(KeystoreError):
                 self.history.store()
         finally:
             lock.release()
@@ -402,7 +420,8 @@ class Rulings:
         """Internal. Record that this machine is in contact with these members, and so knows the mesh's rulings."""
         if self._path is None:
             return
-        machines = dict(machine_certificate(each) for each in certificates.items() if not is_ephemeral(each[1]))
+        permanent = {name: chain for name, chain in certificates.items() if not is_ephemeral(chain)}
+        machines = dict(map(machine_certificate, permanent.items()))
         with self._lock:
             has_changed = not self._members.items() >= machines.items()
             self._members |= machines
@@ -446,4 +465,6 @@ def machine_certificate(member: tuple[str, bytes]) -> tuple[str, bytes]:
     """The name of a member's machine, and its certificate: that of ``desk`` for ``desk/2``."""
     name, certificate = member
     machine, _, further = name.partition("/")
-    return machine, encode_chain(decode_chain(certificate)[1:]) if further else certificate
+    if further:
+        certificate = encode_chain(decode_chain(certificate)[1:])
+    return machine, certificate

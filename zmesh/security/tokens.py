@@ -330,7 +330,8 @@ class Tokens:
         try:
             file = load(path, GatewayKeyFile)
             if file is None:
-                file = GatewayKeyFile(_new_secret(is_key=True)[0].encode())
+                secret, _ = _new_secret(is_key=True)
+                file = GatewayKeyFile(secret.encode())
                 save(path, file)
         finally:
             self._lock.release()
@@ -379,6 +380,7 @@ class Tokens:
 
     @contextmanager
     def _changing(self, now_ms: int) -> Iterator[list[Token]]:
+        """Lock the file, yield its tokens for the caller to change, and save them. Long-expired tokens are dropped."""
         self._lock.acquire(LOCK_TIMEOUT_S)
         try:
             tokens = [token for token in self._load() if now_ms < _retained_until_ms(token)]

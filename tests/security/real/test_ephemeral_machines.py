@@ -22,7 +22,7 @@ from tests.tools.programs import Event, node_here, run, run_here, run_via_node, 
 from zmesh.base.records import StrongPart, VoterPreference
 from zmesh.node.network import node_of
 from zmesh.security import Act, AuditEvent, BroadcastSigner, Keystore, PolicyError, PolicyOrder, Verifier
-from zmesh.security.policy.enforcer import certified_roles
+from zmesh.security.policy.enforcer import former_roles
 from zmesh.security.policy.signed import sign_policy
 
 
@@ -509,7 +509,7 @@ async def test_signature_and_roles_of_an_ephemeral_machine_outlast_its_certifica
         assert not late.is_genuine("web", *signed)
         assert not late.has_signed("other", *signed)
         assert not late.has_signed("web", web.certificate, b"edited", signed[2])
-        assert certified_roles(verifier, None)("web", web.certificate) == ("web",)
+        assert former_roles(verifier)("web", web.certificate) == ("web",)
 
 
 @in_loop

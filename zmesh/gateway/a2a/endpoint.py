@@ -58,7 +58,8 @@ from zmesh.gateway.services.functions import (
 )
 
 PROTOCOL: Final = "1.0"
-CALL_TIMEOUT_S: Final = 600.0  # for a function that is not durable; A2A has no field for a timeout
+# A2A has no field for a timeout, so this one applies to all functions that are not durable.
+CALL_TIMEOUT_S: Final = 600.0
 CARD_MAX_AGE_S: Final = 10  # how long a client may keep a card
 TEXT = "text/plain"
 DATA = "application/json"
@@ -74,7 +75,8 @@ METHODS: Final = (*SENDS, "GetTask", "CancelTask", "SubscribeToTask", "ListTasks
 NO_PUSH: Final = "this gateway does not support webhooks: use SubscribeToTask or GetTask"
 
 _HOST: Final = re.compile(r"([\w.-]{1,253}|\[[0-9A-Fa-f:.]{2,45}\])(:\d{1,5})?", re.ASCII)
-_ERROR_CODES: Final = {  # by ``Problem.error``; all others are internal errors
+# This maps ``Problem.error`` to a code. All other errors are reported as internal ones.
+_ERROR_CODES: Final = {
     "UnknownJob": A2AErrorCode.TASK_NOT_FOUND,
     "WrongJobState": A2AErrorCode.UNSUPPORTED_OPERATION,
     "InvalidArguments": A2AErrorCode.INVALID_PARAMS,
@@ -106,15 +108,17 @@ async def card(request: Request) -> Response:
 
 
 async def card_without_name(_: Request) -> Response:
-    """A client resolves the card's path against the agent's URL, which drops the name unless a slash follows it."""
+    """Explain a missing slash in an agent's URL.
+
+    A client resolves the card's path against the agent's URL, which drops the name unless a slash follows it.
+    """
     text = "this path names no function: end the agent's URL with a slash, as in /a2a/FUNCTION/"
     return json_response(Problem("NotFound", text), HTTPStatus.NOT_FOUND)
 
 
 def _card(request: Request, name: str, info: FunctionInfo | None) -> Json:
-    text = usage = (
-        "Send a token with the request for this card, or request the extended card, to see what this agent does."
-    )
+    text = "Send a token with the request for this card, or request the extended card, to see what this agent does."
+    usage = text
     inputs = [TEXT, DATA]
     outputs = [TEXT, DATA]
     version = "unknown"
@@ -162,7 +166,10 @@ def _public_url(request: Request) -> str:
     scope = request.scope
 
     def forwarded(what: str) -> str:
-        """Each proxy adds to the end, so the first value is from the one that the client has called."""
+        """Read a field of ``Forwarded``, or else its ``X-Forwarded-*`` header.
+
+        Each proxy adds to the end, so the first value is from the one that the client has called.
+        """
         pairs = (pair.strip().partition("=") for pair in headers.get("forwarded", "").partition(",")[0].split(";"))
         standard = next((value.strip('"') for key, _, value in pairs if key.lower() == what), "")
         return standard or headers.get(f"x-forwarded-{what}", "").partition(",")[0].strip()
@@ -176,7 +183,8 @@ def _public_url(request: Request) -> str:
         address = f"{scheme}://{host}"
         raise UsageError(f"invalid address {address!r:.200}: check the headers Host, Forwarded and X-Forwarded-*")
     path = scope.get("root_path", "")
-    if prefix := forwarded("prefix").strip("/"):  # it stands for the server's own root path, before those of mounts
+    # The prefix replaces the server's own root path. The paths of mounted applications follow it.
+    if prefix := forwarded("prefix").strip("/"):
         mounts = path.removeprefix(scope.get("app_root_path", path))
         return f"{scheme}://{host}/{quote(prefix, safe='/%')}{quote(mounts)}"
     return f"{scheme}://{host}{quote(path.rstrip('/'))}"
@@ -234,7 +242,7 @@ async def _perform(request: Request, name: str, method: str, rpc: RpcRequest) ->
     caller = caller_of(request)
     tasks = FunctionTasks(caller, name)
     if method in SENDS:
-        return await _send(request, tasks, rpc.params(SendMessageParams), is_streamed=method != SENDS[0])
+        return await _send(request, tasks, rpc.params(SendMessageParams), is_streamed=method == "SendStreamingMessage")
     if method == "GetTask":
         return await tasks.get(rpc.params(TaskParams).id)
     if method == "CancelTask":
@@ -252,7 +260,8 @@ async def _send(
     message = params.message
     if params.configuration.task_push_notification_config:
         raise A2AError(A2AErrorCode.PUSH_NOTIFICATION_NOT_SUPPORTED, NO_PUSH)
-    if message.task_id:  # this needs no worker
+    # Answering a task's question needs no running worker.
+    if message.task_id:
         task = await tasks.answer(message)
     else:
         info = await function_named(caller_of(request), tasks.function)
@@ -313,8 +322,10 @@ async def _in_responses(rpc: RpcRequest, events: Events) -> AsyncGenerator[bytes
         async for name, data in events:
             if isinstance(data, Problem):
                 yield event("message", rpc.response(error=_error_of(data)))
+            elif not name:
+                yield b":\n\n"  # This comment keeps the connection alive.
             elif name != "end":
-                yield event("message", rpc.response(result=data)) if name else b":\n\n"
+                yield event("message", rpc.response(result=data))
     if name not in ("end", "error"):
         problem = Problem(
             "NotJoined", "this gateway is shutting down. The task continues: subscribe to it again at any gateway"

@@ -34,11 +34,15 @@ from zmesh.state.protocol.chunks import checked_size
 
 P = TypeVar("P", bound="A2AParams")
 Json = dict[str, Any]
-Name = Annotated[str, msgspec.Meta(max_length=256)]  # an id that the client chooses; that of a context is stored
+# The ids that clients choose have a limited length, because a context's id is stored with its job.
+Name = Annotated[str, msgspec.Meta(max_length=256)]
 
-MAX_PARTS: Final = 1000  # of one message
-MAX_SCHEMA_CHARS: Final = 4000  # in the text of an error
-# A string, or the fraction of a whole number. Protocol Buffers have only doubles, so clients write 3.0 for 3.
+# One message may have this many parts.
+MAX_PARTS: Final = 1000
+# An error message shows this much of a schema.
+MAX_SCHEMA_CHARS: Final = 4000
+# Protocol Buffers have only doubles, so clients write 3.0 for 3. This pattern finds the ".0". It also matches whole
+# strings, as group 1, so that a substitution can leave them unchanged.
 _WHOLE_FRACTIONS: Final = re.compile(rb'("(?:[^"\\]++|\\.)*+")|\.0++(?![0-9eE])')
 _FILE_FIELDS: Final = {"raw": "raw", "url": "url", "filename": "filename", "media_type": "mediaType"}
 
@@ -79,7 +83,8 @@ class Part(A2AParams, frozen=True):
     """One piece of a message: text, JSON data, or a file, which is given as base64 or by its URL."""
 
     text: str | None = None
-    data: Any = msgspec.UNSET  # ``Raw``
+    # The data stays encoded, as ``Raw``.
+    data: Any = msgspec.UNSET
     raw: str | None = None
     url: str | None = None
     filename: str = ""
@@ -137,7 +142,7 @@ class RpcRequest:
         self._id = found if type(found) in (str, int, float) else None
 
     def method(self) -> str:
-        """Raises ``A2AError`` if this is no valid request."""
+        """Return the method's name. Raises ``A2AError`` if this is no valid request."""
         if self._unreadable:
             raise A2AError(A2AErrorCode.JSON_PARSE, self._unreadable)
         method = self._fields.get("method")
@@ -148,7 +153,7 @@ class RpcRequest:
         return method
 
     def params(self, kind: type[P]) -> P:
-        """Raises ``A2AError``."""
+        """Decode the parameters as this class. Raises ``A2AError``."""
         try:
             return msgspec.convert(_known_fields(self._params, kind) or {}, kind, strict=False)
         except msgspec.DecodeError as error:
@@ -167,7 +172,8 @@ def _known_fields(raw: Raw, kind: type[A2AParams]) -> object:
     if not is_object(raw):
         return decoded(raw)
     camel_case = kind.__struct_encode_fields__
-    names = dict(zip(kind.__struct_fields__ + camel_case, camel_case * 2, strict=True))
+    names = dict(zip(kind.__struct_fields__, camel_case, strict=True))
+    names |= {name: name for name in camel_case}
     found: Json = {}
     for given, value in fields_of(raw, names).items():
         name = names[given]
@@ -208,7 +214,8 @@ def arguments_in(parts: Sequence[Part], info: FunctionInfo) -> bytes:
     data = [part.data for part in parts if part.data is not msgspec.UNSET]
     for each in data:
         arguments |= _by_name(each, info, arguments)
-        if len(arguments) > len(parameters):  # the function refuses these, and further parts could add millions
+        # The function will refuse these arguments anyway, and further parts could add millions more.
+        if len(arguments) > len(parameters):
             break
     for part in _files(parts):
         name = next((name for name in for_files if name not in arguments), None)
@@ -217,7 +224,9 @@ def arguments_in(parts: Sequence[Part], info: FunctionInfo) -> bytes:
             raise A2AError(A2AErrorCode.CONTENT_TYPE_NOT_SUPPORTED, f"{info.name} takes {more}: send text or data")
         arguments[name] = _file_value(part, parameters[name])
     text = _text(parts)
-    if text is not None and parameters and not (data and not _missing(info, arguments)):  # or it only accompanies them
+    # If the data parts have all required arguments, the text is only a remark.
+    is_complete = bool(data) and not _missing(info, arguments)
+    if text is not None and parameters and not is_complete:
         arguments = _from_text(text, info, arguments) | arguments
     return _encoded(arguments, for_job=f"the arguments of {info.name}" if info.durable else "")
 
@@ -227,9 +236,13 @@ def _from_text(text: str, info: FunctionInfo, given: Json) -> Json:
     name = _text_goes_to(info, given)
     if name is not None:
         schema = info.arguments["properties"][name]
-        return {name: text} if accepts_string(schema) else _by_name(coerce_text(text, schema), info, given)
+        if accepts_string(schema):
+            return {name: text}
+        return _by_name(coerce_text(text, schema), info, given)
     value = json_or_string(text)
-    return _by_name(value, info, given) if is_object(value) or _missing(info, given) else {}
+    if is_object(value) or _missing(info, given):
+        return _by_name(value, info, given)
+    return {}
 
 
 def answer_in(parts: Sequence[Part], schema: Json | None) -> bytes:
@@ -286,7 +299,10 @@ def _text_goes_to(info: FunctionInfo, given: Json) -> str | None:
 
 
 def _by_name(value: Raw, info: FunctionInfo, given: Json) -> Json:
-    """Data is the arguments by name, or else the value of the only parameter that is missing."""
+    """Convert a JSON value to named arguments.
+
+    The value is either an object of arguments, or the value of the only parameter that is missing.
+    """
     parameters = info.arguments.get("properties", {})
     name = _text_goes_to(info, given)
     try:
@@ -305,8 +321,13 @@ def _takes_object(schema: object) -> bool:
 
 def _file_fields(choice: Json) -> set[str]:
     """The fields of a class that stands for a file; none for other schemas."""
-    fields = set(choice["properties"]) if isinstance(choice.get("properties"), dict) else set[str]()
-    return fields if "media_type" in fields and fields & {"raw", "url"} and fields <= set(_FILE_FIELDS) else set()
+    properties = choice.get("properties")
+    if not isinstance(properties, dict):
+        return set()
+    fields = set(properties)
+    if "media_type" in fields and fields & {"raw", "url"} and fields <= set(_FILE_FIELDS):
+        return fields
+    return set()
 
 
 def _takes_file(schema: object) -> bool:
@@ -339,7 +360,10 @@ def _standard_base64(raw: str) -> str:
 
 
 def _encoded(value: object, *, for_job: str) -> bytes:
-    """``for_job`` names a value that a job would store. One that is too large for that is refused at once."""
+    """Encode a value as JSON, with whole numbers as integers.
+
+    If a job will store the value, ``for_job`` is its name for errors, and a value that is too large is refused.
+    """
     json = compact(raw_of(value))
     if for_job:
         checked_size(json, for_job, is_json=True)

@@ -33,11 +33,16 @@ from zmesh.gateway.mcp.job_tools import is_answered, status_text, timestamp
 from zmesh.gateway.services.functions import compact_json
 from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 
-CONTEXT: Final = "a2a.context"  # the tag of a job with the id of its conversation
-BYTES: Final = "a2a.bytes"  # the tag of a job whose result is bytes: no worker may be running to describe the function
-MAX_SEARCHED: Final = 1000  # the newest jobs of a token and a function, among which ListTasks filters and sorts
-MAX_REUSES: Final = 20  # of one message for new tasks, after which a repetition is not recognised
-PAGE_BYTES: Final = 4 * MIB  # of results, after which a page of ListTasks ends
+# This tag of a job has the id of its conversation.
+CONTEXT: Final = "a2a.context"
+# This tag marks a job whose result is bytes. When the result is read, no worker may be running to say so.
+BYTES: Final = "a2a.bytes"
+# ListTasks filters and sorts only this many of a token's newest jobs of a function.
+MAX_SEARCHED: Final = 1000
+# The same message can start this many tasks in turn. After that, its retries are no longer recognized.
+MAX_REUSES: Final = 20
+# A page of ListTasks ends once its results have this size.
+PAGE_BYTES: Final = 4 * MIB
 
 STATES: Final = {
     JobState.QUEUED: "TASK_STATE_SUBMITTED",
@@ -49,7 +54,7 @@ STATES: Final = {
     JobState.CANCELLED: "TASK_STATE_CANCELED",
 }
 ANY_STATE: Final = "TASK_STATE_UNSPECIFIED"
-# By their numbers in Protocol Buffers, which JSON may have instead. No job has the last two.
+# A state's index is its number in Protocol Buffers, which JSON may use too. No job has the last two states.
 NUMBERED_STATES: Final = (
     ANY_STATE,
     "TASK_STATE_SUBMITTED",
@@ -113,7 +118,9 @@ class FunctionTasks:
         The job's id is a hash of the message. So a client that has lost the response, and sends its message again, gets
         the same task.
         """
-        tags = {CONTEXT: message.context_id or uuid.uuid4().hex} | ({BYTES: ""} if returns_bytes(info) else {})
+        tags = {CONTEXT: message.context_id or uuid.uuid4().hex}
+        if returns_bytes(info):
+            tags[BYTES] = ""
         try:
             arguments = arguments_in(message.parts, info)
             about = msgspec.json.encode([self.function, message.message_id, message.context_id])
@@ -178,11 +185,14 @@ class FunctionTasks:
         last = ""
         while left and len(tasks) < task_filter.page_size and size < PAGE_BYTES:
             status = left.pop()
-            tasks.append(_task(status) | ({"artifacts": []} if task_filter.include_artifacts else {}))
             last = _sort_key(status)
+            task = _task(status)
             if task_filter.include_artifacts and status.state is JobState.DONE:
-                tasks[-1] = await self.get(status.id)
-                size += len(msgspec.json.encode(tasks[-1]))
+                task = await self.get(status.id)
+                size += len(msgspec.json.encode(task))
+            elif task_filter.include_artifacts:
+                task["artifacts"] = []
+            tasks.append(task)
         more = last if left else ""
         return {"tasks": tasks, "nextPageToken": more, "pageSize": task_filter.page_size, "totalSize": len(found)}
 
@@ -195,11 +205,14 @@ class JobTask:
         self._job = job
         self._status = status
         self._answered = answered
-        self._has_arrived = is_repeated and (status.has_ended or status.state is JobState.ASKING)
+        # A retried message may find its task already finished or asking. There is then nothing to wait for.
+        self._is_settled = is_repeated and (status.has_ended or status.state is JobState.ASKING)
 
     async def described(self) -> Json:
-        is_done = self._status.state is JobState.DONE
-        return _task(self._status) | ({"artifacts": [await self._artifact()]} if is_done else {})
+        task = _task(self._status)
+        if self._status.state is JobState.DONE:
+            task["artifacts"] = [await self._artifact()]
+        return task
 
     async def _artifact(self) -> Json:
         result = bytes(compact_json(await self._job.result_json()))
@@ -223,7 +236,7 @@ class JobTask:
 
     async def _changes(self) -> AsyncGenerator[JobStatus]:
         """Yield the changes that a client can see. A step, or a move to another node, is not one of them."""
-        if self._has_arrived:
+        if self._is_settled:
             return
         async with contextlib.aclosing(self._job.watch()) as statuses:
             async for found in statuses:
@@ -263,7 +276,9 @@ def _context_of(status: JobStatus) -> str:
 
 def _state_of(status: JobStatus) -> str:
     """The task's state. A job that waits for its next worker, or for a retry, stays ``WORKING``."""
-    return STATES[JobState.RUNNING if status.state is JobState.QUEUED and status.starts else status.state]
+    if status.state is JobState.QUEUED and status.starts:
+        return STATES[JobState.RUNNING]
+    return STATES[status.state]
 
 
 def _task(status: JobStatus) -> Json:
@@ -275,7 +290,8 @@ def _task_status(status: JobStatus) -> Json:
     if text := status_text(status):
         is_asking = status.state is JobState.ASKING
         about = {"schema": status.schema} if is_asking else {"fraction": status.fraction}
-        name = uuid.uuid5(uuid.NAMESPACE_URL, f"{status.id} {_visible(status)}").hex  # the same at each gateway
+        # The message's id is derived from the status, so that every gateway uses the same one.
+        name = uuid.uuid5(uuid.NAMESPACE_URL, f"{status.id} {_visible(status)}").hex
         metadata = {key: value for key, value in about.items() if value is not None}
         fields["message"] = agent_message(
             name, _context_of(status), [{"text": text}], taskId=status.id, metadata=metadata

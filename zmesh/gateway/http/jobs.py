@@ -35,7 +35,8 @@ from zmesh.gateway.services.jobs import BulkAction, ClientFilters, ClientJob, Cl
 from zmesh.gateway.services.payloads import for_message
 
 _DATE_TIME: Final = {"format": "date-time"}
-_UNESCAPED_PLUS: Final = re.compile(r"(:[\d.]+) (\d\d(?::?\d\d)?)$")  # in a query, "+" stands for a space
+# In a query, "+" stands for a space. This finds a UTC offset that has lost its sign in that way.
+_UNESCAPED_PLUS: Final = re.compile(r"(:[\d.]+) (\d\d(?::?\d\d)?)$")
 
 
 def _parse_time(name: str, text: str | None) -> datetime | None:
@@ -127,7 +128,8 @@ class BulkResult(Struct, frozen=True, omit_defaults=True):
     count: int
     functions: dict[str, int]
     dry_run: bool
-    warning: str = ""  # only if the function is unknown
+    # The warning is set if the function is unknown.
+    warning: str = ""
 
 
 def _jobs(request: Request) -> ClientJobs:
@@ -174,7 +176,7 @@ async def cancel_jobs(request: Request, params: BulkParams) -> Response:
 
 async def _change_all(request: Request, action: BulkAction, params: BulkParams) -> Response:
     if params.function is not None:
-        caller_of(request).check("ask", params.function)  # before the upload
+        caller_of(request).check("ask", params.function)  # Refuse before reading the body.
     if (await read_body(request)).strip() not in (b"", b"{}"):  # ignoring a filter would change too many jobs
         raise UsageError("this request takes no body: pass the filters and dry_run as query parameters")
     jobs = _jobs(request)
@@ -202,7 +204,7 @@ async def job_counts(request: Request, _: NoParams) -> Response:
 async def spawn(request: Request, params: SpawnParams) -> Response:
     """Start a job of a durable function, with its arguments as one JSON object."""
     function = request.path_params["function"]
-    caller_of(request).check("ask", function)  # before the upload
+    caller_of(request).check("ask", function)  # Refuse before reading the body.
     job = await _jobs(request).spawn(
         function,
         for_message(await read_body(request)),
@@ -256,7 +258,10 @@ async def job_output(request: Request, params: OutputParams) -> Response:
 
 
 async def _encode_with_ids(events: Events) -> AsyncGenerator[bytes]:
-    """An ``EventSource`` reconnects until it gets a 204, so the end has an id too."""
+    """Encode a job's output with its positions as event ids.
+
+    An ``EventSource`` reconnects until it gets a 204, so the end has an id too.
+    """
     async with contextlib.aclosing(events):
         async for name, data in events:
             if isinstance(data, JobOutput):

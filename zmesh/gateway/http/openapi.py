@@ -17,9 +17,11 @@ from zmesh import FunctionInfo
 from zmesh.frontend.schemas import DEFINITIONS
 
 _COMPONENTS: Final = "#/components/schemas/"
+# The values of these keywords are schemas, and lists of schemas.
 _WITH_SCHEMA: Final = ("items", "additionalProperties", "propertyNames", "not")
 _WITH_SCHEMAS: Final = ("anyOf", "oneOf", "allOf", "prefixItems")
-_COMMON_PARAMS: Final = ("timeout_s", "idempotent")  # of the operation ``request``, which most calls need
+# Each function gets these parameters of the general operation ``request``, because most calls need them.
+_COMMON_PARAMS: Final = ("timeout_s", "idempotent")
 
 
 def add_functions(description: dict[str, Any], functions: Iterable[FunctionInfo]) -> None:
@@ -68,10 +70,19 @@ def _operation(info: FunctionInfo, name: str, schemas: _Schemas, problem: object
     arguments = schemas.of({**info.arguments, "title": f"{title}Arguments"})
     result = schemas.of(info.result)
     text = {"schema": {"type": "string"}}
-    events = {"text/event-stream": text | {"x-events": {"item" if info.stream else "result": result}}}
-    plain = (
-        {"application/jsonl": text | {"x-item": result}} if info.stream else {"application/json": {"schema": result}}
-    )
+    content: dict[str, object]
+    if info.stream:
+        outcome = "its items"
+        content = {
+            "application/jsonl": text | {"x-item": result},
+            "text/event-stream": text | {"x-events": {"item": result}},
+        }
+    else:
+        outcome = "its result"
+        content = {
+            "application/json": {"schema": result},
+            "text/event-stream": text | {"x-events": {"result": result}},
+        }
     failures = {"422": "the arguments are invalid, and the function was not run", "default": "it failed"}
     if info.raises:
         failures = {"409": f"the function raised {' or '.join(info.raises)}"} | failures
@@ -82,7 +93,7 @@ def _operation(info: FunctionInfo, name: str, schemas: _Schemas, problem: object
         "description": more,
         "requestBody": {"required": True, "content": {"application/json": {"schema": arguments}}},
         "responses": {
-            "200": {"description": "its items" if info.stream else "the job's result", "content": plain | events},
+            "200": {"description": outcome, "content": content},
             **{status: {"description": words, "content": problem} for status, words in failures.items()},
         },
     }
@@ -94,8 +105,10 @@ class _Schemas:
     def __init__(self, components: dict[str, Any]) -> None:
         self._components = components
         self._taken = {_folded(name) for name in components}
-        self._names: dict[str, str] = {}  # by the title and the content of a schema
-        self._references: dict[str, dict[str, str]] = {}  # by the content of ``$defs``: where each has moved to
+        # This maps a schema's title and content to its component's name, so that equal schemas share one.
+        self._names: dict[str, str] = {}
+        # For each distinct ``$defs``, this maps its old references to the new ones.
+        self._references: dict[str, dict[str, str]] = {}
 
     def of(self, root: dict[str, Any]) -> dict[str, Any]:
         """A function's schema for the document. Each of its ``$defs`` becomes a component."""
@@ -133,6 +146,7 @@ class _Schemas:
         return _for_generators(schema)
 
     def _as_reference(self, schema: dict[str, Any]) -> dict[str, Any]:
+        """Move a named class or enumeration into the components, and refer to it. Other schemas stay in place."""
         title = _identifier(str(schema.pop("title", "")))
         if not title or not ("properties" in schema or "enum" in schema):
             return schema
@@ -171,7 +185,8 @@ def _for_generators(schema: dict[str, Any]) -> dict[str, Any]:
     values = schema.get("enum")
     if isinstance(values, list) and not _can_be_named(values):
         schema["anyOf"] = [{"type": "null"} if value is None else {"const": value} for value in schema.pop("enum")]
-    elif isinstance(values, list) and None not in values:  # pydantic says so, and msgspec does not
+    # pydantic states the type of an enumeration, but msgspec does not.
+    elif isinstance(values, list) and None not in values:
         schema["type"] = "string" if isinstance(values[0], str) else "integer"
     return schema
 

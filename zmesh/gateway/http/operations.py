@@ -33,6 +33,7 @@ def parse_params(request: Request, kind: type[ParamsT]) -> ParamsT:
     try:
         return msgspec.convert(given, kind, strict=False)
     except msgspec.ValidationError:
+        # Find the parameter at fault, so that the error can name it and its valid values.
         _, components = msgspec.json.schema_components((kind,), ref_template=_COMPONENTS)
         schemas = components[kind.__name__]["properties"]
         for name, value in given.items():
@@ -164,10 +165,10 @@ def _describe_operation(
         {"name": name, "in": "path", "required": True, "schema": {"type": "string"}}
         for name in re.findall(r"\{(\w+)\}", path)
     ]
-    parameters += [
-        {"name": name, "in": "query", "description": schema.pop("description", ""), "schema": schema}
-        for name, schema in ((name, dict(schema)) for name, schema in params["properties"].items())
-    ]
+    for name, shared_schema in params["properties"].items():
+        schema = dict(shared_schema)
+        description = schema.pop("description", "")
+        parameters.append({"name": name, "in": "query", "description": description, "schema": schema})
     answers = {
         str(each.status): {"description": "done", "content": _content(each.answer, schema_of)},
         "default": {
@@ -184,7 +185,9 @@ def _describe_operation(
     }
     if each.takes_json:
         return described | {"requestBody": {"required": True, "content": {"application/json": {"schema": {}}}}}
-    return described | ({"requestBody": {"content": _BYTES}} if each.has_body else {})
+    if each.has_body:
+        return described | {"requestBody": {"content": _BYTES}}
+    return described
 
 
 def _content(answer: Any, schema_of: Mapping[Any, Any]) -> object:

@@ -106,7 +106,8 @@ async def read_body(request: Request) -> bytes:
     body: PayloadReservation = request.scope["state"]["body"]
     parts = bytearray()
     declared = request.headers.get("content-length", "0")
-    if declared.isdecimal() and int(declared) > max_bytes:  # refused before it is sent
+    # Refuse a declared excess before the client sends it.
+    if declared.isdecimal() and int(declared) > max_bytes:
         raise MessageTooLarge(f"the payload exceeds this gateway's limit of {max_bytes:,} bytes")
     try:
         async with asyncio.timeout(BODY_IDLE_TIMEOUT_S) as limit:
@@ -118,7 +119,8 @@ async def read_body(request: Request) -> bytes:
                 limit.reschedule(asyncio.get_running_loop().time() + BODY_IDLE_TIMEOUT_S)
     except TimeoutError:
         raise UsageError(f"timed out reading the request body: no data for {BODY_IDLE_TIMEOUT_S:g} s") from None
-    caller_of(request).check_valid()  # the payload may have taken long
+    # The token may have expired during a long upload.
+    caller_of(request).check_valid()
     return bytes(parts)
 
 
@@ -229,7 +231,7 @@ class SendParams(ChoiceParams, frozen=True):
 class Sent(msgspec.Struct, frozen=True):
     """A message that was sent."""
 
-    message_id: str  # for ``zmesh why``
+    message_id: str  # This id can be passed to ``zmesh why``.
 
 
 class Item(msgspec.Struct, frozen=True):
@@ -546,28 +548,25 @@ async def value(request: Request, params: StrongParams) -> Response:
     """The value of a key: bytes unchanged, everything else as JSON."""
     key = request.path_params["key"]
     headers: dict[str, str] = {}
-    found: list[Any] = []
+    found: object
     if params.strong:
-        if (item := await _state_of(request).get_strong(key)) is not None:
-            found = [item[0]]
-            headers = {"ETag": f'"{item[1]}"'}
+        item = await _state_of(request).get_strong(key)
+        if item is None:
+            raise KeyNotFound(f"the key {key!r} does not exist")
+        found, revision = item
+        headers["ETag"] = f'"{revision}"'
     else:
         kinds = await _state_of(request).contents(key)
-        found = [kinds["versioned"]] if "versioned" in kinds else list(kinds.values())  # the value that ``put`` wrote
-    if not found:
-        raise KeyNotFound(
-            f"the key {key!r} does not exist"
-            + (
-                ""
-                if params.strong
-                else " in the eventually consistent store: for the strongly consistent one, add ?strong=true"
+        if not kinds:
+            raise KeyNotFound(
+                f"the key {key!r} does not exist in the eventually consistent store: for the strongly consistent one, "
+                "add ?strong=true"
             )
-        )
-    return (
-        payload_response(request, found[0], headers)
-        if isinstance(found[0], bytes)
-        else json_response(for_json(found[0]))
-    )
+        # A key can have several kinds of contents. Prefer the value that ``put`` wrote.
+        found = kinds.get("versioned", next(iter(kinds.values())))
+    if isinstance(found, bytes):
+        return payload_response(request, found, headers)
+    return json_response(for_json(found))
 
 
 def _condition(request: Request, params: StrongParams) -> int | None:
@@ -613,7 +612,10 @@ async def delete(request: Request, params: StrongParams) -> Response:
     key = request.path_params["key"]
     store = _state_of(request)
     revision = _condition(request, params)
-    was_there = await (store.delete_strong(key, revision=revision) if params.strong else store.delete(key))
+    if params.strong:
+        was_there = await store.delete_strong(key, revision=revision)
+    else:
+        was_there = await store.delete(key)
     return json_response(Deleted(key, was_there))
 
 
@@ -634,7 +636,9 @@ async def watch(request: Request, params: ListParams) -> Response:
 async def _changes(store: ClientState, prefix: str) -> Events:
     async with contextlib.aclosing(store.watch(prefix)) as changes:
         async for key, contents in changes:
-            for kind, found in contents.items() or [("", None)]:
+            if not contents:
+                yield "value", Value(key)
+            for kind, found in contents.items():
                 yield "value", _value(key, kind, found)
 
 

@@ -22,19 +22,24 @@ from zmesh.gateway.http.context import authorized_request_of, caller_of, gateway
 from zmesh.gateway.services.functions import problem_of
 
 T = TypeVar("T")
-Events = AsyncGenerator[tuple[str, object], None]  # names, and data for JSON
+# An event is a name and data that can be encoded as JSON. An event with an empty name is a comment.
+Events = AsyncGenerator[tuple[str, object], None]
 
-KEEPALIVE_S: Final = 10.0  # then a comment is sent, which keeps proxies connected and detects a lost caller
-FIRST_EVENT_S: Final = 1.0  # errors within this time still get their own HTTP status
+# After this long without an event, a comment is sent. That keeps proxies connected, and detects a lost caller.
+KEEPALIVE_S: Final = 10.0
+# The response waits this long for the first event, so that an early error still gets its own HTTP status.
+FIRST_EVENT_S: Final = 1.0
 EVENTS = "text/event-stream"
 LINES = "application/jsonl"
-TEMPORARY_STATUSES: Final = (502, 503, 504)  # of an outage or an overload, after which the same request can succeed
+# These statuses report an outage or an overload, after which the same request can succeed.
+TEMPORARY_STATUSES: Final = (502, 503, 504)
 
 
 async def while_connected(request: Request, work: Awaitable[T]) -> T:
     """Await work only while the caller is connected. An unread body is dropped. Raises ``ClientDisconnect``."""
     disconnect = asyncio.ensure_future(_wait_for_disconnect(request))
     has_ended = False
+    # A disconnect makes this timeout expire, which cancels the work.
     limit = asyncio.timeout(None)
     try:
         async with limit:
@@ -65,7 +70,8 @@ class EventResponse(StreamingResponse):
     def __init__(
         self, parts: AsyncGenerator[bytes], end: Callable[[], Awaitable[None]], content_type: str = EVENTS
     ) -> None:
-        headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # for nginx, which would buffer the events
+        # Without the second header, nginx would buffer the events.
+        headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
         super().__init__(parts, media_type=content_type, headers=headers)
         self._parts = parts
         self._end = end
@@ -148,7 +154,7 @@ class _Source:
 
 
 async def _authorized_events(request: Request, source: _Source) -> Events:
-    """The events, and then ``end`` or ``error`` unless the gateway closes. Those without a name are comments."""
+    """Yield the events while the caller may read them, and then ``end`` or ``error``, unless the gateway closes."""
     caller = caller_of(request)
     authorized = authorized_request_of(request)
     gateway = gateway_of(request)
@@ -156,7 +162,8 @@ async def _authorized_events(request: Request, source: _Source) -> Events:
 
     def end_if_refused() -> None:
         if authorized.refusal is not None and not refused.done():
-            source.next_event.cancel()  # at once, also if the caller does not read
+            # Stop the source now, even if the caller is not reading.
+            source.next_event.cancel()
             refused.set_result(None)
 
     stop = caller.listen(end_if_refused)
@@ -166,7 +173,8 @@ async def _authorized_events(request: Request, source: _Source) -> Events:
         while request.method != "HEAD":  # a HEAD response has no content, and the connection waits for its end
             waiting: set[asyncio.Future[Any]] = {source.next_event, gateway.closing, refused}
             done, _ = await asyncio.wait(waiting, timeout=KEEPALIVE_S, return_when=asyncio.FIRST_COMPLETED)
-            caller.is_valid()  # if it is not, this sets ``authorized.refusal``
+            # If the token is no longer valid, this check sets ``authorized.refusal``.
+            caller.is_valid()
             if authorized.refusal is not None:
                 raise authorized.refusal
             if gateway.closing in done:
@@ -187,7 +195,8 @@ async def _authorized_events(request: Request, source: _Source) -> Events:
         yield "error", problem_of(error)
     finally:
         stop()
-    await source.end()  # before the caller sees the end of the response
+    # Release the source before the caller sees the end of the response.
+    await source.end()
 
 
 async def _encode_events(events: Events) -> AsyncGenerator[bytes]:

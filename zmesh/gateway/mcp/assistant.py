@@ -169,7 +169,8 @@ class AssistantInbox:
             elif entry.is_read and not _wants_answer(entry):
                 self.buffer.end(entry)
         self._wakeup.set()
-        self._wakeup = wakeup = asyncio.Event()
+        wakeup = asyncio.Event()
+        self._wakeup = wakeup
         self._reader = call.message
         self._read_last = repeated
         with contextlib.suppress(TimeoutError):
@@ -224,6 +225,7 @@ class AssistantInbox:
 # -- the tools ---------------------------------------------------------------------------------------------------------
 
 ToolMethod = Callable[..., Awaitable[object]]
+# This maps the name of each built-in tool to its description and its method.
 TOOLS: Final[dict[str, tuple[str, ToolMethod]]] = {}
 _FROM_0: Final = msgspec.Meta(ge=0)
 # This maps an annotation to its schema for 'tools/list', its type for validation, and its name in error messages.
@@ -355,7 +357,7 @@ class Assistant:
         if isinstance(result, list) and len(result) > MAX_LISTED:
             shown = {"result": result[:MAX_LISTED], "not_listed": len(result) - MAX_LISTED}
         shown |= self._notices()
-        if run is Assistant.who and self._network_and_agent[0].is_alone:
+        if run is Assistant.who and self._rights.network.is_alone:
             shown["note"] = ALONE
         return ToolResult([as_text(shown)])
 
@@ -368,9 +370,7 @@ class Assistant:
                     self._rights.check("ask", info.name)
                     if info.durable:
                         return self._with_notices(await AssistantJobs(self._rights).start(info, call.arguments, call))
-                    result = await result_of(
-                        self._rights, self._network_and_agent[1], info, call.arguments, call, MAX_WAIT_S
-                    )
+                    result = await result_of(self._rights, self._agent.result(), info, call.arguments, call, MAX_WAIT_S)
                     content = structured(info, result)
                     return self._with_notices(ToolResult([as_text(content)], content))
         offers_own = self.has_builtin_tools or any(info.durable for info in found.values())
@@ -394,7 +394,7 @@ class Assistant:
         await self.wait_until_registered()
         self._agent.result()
         _call.set(call)
-        with AuthorizedRequest(self._rights), self._network_and_agent[0].continue_trace(call.trace_headers):
+        with AuthorizedRequest(self._rights), self._rights.network.continue_trace(call.trace_headers):
             self._rights.check_valid()
             yield
             self._rights.check_valid()
@@ -420,7 +420,9 @@ class Assistant:
         rights = rights or ClientRights(network, Frontend.MCP)
         agent_id = FIRST_ID + zlib.crc32(f"{network.node_id}\n{self._name}".encode()) % IDS
         capabilities = [self._name] if self.has_builtin_tools and rights.may(OFFER, self._name) else []
-        metadata = {"kind": "assistant"} | ({"token": rights.name} if rights.name else {})
+        metadata = {"kind": "assistant"}
+        if rights.name:
+            metadata["token"] = rights.name
         # The mailbox fills before the inbox if few handlers may run. Then it refuses messages too.
         agent = await network.register_agent(agent_id, capabilities, self._take, metadata, overflow=Overflow.FAIL)
         subscriptions = ClientSubscriptions(
@@ -484,11 +486,13 @@ class Assistant:
 
     @property
     def _rights(self) -> ClientRights:
-        return self._registration[0]
+        rights, _ = self._registration
+        return rights
 
     @property
     def _subscriptions(self) -> ClientSubscriptions:
-        return self._registration[1]
+        _, subscriptions = self._registration
+        return subscriptions
 
     @property
     def _registration(self) -> tuple[ClientRights, ClientSubscriptions]:
@@ -536,7 +540,7 @@ class Assistant:
         given = arguments or EMPTY_OBJECT
         if info.durable:
             return await AssistantJobs(self._rights).start(info, given, _call.get())
-        result = await result_of(self._rights, self._network_and_agent[1], info, given, _call.get(), limit_s)
+        result = await result_of(self._rights, self._agent.result(), info, given, _call.get(), limit_s)
         return _ToolFields({"result": result})
 
     @tool
@@ -669,12 +673,13 @@ def _parameters(run: ToolMethod) -> dict[str, inspect.Parameter]:
 
 def _described(name: str, text: str, run: ToolMethod) -> dict[str, object]:
     parameters = _parameters(run)
-    properties = {
-        each.name: _KINDS[each.annotation][0]
-        | {"description": _PARAMETER_DESCRIPTIONS[each.name]}
-        | ({} if each.default in (each.empty, None) else {"default": each.default})
-        for each in parameters.values()
-    }
+    properties = {}
+    for parameter in parameters.values():
+        type_schema, _, _ = _KINDS[parameter.annotation]
+        described = type_schema | {"description": _PARAMETER_DESCRIPTIONS[parameter.name]}
+        if parameter.default not in (parameter.empty, None):
+            described["default"] = parameter.default
+        properties[parameter.name] = described
     required = [each.name for each in parameters.values() if each.default is each.empty]
     schema = {"type": "object", "properties": properties, "required": required, "additionalProperties": False}
     return {"name": name, "description": text, "inputSchema": schema}
@@ -701,7 +706,7 @@ def _checked(name: str, run: ToolMethod, given: Raw) -> dict[str, Any]:
 
 
 def _converted(name: str, parameter: inspect.Parameter, raw: Raw) -> object:
-    """The values that are for a function or a job are not decoded."""
+    """Convert one argument to its parameter's type. A value that is meant for a function or a job stays encoded."""
     _, kind, wanted = _KINDS[parameter.annotation]
     if parameter.name == "answer" and not is_string(raw):
         return raw

@@ -46,11 +46,13 @@ from zmesh.gateway.mcp.jsonrpc import (
 )
 from zmesh.gateway.services.gateway import Gateway
 
-SESSION: Final = "mcp-session-id"  # only distinguishes the requests of programs with the same token
+# This header only distinguishes the requests of programs that share a token.
+SESSION: Final = "mcp-session-id"
 WRONG_HEADER: Final = -32020
 DEFAULT_VERSION: Final = WITH_BATCHES[0]  # the version of a request whose header names none
 
-Key = tuple[str, str, object]  # of a request: its token, session and id
+# A request is identified by its token's name, its session and its id.
+Key = tuple[str, str, object]
 
 
 class AssistantTable:
@@ -58,7 +60,8 @@ class AssistantTable:
 
     def __init__(self, gateway: Gateway) -> None:
         self._gateway = gateway
-        self._known: dict[str, tuple[Caller, Assistant, Agent]] = {}  # by the names of their tokens
+        # This maps a token's name to its caller, its assistant and that assistant's agent.
+        self._known: dict[str, tuple[Caller, Assistant, Agent]] = {}
         self._registering = asyncio.Lock()
         self._open: dict[Key, asyncio.Task[None]] = {}
 
@@ -70,13 +73,14 @@ class AssistantTable:
             return assistant
 
     async def _find_or_register(self, caller: Caller) -> Assistant:
-        known = self._known.get(caller.name)
-        if known is not None and known[0].has_same_token(caller) and self._gateway.is_registered(known[2]):
-            return known[1]
-        if known is not None:  # there is a new token with the same name, or the network has joined again
-            with contextlib.suppress(NetworkError):  # the network was left, or the agent is already closed
-                known[1].close()
-                await known[2].close()
+        if caller.name in self._known:
+            owner, assistant, agent = self._known[caller.name]
+            if owner.has_same_token(caller) and self._gateway.is_registered(agent):
+                return assistant
+            # A new token has the same name, or the network has joined again. The old agent may be closed already.
+            with contextlib.suppress(NetworkError):
+                assistant.close()
+                await agent.close()
         assistant = Assistant(caller.name)
         caller = caller.across_renewals()
         agent = await assistant.register(caller.network, caller)
@@ -113,8 +117,8 @@ class PendingResponses:
         self.tasks = [assistant.tasks.spawn(self._serve(message)) for message in received.requests]
         for task in self.tasks:
             task.add_done_callback(lambda _: self._outgoing.put_nowait(None))
-        self._left = len(self.tasks)
-        self._have_arrived = False
+        self._running_count = len(self.tasks)
+        self._are_responses_sent = False
 
     async def _serve(self, message: Message) -> None:
         emit = self._outgoing.put_nowait
@@ -123,7 +127,7 @@ class PendingResponses:
     async def events(self) -> AsyncGenerator[bytes, None]:
         """Yield the notifications and the responses. A request that was cancelled has no response."""
         unanswered = [message["id"] for message in self._requests]
-        while self._left:
+        while self._running_count:
             try:
                 async with asyncio.timeout(KEEPALIVE_S):
                     outgoing = await self._outgoing.get()
@@ -131,18 +135,18 @@ class PendingResponses:
                 yield b":\n\n"
                 continue
             if outgoing is None:
-                self._left -= 1
+                self._running_count -= 1
                 continue
             yield event("message", outgoing)
             if outgoing.get("id") in unanswered:
                 unanswered.remove(outgoing["id"])
-            self._have_arrived = not unanswered
+            self._are_responses_sent = not unanswered
 
     async def responses(self, caller: Caller) -> list[dict[str, object]]:
         """Wait for the responses, without notifications. Raises ``Unauthenticated``."""
         await asyncio.wait(self.tasks)
         caller.check_valid()  # After a renewal, the assistant outlasts this request's secret.
-        self._have_arrived = True
+        self._are_responses_sent = True
         outgoing = [self._outgoing.get_nowait() for _ in range(self._outgoing.qsize())]
         return [each for each in outgoing if each is not None and "method" not in each]
 
@@ -150,7 +154,7 @@ class PendingResponses:
         """Cancel the running requests. Messages that were read, but have not reached the assistant, are redelivered."""
         for task, message in zip(self.tasks, self._requests, strict=True):
             task.cancel()
-            if not self._have_arrived:
+            if not self._are_responses_sent:
                 self._assistant.inbox.redeliver(message)
 
 
@@ -169,7 +173,8 @@ async def receive(request: Request) -> Response:
         received = read(await read_body(request), version)
     except RpcError as error:
         return json_response(error.response(), 400)
-    if version not in WITH_INITIALIZE and received.requests:  # these versions have no batches
+    # Versions without ``initialize`` have no batches, so there is exactly one request.
+    if version not in WITH_INITIALIZE and received.requests:
         try:
             _check_headers(request, received.requests[0], version)
         except RpcError as error:
@@ -182,6 +187,7 @@ async def receive(request: Request) -> Response:
         assistants.cancel((caller.name, session, cancelled_id))
     if not received.requests:
         return json_response(received.errors, 400) if received.errors else Response(status_code=202)
+    # Each request of a batch counts against the rate limit. The first one is already counted.
     for _ in received.requests[1:]:
         gateway_of(request).load.count(caller.name)
     functions = _functions_of(request)
@@ -275,7 +281,7 @@ def _decoded(value: str) -> str:
     if not (value.startswith("=?base64?") and value.endswith("?=")):
         return value
     try:
-        return base64.b64decode(value[9:-2], validate=True).decode()
+        return base64.b64decode(value[len("=?base64?") : -len("?=")], validate=True).decode()
     except (binascii.Error, UnicodeDecodeError):
         return ""
 

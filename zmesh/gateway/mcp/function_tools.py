@@ -25,11 +25,15 @@ if TYPE_CHECKING:
     from zmesh import Agent, FunctionInfo, Progress
 
 MAX_PATTERNS: Final = 200
-MAX_NAME_CHARS: Final = 64  # MCP allows 128, but the vendors of models do not
-MAX_COLLECTED_BYTES: Final = 1024 * 1024  # of a stream, whose items an assistant gets at once
-MAX_SHOWN_CHARS: Final = 4000  # of the items that came before a failure
+# MCP allows tool names of 128 characters, but the vendors of models do not.
+MAX_NAME_CHARS: Final = 64
+# An assistant gets all items of a stream at once, so their total size is limited.
+MAX_COLLECTED_BYTES: Final = 1024 * 1024
+# An error message shows this much of a schema, or of the items that came before the failure.
+MAX_SHOWN_CHARS: Final = 4000
 MAX_SUMMARY_CHARS: Final = 300
-ITEM_REPORT_INTERVAL_S: Final = 0.25  # between two notifications about the items of a stream
+# A stream's items cause at most one progress notification per interval.
+ITEM_REPORT_INTERVAL_S: Final = 0.25
 STARTS_JOB: Final = (
     "Each call starts a job. If the result is a job id, poll it with the tool 'job' instead of calling this tool again."
 )
@@ -95,13 +99,16 @@ def described_tool(name: str, info: FunctionInfo) -> dict[str, object]:
 
 
 def summary_of(info: FunctionInfo) -> dict[str, object]:
-    """A function in a list, which must leave room in a model's context."""
+    """Describe a function briefly, so that a list of them leaves room in a model's context."""
     text = " ".join(info.description.partition("\n\n")[0].split())
-    return {
+    summary: dict[str, object] = {
         "name": info.name,
         "takes": list(info.arguments.get("properties", ())),
         "description": text[:MAX_SUMMARY_CHARS],
-    } | ({"starts_job": True} if info.durable else {})
+    }
+    if info.durable:
+        summary["starts_job"] = True
+    return summary
 
 
 def structured(info: FunctionInfo, result: object) -> object:

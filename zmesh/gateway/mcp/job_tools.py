@@ -34,17 +34,21 @@ from zmesh.gateway.services.jobs import ClientJob, ClientJobs
 if TYPE_CHECKING:
     from zmesh import FunctionInfo, JobStatus
 
-POLL_MS: Final = 1000  # between two requests of a client for the state of a task
-KEPT_MS: Final = 7 * 24 * 3600 * 1000  # after its end, at most: ``RETENTION_MS`` of jobs
-MAX_LISTED_JOBS: Final = 20  # in a list, which must leave room in a model's context
-MAX_DIAGNOSIS_CHARS: Final = 2000  # of a traceback or a log, for the same reason
+# A client is asked to poll a task at this interval.
+POLL_MS: Final = 1000
+# A job is kept for at most this long after its end. The value equals ``RETENTION_MS`` of jobs.
+KEPT_MS: Final = 7 * 24 * 3600 * 1000
+# Lists, tracebacks and logs are cut to these sizes, to leave room in a model's context.
+MAX_LISTED_JOBS: Final = 20
+MAX_DIAGNOSIS_CHARS: Final = 2000
 FOLLOW: Final = (
     "the job continues in the background: call the tool 'job' with this id and wait_s to get its result or its question"
 )
 ANSWER: Final = (
     "to answer, call the tool 'job' with 'answer' and 'question_id'. If the decision is your user's, ask them first"
 )
-FIELD: Final = "answer"  # the only one of a form, if a question wants no class of simple fields
+# A form has only this field, unless the question asks for a class whose fields are all simple.
+FIELD: Final = "answer"
 
 _TASK_STATES: Final = {"asking": "input_required", "done": "completed", "failed": "completed", "cancelled": "cancelled"}
 _SIMPLE: Final = ("string", "number", "integer", "boolean")
@@ -62,12 +66,15 @@ def timestamp(at_ms: int) -> str:
 def status_text(status: JobStatus) -> str:
     """The text that accompanies a job's state: its question, its error, why it is blocked, or its progress."""
     if status.state == "asking":
-        return status.question + (f"\n\nThe last answer was invalid: {status.complaint}" if status.complaint else "")
+        if status.complaint:
+            return f"{status.question}\n\nThe last answer was invalid: {status.complaint}"
+        return status.question
     if status.state == "failed":
         return f"{status.error_type}: {status.error_text}"
     if status.has_ended:
         return ""
-    return status.obstacle or status.text or ("" if status.fraction is None else f"{status.fraction:.0%}")
+    percentage = "" if status.fraction is None else f"{status.fraction:.0%}"
+    return status.obstacle or status.text or percentage
 
 
 def is_answered(status: JobStatus, question_id: str) -> bool:
@@ -92,7 +99,8 @@ class AssistantJobs:
         except InvalidArguments as error:
             raise UsageError(explain_failure(info, error)) from None
         if call.takes_tasks:
-            return ToolResult([], task=_task(job.found) | {"status": "working"})  # the rest is for tasks/get
+            # A new task always starts as "working". The client gets any question or result from ``tasks/get``.
+            return ToolResult([], task=_task(job.found) | {"status": "working"})
         fields = _summary(job.found) | {"note": FOLLOW}
         return ToolResult([as_text(fields)], fields)
 
@@ -122,13 +130,7 @@ class AssistantJobs:
                     async for status in statuses:
                         if _needs_client(status, answered) or (status.state == "blocked" and not was_blocked):
                             break
-        if status.state == "done":
-            return _summary(status) | {"result": compact_json(await job.result_json())}
-        if status.state != "asking":
-            return _summary(status) | (await _diagnosis(job) if status.state == "failed" else {})
-        if is_answered(status, answered):
-            return _summary(msgspec.structs.replace(status, state=zmesh.JobState.RUNNING))
-        return _summary(status) | {"question_id": status.question_id, "schema": status.schema, "note": ANSWER}
+        return await _tool_fields(job, status, answered)
 
     # -- tasks ---------------------------------------------------------------------------------------------------------
 
@@ -150,13 +152,34 @@ class AssistantJobs:
         return {}
 
 
+async def _tool_fields(job: ClientJob, status: JobStatus, answered: str) -> Json:
+    """Describe a job for the tool ``job``, with its result, the cause of its failure, or its open question."""
+    if status.state == "done":
+        return _summary(status) | {"result": compact_json(await job.result_json())}
+    if status.state == "failed":
+        return _summary(status) | await _diagnosis(job)
+    if status.state != "asking":
+        return _summary(status)
+    if is_answered(status, answered):
+        return _summary(msgspec.structs.replace(status, state=zmesh.JobState.RUNNING))
+    return _summary(status) | {"question_id": status.question_id, "schema": status.schema, "note": ANSWER}
+
+
 def _needs_client(status: JobStatus, answered: str) -> bool:
+    """Whether the job has ended, or has an open question. ``answered`` is the id of a question just answered."""
     return status.has_ended or (status.state == "asking" and not is_answered(status, answered))
 
 
 def _summary(status: JobStatus) -> Json:
     fields = {"job": status.id, "function": status.function, "state": str(status.state)}
-    name = {"asking": "question", "failed": "error"}.get(status.state, "obstacle" if status.obstacle else "progress")
+    if status.state == "asking":
+        name = "question"
+    elif status.state == "failed":
+        name = "error"
+    elif status.obstacle:
+        name = "obstacle"
+    else:
+        name = "progress"
     if text := status_text(status):
         fields[name] = text
     return fields
@@ -191,12 +214,13 @@ async def _answer(job: ClientJob, value: Raw, question_id: str) -> None:
 
 
 def _task(status: JobStatus) -> Json:
+    """Describe a job as an MCP task."""
     fields = {
         "taskId": status.id,
         "status": _TASK_STATES.get(status.state, "working"),
         "createdAt": timestamp(status.created_ms),
         "lastUpdatedAt": timestamp(status.changed_ms),
-        # It counts from the start, and a job may wait for any time.
+        # MCP counts the ttl from the task's creation, so it is unknown until the job has ended.
         "ttlMs": max(status.changed_ms - status.created_ms, 0) + KEPT_MS if status.has_ended else None,
         "pollIntervalMs": POLL_MS,
     }
@@ -206,7 +230,10 @@ def _task(status: JobStatus) -> Json:
 
 
 async def _detailed(job: ClientJob) -> Json:
-    """An error of the function is a tool's result, as in a call. MCP keeps "failed" for errors of the protocol."""
+    """Describe a job as a task, with its open question or its result.
+
+    An error of the function is a tool's result, as in a call. MCP keeps "failed" for errors of the protocol.
+    """
     status = job.found
     task = _task(status)
     if status.state == "asking":
@@ -242,7 +269,10 @@ def _response_to(status: JobStatus, responses: Raw) -> Raw | None:
 
 
 async def _update(job: ClientJob, responses: Raw) -> None:
-    """Responses to other questions than the open one are ignored. So is a form that the user has only closed."""
+    """Apply the response to the job's open question.
+
+    Responses to other questions are ignored, and so is a form that the user has only closed.
+    """
     if not is_object(responses):
         raise UsageError("tasks/update needs inputResponses, an object with the keys of inputRequests")
     status = job.found
@@ -266,6 +296,7 @@ async def _update(job: ClientJob, responses: Raw) -> None:
 
 
 def _form(schema: Json | None) -> Json:
+    """Build the form that asks the user for a value of this schema."""
     wanted = linked(schema or {})
     fields = _simple_fields(wanted)
     if fields is not None:
@@ -275,6 +306,7 @@ def _form(schema: Json | None) -> Json:
 
 
 def _filled_in(content: Raw, schema: Json) -> Raw:
+    """Convert the content of a submitted ``_form`` to the answer's value."""
     if _simple_fields(schema) is not None:
         return content
     value = fields_of(content, [FIELD]).get(FIELD)
@@ -291,6 +323,7 @@ def _simple_fields(schema: Json) -> Json | None:
 
 
 def _field(schema: object) -> Json | None:
+    """Convert a schema to one field of a form. Returns None if a form cannot express it."""
     choices = [each for each in alternatives(schema) if each.get("type") != "null"]
     if len(choices) != 1:
         return None

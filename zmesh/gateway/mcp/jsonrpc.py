@@ -32,26 +32,33 @@ from zmesh.gateway.raw_json import (
     validated,
 )
 
+# MCP names its versions by dates.
 CURRENT: Final = "2026-07-28"
 WITH_INITIALIZE: Final = ("2025-11-25", "2025-06-18", "2025-03-26", "2024-11-05")
 SUPPORTED: Final = (CURRENT, *WITH_INITIALIZE)
 WITH_BATCHES: Final = ("2025-03-26", "2024-11-05")
-MAX_BATCH_MESSAGES: Final = 100  # messages in one batch
+MAX_BATCH_MESSAGES: Final = 100
+
+# The next five constants are keys of a message's ``_meta`` object.
 VERSION: Final = "io.modelcontextprotocol/protocolVersion"
 CAPABILITIES: Final = "io.modelcontextprotocol/clientCapabilities"
-TRACE_FIELDS: Final = ("traceparent", "tracestate", "baggage")  # of ``_meta``
+TRACE_FIELDS: Final = ("traceparent", "tracestate", "baggage")
 SERVER: Final = "io.modelcontextprotocol/serverInfo"
 SUBSCRIPTION: Final = "io.modelcontextprotocol/subscriptionId"
-TASKS: Final = "io.modelcontextprotocol/tasks"  # the extension by which a client follows a job
+# With this extension, a client follows a job as an MCP task.
+TASKS: Final = "io.modelcontextprotocol/tasks"
 TASK_METHODS: Final = ("tasks/get", "tasks/update", "tasks/cancel")
 LISTEN: Final = "subscriptions/listen"
 LIST_CHANGED: Final[dict[str, object]] = {"jsonrpc": "2.0", "method": "notifications/tools/list_changed"}
-TOOL_POLL_S: Final = 1.0  # between checks of a listening client's tools, which also change with its rights
+# The tools of a listening client are polled at this interval, because they also change with its rights.
+TOOL_POLL_S: Final = 1.0
 SERVER_INFO: Final = {"name": "zmesh", "version": __version__}
 INSTRUCTIONS: Final = (
     "You are an agent in a mesh of programs, services and assistants on several machines. List the other agents with "
     "'who', and call 'read' regularly: other agents may be waiting for your answer."
 )
+
+# JSON-RPC and MCP define these error codes.
 NOT_JSON = -32700
 INVALID_REQUEST = -32600
 UNKNOWN_METHOD = -32601
@@ -61,12 +68,15 @@ MISSING_CAPABILITY = -32021
 UNSUPPORTED_VERSION = -32022
 _FIELDS: Final = ("id", "method", "params", "result", "error")
 _DECODED_PARAMS: Final = ("_meta", "name", "notifications", "protocolVersion", "requestId", "taskId")
-_RAW_PARAMS: Final = ("arguments", "inputResponses")  # they are for functions and jobs
+# These parameters stay encoded, because they are passed on to functions and jobs.
+_RAW_PARAMS: Final = ("arguments", "inputResponses")
 
 Id = str | int | float
 Message = dict[str, Any]  # a request or a notification of the assistant
-Notify = Callable[[dict[str, object]], None]  # sends a notification to the assistant
-Progress = Callable[[float, str], None]  # reports progress, as a growing number and as text
+# This callback sends a notification to the assistant.
+Notify = Callable[[dict[str, object]], None]
+# This callback reports progress, as a growing number and a description.
+Progress = Callable[[float, str], None]
 
 
 class ToolRequest(msgspec.Struct, frozen=True, eq=False):
@@ -74,11 +84,14 @@ class ToolRequest(msgspec.Struct, frozen=True, eq=False):
 
     name: str
     arguments: Raw  # a JSON object
-    message: Message  # that has asked for it
+    message: Message  # the JSON-RPC request
     progress: Progress
     trace_headers: dict[str, str]
-    began: float  # by the loop's clock; minus infinity in a batch, whose answers wait for each other
-    functions: Sequence[str] = ()  # the names and patterns of those that this client has as tools
+    # The call began at this time on the loop's clock. In a batch, the time is minus infinity, so that no tool waits and
+    # delays the other responses.
+    began: float
+    # The client gets the functions that match these names and patterns as tools.
+    functions: Sequence[str] = ()
     takes_tasks: bool = False  # whether the answer may be a task
 
 
@@ -86,8 +99,10 @@ class ToolResult(msgspec.Struct, frozen=True):
     """What a tool gives to the assistant."""
 
     texts: list[str]
-    structured: object = None  # of a tool with an ``outputSchema``
-    task: dict[str, object] | None = None  # instead of a result
+    # A tool with an ``outputSchema`` also returns its result as a JSON value.
+    structured: object = None
+    # If a task is set, the client gets it instead of a result, and polls it.
+    task: dict[str, object] | None = None
     is_error: bool = False
 
 
@@ -112,13 +127,18 @@ class RpcError(Exception):
 
     def __init__(self, code: int, message: str, data: object = None, *, request: Id | None = None) -> None:
         super().__init__(message)
-        self.error = {"code": code, "message": message} | ({} if data is None else {"data": data})
+        self.error: dict[str, object] = {"code": code, "message": message}
+        if data is not None:
+            self.error["data"] = data
         self._request = request
 
     def response(self, request: Id | None = None) -> dict[str, object]:
         """The JSON-RPC response. It has no id if that of the request is unknown: the protocol does not allow null."""
-        request = self._request if request is None else request
-        return {"jsonrpc": "2.0", **({} if request is None else {"id": request}), "error": self.error}
+        if request is None:
+            request = self._request
+        if request is None:
+            return {"jsonrpc": "2.0", "error": self.error}
+        return {"jsonrpc": "2.0", "id": request, "error": self.error}
 
 
 class ParsedMessages(msgspec.Struct, frozen=True):
@@ -138,7 +158,7 @@ def read(data: bytes, version: str = "") -> ParsedMessages:
         raise RpcError(NOT_JSON, str(error), request=_id_in(outline(data), "id")) from None
     received = ParsedMessages(is_array(content))
     if not received.is_batch:
-        _add(received, content)
+        _parse_into(received, content)
         return received
     if version and version not in WITH_BATCHES:
         raise RpcError(
@@ -149,13 +169,14 @@ def read(data: bytes, version: str = "") -> ParsedMessages:
         raise RpcError(INVALID_REQUEST, f"a batch must have 1 to {MAX_BATCH_MESSAGES} messages")
     for part in parts:
         try:
-            _add(received, part)
+            _parse_into(received, part)
         except RpcError as error:
             received.errors.append(error.response())
     return received
 
 
-def _add(received: ParsedMessages, raw: Raw) -> None:
+def _parse_into(received: ParsedMessages, raw: Raw) -> None:
+    """Add one message to ``received`` if it is a request or a cancellation. Raises ``RpcError``."""
     if not is_object(raw):
         raise RpcError(INVALID_REQUEST, "a JSON-RPC message must be one JSON object")
     message = fields_of(raw, _FIELDS)
@@ -206,8 +227,13 @@ def check(message: Message, version: str = "") -> bool:
     """
     method = message["method"]
     meta = meta_of(message)
-    is_implied = version == CURRENT or (not version and (CAPABILITIES in meta or method == "server/discover"))
-    requested = meta.get(VERSION, CURRENT if is_implied else version or WITH_INITIALIZE[0])
+    if version:
+        implied = version
+    elif CAPABILITIES in meta or method == "server/discover":
+        implied = CURRENT
+    else:
+        implied = WITH_INITIALIZE[0]
+    requested = meta.get(VERSION, implied)
     if not isinstance(requested, str):
         raise RpcError(INVALID_PARAMS, f"{VERSION} in _meta must be a string, such as {CURRENT}")
     if requested not in SUPPORTED:
@@ -259,29 +285,29 @@ async def respond(
 async def _result(
     toolbox: Toolbox, message: Message, notify: Notify, functions: Sequence[str], *, is_current: bool
 ) -> dict[str, object]:
+    """Execute the request's method, and return the ``result`` of its response."""
     method = message["method"]
-    tools = {"tools": {"listChanged": True} if functions else {}}
-    features = {
-        "capabilities": tools | ({"extensions": {TASKS: {}}} if is_current else {}),
-        **({"instructions": INSTRUCTIONS} if toolbox.has_builtin_tools else {}),
-    }
     caching = {"ttlMs": 0, "cacheScope": "private"}
     if method == "server/discover":
         return {
             "resultType": "complete",
             "supportedVersions": SUPPORTED,
-            **features,
+            **_features(toolbox, functions, is_current=is_current),
             **caching,
             "_meta": {SERVER: SERVER_INFO},
         }
     if method == "initialize":
         asked = message["params"].get("protocolVersion")
         version = asked if asked in WITH_INITIALIZE else WITH_INITIALIZE[0]
+        features = _features(toolbox, functions, is_current=is_current)
         return {"protocolVersion": version, "serverInfo": SERVER_INFO, **features}
     if method == "ping":
         return {}
     if method == "tools/list":
-        return {"tools": list(await toolbox.described(functions)), **(caching if is_current else {})}
+        listing: dict[str, object] = {"tools": list(await toolbox.described(functions))}
+        if is_current:
+            listing.update(caching)
+        return listing
     if method == "tools/call":
         return await _call(toolbox, message, notify, functions, takes_tasks=is_current and _has_tasks(message))
     if method in TASK_METHODS and is_current:
@@ -292,14 +318,28 @@ async def _result(
     raise RpcError(UNKNOWN_METHOD, f"unknown method {method!r:.80}")
 
 
+def _features(toolbox: Toolbox, functions: Sequence[str], *, is_current: bool) -> dict[str, object]:
+    """Return the capabilities and instructions with which this server introduces itself."""
+    capabilities: dict[str, object] = {"tools": {}}
+    if functions:
+        capabilities["tools"] = {"listChanged": True}
+    if is_current:
+        capabilities["extensions"] = {TASKS: {}}
+    features: dict[str, object] = {"capabilities": capabilities}
+    if toolbox.has_builtin_tools:
+        features["instructions"] = INSTRUCTIONS
+    return features
+
+
 async def changes(toolbox: Toolbox, functions: Sequence[str]) -> AsyncGenerator[dict[str, object]]:
     """Yield a notification whenever the tools have changed. It ends when the mesh or the token is gone."""
     with contextlib.suppress(NetworkError):
         before = await toolbox.described(functions)
         while True:
             await asyncio.sleep(TOOL_POLL_S)
-            if (now := await toolbox.described(functions)) != before:
-                before = now
+            tools = await toolbox.described(functions)
+            if tools != before:
+                before = tools
                 yield LIST_CHANGED
 
 
@@ -340,7 +380,9 @@ async def _call(
         result = await toolbox.run(call)
     except NetworkError as error:
         result = ToolResult([str(error)], is_error=True)
-    return tool_outcome(result) if result.task is None else {"resultType": "task", **result.task}
+    if result.task is not None:
+        return {"resultType": "task", **result.task}
+    return tool_outcome(result)
 
 
 def _trace_headers(message: Message) -> dict[str, str]:

@@ -141,7 +141,11 @@ class ExternalFunction:
                 async for result in results:
                     yield self._checked_result(result, to_json=is_json(message.payload))
         except Exception as error:
-            name, _, text = str(error).partition(": ") if isinstance(error, ClientError) else (None, "", "")
+            # A client reports its error as "Name: message".
+            name = None
+            text = ""
+            if isinstance(error, ClientError):
+                name, _, text = str(error).partition(": ")
             if name in self._declared.raises:
                 self._history.record(began)
                 raise ExpectedError(name, text) from None

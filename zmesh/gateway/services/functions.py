@@ -32,14 +32,17 @@ from zmesh.frontend.errors import api_name_of
 if TYPE_CHECKING:
     from zmesh import Agent, AgentNetwork, FunctionInfo, Progress, RegistryEvent, RequestOptions
 
-FUNCTION_KEY: Final = "function"  # the key in the metadata of an agent that serves one
+# An agent that serves a function has this key in its metadata.
+FUNCTION_KEY: Final = "function"
 ASK: Final = "ask"
 ALONE_HINT: Final = " (no other node of the mesh has been found)"
 ONE_WAY_HINT: Final = (
     " (connections to a node work in only one direction: 'zmesh doctor' on the gateway's machine says why)"
 )
-MAX_PROGRESS_REPORTS: Final = 100  # reports that wait for a slow reader; then the oldest are dropped
-MAX_NAMED: Final = 10  # functions in the text of an error
+# This many progress reports wait for a slow reader. Beyond that, the oldest are dropped.
+MAX_PROGRESS_REPORTS: Final = 100
+# An error message suggests at most this many functions.
+MAX_NAMED: Final = 10
 
 
 # -- what a caller sees ------------------------------------------------------------------------------------------------
@@ -60,13 +63,16 @@ async def visible_events(rights: ClientRights) -> AsyncGenerator[RegistryEvent]:
     """``registry.watch()`` without hidden agents. When rights change, those concerned are added or removed."""
     registry = rights.network.registry
     kinds = zmesh.RegistryEventKind
-    shown: set[tuple[str, int]] = set()  # by node and id
+    # The client has been told of these agents. Each entry has a node and an agent id.
+    shown: set[tuple[str, int]] = set()
     async with contextlib.aclosing(with_rights_changes(rights, registry.watch())) as events:
         async for event in events:
             if event is not None and event.agent is None:
                 yield event
                 continue
-            for each in _functions_added(rights.network) if event is None else [event]:
+            # None means that the rights have changed, so every function must be checked again.
+            candidates = _functions_added(rights.network) if event is None else [event]
+            for each in candidates:
                 key = each.node.node_id, cast("AgentNode", each.agent).agent_id
                 if each.kind is kinds.AGENT_REMOVED or is_hidden(rights, each.agent):
                     if key in shown:
@@ -90,13 +96,16 @@ def describe_agent(agent: AgentNode) -> dict[str, object]:
     """An agent's metadata for an assistant. It is nested, because it could have keys such as ``id``."""
     own = {key: value for key, value in agent.metadata.items() if key != FUNCTION_KEY or _served_by(agent) is None}
     fields: dict[str, object] = {"is_function": True} if _served_by(agent) else {}
-    return fields | ({"says_of_itself": own} if own else {})
+    if own:
+        fields["says_of_itself"] = own
+    return fields
 
 
 def _served_by(agent: AgentNode | None) -> str | None:
-    return (
-        agent.capabilities[0] if agent is not None and FUNCTION_KEY in agent.metadata and agent.capabilities else None
-    )
+    """Return the name of the function that an agent serves, or None."""
+    if agent is None or FUNCTION_KEY not in agent.metadata or not agent.capabilities:
+        return None
+    return agent.capabilities[0]
 
 
 def function_at(network: AgentNetwork, to: int | Capability) -> str | None:
@@ -204,7 +213,8 @@ def with_suggestions(rights: ClientRights, capability: str, error: NetworkError)
         return error
     present = [agent for agent in rights.network.registry.agents() if agent.status is not NodeStatus.DISCONNECTED]
     known = {name for agent in present for name in agent.capabilities}
-    if capability in known and error.case != "unknown_capability":  # it says why its agents get no work
+    # The original error already says why the capability's agents get no work.
+    if capability in known and error.case != "unknown_capability":
         return error
     if denial := denial_of(rights.network, capability):
         return UnknownAgent(str(denial))
@@ -238,9 +248,11 @@ class Problem(msgspec.Struct, frozen=True, omit_defaults=True):
     ``error`` is always zmesh's own word. What a function has raised is in ``error_type``.
     """
 
-    error: str  # such as UnknownAgent; ExpectedError for one that the function lists in ``raises``
-    text: str  # a sentence
-    path: str | None = None  # of a wrong argument, such as order.items[2].count
+    # The error has a name such as UnknownAgent. It is ExpectedError if the function lists it in ``raises``.
+    error: str
+    text: str  # the message for people
+    # The path locates an invalid argument, as in order.items[2].count.
+    path: str | None = None
     error_type: str | None = None  # the class of the exception that a function or a handler has raised, or StoreFull
 
 

@@ -20,8 +20,10 @@ from zmesh.gateway.limits import Limits, LoadLimiter
 from zmesh.gateway.services.mesh_view import MeshSampler
 from zmesh.security import Tokens
 
-MAX_SENDER_AGENTS: Final = 1000  # callers with an agent of their own; all others share one
-TOKEN_CHECK_S: Final = 10.0  # between checks whether the tokens of agents are still valid
+# This many callers get an agent of their own. All others share one.
+MAX_SENDER_AGENTS: Final = 1000
+# At this interval, the gateway closes the agents whose tokens are no longer valid.
+TOKEN_CHECK_S: Final = 10.0
 
 
 def _refuse(message: AgentMessage) -> None:
@@ -47,9 +49,11 @@ class Gateway:
         self.burst_pool = BurstPool()
         self.sampler = MeshSampler(network)
         self.session_counts: Counter[int] = Counter()  # the number of sessions that use an agent, by its id
-        self._senders: dict[str, tuple[Caller, Agent]] = {}  # by the names of their tokens
+        # This maps a token's name to its caller and sender agent. The shared agent has the name "".
+        self._senders: dict[str, tuple[Caller, Agent]] = {}
         self._registering = asyncio.Lock()
-        self._callers: dict[Agent, tuple[Caller, Callable[[], None]]] = {}  # to close when the tokens end
+        # These agents are closed when their callers' tokens end. Each has a callback that runs first.
+        self._callers: dict[Agent, tuple[Caller, Callable[[], None]]] = {}
         self._check_timer: asyncio.TimerHandle | None = None
         self._closing_agents: set[asyncio.Task[None]] = set()
 
@@ -60,7 +64,8 @@ class Gateway:
 
     @cached_property
     def _tokens(self) -> TokenValidator:
-        tokens = Tokens(self.network.config.home / self.network.info().mesh)  # known after joining
+        # The validator is created on first use, because the mesh's name is known only after joining.
+        tokens = Tokens(self.network.config.home / self.network.info().mesh)
         return TokenValidator(self.network, tokens, self.tasks, ExpiryMonitor(self.network, tokens))
 
     def close(self) -> None:
@@ -72,10 +77,13 @@ class Gateway:
         """The agent that sends for a caller. Receivers see the token's name in its metadata. Raises ``NotJoined``."""
         async with self._registering:  # simultaneous requests share the agent
             name = caller.name if caller.name in self._senders or len(self._senders) < MAX_SENDER_AGENTS else ""
-            known = self._senders.get(name)
-            if known is not None and self.is_registered(known[1]) and (not name or known[0].has_same_token(caller)):
-                return known[1]
-            metadata = {"kind": "gateway"} | ({"token": name} if name else {})
+            if name in self._senders:
+                owner, agent = self._senders[name]
+                if self.is_registered(agent) and (not name or owner.has_same_token(caller)):
+                    return agent
+            metadata = {"kind": "gateway"}
+            if name:
+                metadata["token"] = name
             agent = await self.network.register_agent(handler=_refuse, metadata=metadata)
             caller = caller.across_renewals()
             self._senders[name] = caller, agent
@@ -132,7 +140,8 @@ class Gateway:
             self._tokens.close()
         callers = self._callers
         self._callers = {}
-        await asyncio.gather(*self._closing_agents, *(self._close(agent, *rest) for agent, rest in callers.items()))
+        closings = [self._close(agent, caller, on_close) for agent, (caller, on_close) in callers.items()]
+        await asyncio.gather(*self._closing_agents, *closings)
         await self.tasks.close()
 
     def is_registered(self, agent: Agent) -> bool:

@@ -37,11 +37,16 @@ from zmesh.gateway.services.functions import FUNCTION_KEY
 from zmesh.node.network import node_of
 
 INTERVAL_S: Final = 1.0
-NODE_TIMEOUT_S: Final = 0.8  # for the answer of one node
-MAX_AGENTS: Final = 1000  # in one view
-LONGEST_S: Final = 10.0  # shown for durations above the last bucket of ``Durations``
-UNANSWERED_S: Final = 2.0  # two samples in a row
-RECENT_S: Final = 5.0  # the longest time between two samples for a rate, if all nodes are asked each second
+# Each node has this long to answer.
+NODE_TIMEOUT_S: Final = 0.8
+# A snapshot lists at most this many agents.
+MAX_AGENTS: Final = 1000
+# A duration above the last bucket of ``Durations`` is shown as this value.
+LONGEST_S: Final = 10.0
+# A node is shown as silent after it has missed two samples in a row.
+UNANSWERED_S: Final = 2.0
+# Two samples give a rate if they are at most this far apart. The limit grows if nodes take turns.
+RECENT_S: Final = 5.0
 WITHHELD: Final = "details are only shown to tokens with the 'administer' permission"
 
 
@@ -52,7 +57,7 @@ class NodeRates(Struct, frozen=True, kw_only=True):
     handled: float  # messages handed to its agents, per second
     bytes_sent: float
     bytes_received: float
-    lost: float  # messages
+    lost: float  # lost messages per second
     failed: float  # handlers that raised, and requests without an answer, per second
     waiting: int  # messages in mailboxes, and running handlers
     unacknowledged: int  # messages from here that have not arrived
@@ -65,9 +70,8 @@ class LiveNode(Struct, frozen=True):
 
     info: NodeInfo
     rates: NodeRates | None
-    problems: list[Incident] | None = (
-        None  # None if it was not asked, is silent for no known reason, or runs an earlier version
-    )
+    # The problems are None if the node was not asked, is silent for no known reason, or runs an earlier version.
+    problems: list[Incident] | None = None
     is_unanswered: bool = False  # it was asked, and has not answered for some seconds
 
 
@@ -79,8 +83,9 @@ class LiveAgent(Struct, frozen=True):
     waiting: int | None  # messages that wait for it or are being handled
     breaker: str  # "open" while this node skips the agent because it fails too often
     failures: int | None = None  # handlers that raised and requests that timed out in it, since it was registered
-    failed: float | None = None  # the same, per second
-    errors: list[tuple[int, str]] = []  # the last different ones, newest first: the time in ms, and the text
+    failed: float | None = None  # failures per second
+    # These are the latest distinct errors, newest first. Each has its time in ms, and its message.
+    errors: list[tuple[int, str]] = []
     is_failing: bool = False  # its node has the problem ``agent_failing`` for it
     is_builtin: bool = False  # zmesh has registered it for itself
 
@@ -97,9 +102,12 @@ class LiveMesh(Struct, frozen=True, kw_only=True):
     agents: list[LiveAgent]  # the first 1,000
     agent_count: int
     traffic: list[tuple[str, str, float]]  # sender, receiver, and messages per second
-    jobs_without_worker: list[Incident] | None = None  # one for each function; None if the store has not answered
-    functions: dict[str, list[str]] = {}  # the nodes that serve each, also beyond the first 1,000 agents
-    round_s: float = INTERVAL_S  # the time until all nodes have been asked: rates and problems may be this old
+    # Each function whose jobs cannot continue has an entry. The list is None if the store has not answered.
+    jobs_without_worker: list[Incident] | None = None
+    # This maps each function to the nodes that serve it, including agents beyond the first 1,000.
+    functions: dict[str, list[str]] = {}
+    # Asking all nodes takes this long, so rates and problems may be this old.
+    round_s: float = INTERVAL_S
 
     def without_details(self) -> LiveMesh:
         """For callers that may not administer the mesh: they see the kinds of problems, but not their texts."""
@@ -135,8 +143,9 @@ class MeshSampler:
         self._tasks = Tasks(
             IncidentLog(lambda incident: network.report_incident(incident.kind, incident.reason, incident.source))
         )
+        # These hold each node's latest sample, and its previous one if the two give a rate.
         self._samples: dict[str, _Sample] = {}
-        self._earlier: dict[str, _Sample] = {}  # the sample before that one, if it gives a rate
+        self._earlier: dict[str, _Sample] = {}
         self._asked_at: dict[str, float] = {}
         self._silent_since: dict[str, float] = {}  # nodes that have not answered the last request
         self._sampling: asyncio.Task[LiveMesh] | None = None
@@ -280,11 +289,14 @@ class MeshSampler:
         found = []
         for agent in agents:
             handled = waiting = failed = None
-            if (pair := pairs.get(agent.node_id)) is not None:
-                (came_before, _), (came, waiting) = (each.activity.agents.get(agent.agent_id, (0, 0)) for each in pair)
-                handled = _rate(came_before, came, *pair)
-                failed_before, failures = (each.activity.failures.get(agent.agent_id, 0) for each in pair)
-                failed = _rate(failed_before, failures, *pair)
+            if agent.node_id in pairs:
+                earlier, later = pairs[agent.node_id]
+                handled_before, _ = earlier.activity.agents.get(agent.agent_id, (0, 0))
+                handled_now, waiting = later.activity.agents.get(agent.agent_id, (0, 0))
+                handled = _rate(handled_before, handled_now, earlier, later)
+                failed_before = earlier.activity.failures.get(agent.agent_id, 0)
+                failed_now = later.activity.failures.get(agent.agent_id, 0)
+                failed = _rate(failed_before, failed_now, earlier, later)
             breaker = breakers.get((agent.agent_id, agent.node_id), "closed")
             live = LiveAgent(agent, handled, waiting, breaker, is_builtin=is_builtin(agent))
             sample = self._samples.get(agent.node_id)
@@ -320,7 +332,8 @@ def _with_failures(agent: LiveAgent, activity: NodeActivity, failed: float | Non
 
 def _rate(before: int, now: int, earlier: _Sample, later: _Sample) -> float:
     """The rate per second. A counter that has decreased was restarted."""
-    return round((now - before if now >= before else now) / (later.at - earlier.at), 1)
+    increase = now - before if now >= before else now
+    return round(increase / (later.at - earlier.at), 1)
 
 
 def _rates(earlier: _Sample, later: _Sample) -> NodeRates:

@@ -25,7 +25,10 @@ def for_request(network: AgentNetwork, to: int | Capability, payload: bytes) -> 
     if wire.is_json(payload.lstrip(DESCRIBE)):
         return payload
     try:
-        agent_id = to if isinstance(to, int) else network.registry.capable(to.name)[0][0]
+        if isinstance(to, int):
+            agent_id = to
+        else:
+            agent_id, _, _ = network.registry.capable(to.name)[0]
     except UnknownAgent:
         return _marked(payload)
     takes_bytes = network.registry.agent(agent_id) is not None and function_at(network, agent_id) is None
@@ -54,7 +57,9 @@ def pack_text(text: str | None, encoding: Encoding) -> bytes:
 
 
 def _marked(payload: bytes) -> bytes:
-    arguments = payload.lstrip(DESCRIBE)  # a function also builds the arguments that it only validates
+    """Mark MessagePack arguments so that only their declared classes are built. Other payloads stay unchanged."""
+    # A request for validation has a prefix. It needs the mark too, because validating builds the arguments.
+    arguments = payload.lstrip(DESCRIBE)
     try:
         msgspec.msgpack.decode(arguments, type=msgspec.Raw)
     except msgspec.DecodeError:

@@ -40,7 +40,8 @@ class ClientSubscriptions:
 
     def __init__(self, rights: ClientRights, agent: Agent, tasks: Tasks, on_pause: Callable[[str], None]) -> None:
         """``on_pause`` is called with the reason, after it was added to ``paused``."""
-        self.paused: dict[tuple[str, str], str] = {}  # the reasons, by act and target
+        # This maps each paused act and target to the reason for the pause.
+        self.paused: dict[tuple[str, str], str] = {}
         self.members: dict[str, Agent] = {}  # Each durable group has an agent of its own, as in Python.
         self._rights = rights
         self._agent = agent
@@ -48,11 +49,15 @@ class ClientSubscriptions:
         self._on_pause = on_pause
         self._capabilities = agent.capabilities
         self._groups: dict[str, SubscribeOptions] = {}
-        self._left: set[str] = set()  # those of them that the agent is not in now
-        self._has_newest = False  # it has ever joined a group for the newest message only
+        # The client has requested these groups, but its agent is not in them now.
+        self._left: set[str] = set()
+        # This is true once the client has joined any group with ``newest``.
+        self._has_newest = False
         self._is_away = False
-        self._is_absent = False  # away, or without a valid token
-        self._syncing = asyncio.Lock()  # held while the agent leaves groups, or joins them again
+        # The client is absent while it is away, or has no valid token.
+        self._is_absent = False
+        # This lock is held while the agent leaves groups, or joins them again.
+        self._syncing = asyncio.Lock()
         self.close = rights.listen(self.reconcile)
 
     def __contains__(self, group: str) -> bool:
@@ -165,12 +170,12 @@ class ClientSubscriptions:
         return [(OFFER, each) for each in self._capabilities] + list(map(self._need_of, self._groups))
 
     def _need_of(self, group: str) -> tuple[str, str]:
+        """Return the act and the target that the client's subscription to this group needs."""
         return act_to_join(self._groups[group].queue), group
 
     def _pause(self, act: str, target: str, refusal: Refused) -> None:
-        reason = self.paused[act, target] = (
-            f"{refusal}. Updates for {target!r} are paused until the permission is restored"
-        )
+        reason = f"{refusal}. Updates for {target!r} are paused until the permission is restored"
+        self.paused[act, target] = reason
         self._on_pause(reason)
 
     def _update_agent(self) -> None:
@@ -193,7 +198,10 @@ class ClientSubscriptions:
             mark_denied(self._agent.metadata, *next(denied, ("", "")))
 
     def _belongs_in(self, group: str) -> bool:
-        """The last member of a queue stays while it is absent, so that the messages wait for its return."""
+        """Whether the agent should be in this group now.
+
+        The last member of a queue stays while it is absent, so that the messages wait for its return.
+        """
         queue = self._groups[group].queue
         if self._need_of(group) in self.paused:
             return False

@@ -46,7 +46,8 @@ class WorkTable:
         self._tasks = tasks
         self._works: dict[int, ClientWork] = {}
         self._last_id = 0
-        self._functions: dict[ExternalFunction, set[int]] = {}  # each with the ids of its running calls
+        # This maps each function that the client serves to the ids of its running calls.
+        self._functions: dict[ExternalFunction, set[int]] = {}
 
     def add(self, work: ClientWork) -> int:
         """Returns the id of the work, which the caller must ``finish``."""
@@ -255,6 +256,8 @@ class ClientReceiver:
         """
         size = len(message.payload)
         is_newest = self._wants_newest(message)
+        # An urgent message may pass the backlog, unless an earlier urgent one waits there. Such a message, and the
+        # latest of a conflating subscription, may also enter a buffer that is already full.
         may_overtake = message.priority >= MessagePriority.HIGH and not self.backlog.urgent_count
         may_overdraw = (is_newest or may_overtake) and self._buffer.size < MAX_BUFFERED_BYTES // 2
         if size > (op.MAX_NEWEST_BYTES if is_newest else op.MAX_PAYLOAD_BYTES):

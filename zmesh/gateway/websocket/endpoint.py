@@ -45,15 +45,26 @@ from zmesh.gateway.websocket.session import UNACKNOWLEDGED, ClientSession
 logger = logging.getLogger("zmesh.gateway")
 
 STATIC: Final = Path(__file__).parents[1] / "static"
-WINDOW_S: Final = 300.0  # how long a session waits for its client
-AWAY_S: Final = 5.0  # after so long, the disconnected client's agent is not chosen by capability, or in a queue
-FUNCTIONS_AWAY_S: Final = 1.0  # Its functions get no calls after this time, because the client may have been killed.
-GONE: Final = (1000, 1001)  # the close codes of a program that ends, and of a page that the user leaves
-CLOSE_TIMEOUT_S: Final = 1.0  # for sending a client the reason why it is disconnected
-HELLO_TIMEOUT_S: Final = 10.0  # how long a new connection may take to send ``hello``
-MAX_SESSIONS: Final = 8000  # each can be an agent, and a node can have 10,000
-MAX_AWAY_BYTES: Final = 1024 * MIB  # waiting for disconnected clients
-CHECK_S: Final = 5.0  # between checks whether the node has left, and how much waits for disconnected clients
+# A session waits this long for its client to reconnect.
+WINDOW_S: Final = 300.0
+# After this long, a disconnected client's agent is no longer chosen by capability or in a queue group.
+AWAY_S: Final = 5.0
+# The client's functions get no more calls after this shorter time, because it may have been killed.
+FUNCTIONS_AWAY_S: Final = 1.0
+# These close codes end the session: the program has exited, or the user has left the page.
+GONE: Final = (1000, 1001)
+# Telling a client why it is disconnected may take this long.
+CLOSE_TIMEOUT_S: Final = 1.0
+# A new connection must send ``hello`` within this time.
+HELLO_TIMEOUT_S: Final = 10.0
+# Each session can have an agent, and a node allows 10,000 agents.
+MAX_SESSIONS: Final = 8000
+# At most this many bytes wait for all disconnected clients together.
+MAX_AWAY_BYTES: Final = 1024 * MIB
+# At this interval, the gateway checks that limit, and whether its node has left the mesh.
+CHECK_S: Final = 5.0
+
+# The gateway closes a connection with one of these codes.
 CLOSE_RESTART: Final = 1012  # the node has left the mesh, and may return
 CLOSE_WRONG: Final = 4400  # the client violated the protocol
 CLOSE_TOKEN: Final = 4401  # its token is invalid, expired or revoked
@@ -85,6 +96,7 @@ class SessionEntry:
         self.name = name
         self.session = session
         self.connection: WebSocketConnection | None = None
+        # While the client is disconnected, this timer starts the next step towards the session's end.
         self.ending: asyncio.TimerHandle | None = None
 
 
@@ -349,9 +361,12 @@ class WebSocketConnection:
                     raise ConnectionClosing(CLOSE_SLOW, "BufferFull", text)
             except Unauthenticated as error:
                 raise ConnectionClosing.because(error) from None
-            except (UsageError, ConnectionClosing) as error:
+            except UsageError as error:
                 self._is_final = True
-                raise error if isinstance(error, ConnectionClosing) else ConnectionClosing.because(error) from None
+                raise ConnectionClosing.because(error) from None
+            except ConnectionClosing:
+                self._is_final = True
+                raise
         self._is_final = event.get("code") in GONE
 
     async def _send_bye(self, closing: ConnectionClosing) -> None:
@@ -374,10 +389,10 @@ class WebSocketEndpoint:
         connection = HTTPConnection(scope)
         sessions: SessionTable = connection.app.state.sessions
         await receive()  # websocket.connect
-        offered = [name for name in scope["subprotocols"] if name in CODECS]
-        codec = CODECS[offered[0] if offered else JSON_PROTOCOL]
+        subprotocol = next((name for name in scope["subprotocols"] if name in CODECS), None)
+        codec = CODECS[subprotocol or JSON_PROTOCOL]
         token = connection.headers.get("authorization", "").partition(" ")[2].strip()
-        await send({"type": "websocket.accept", "subprotocol": offered[0] if offered else None})
+        await send({"type": "websocket.accept", "subprotocol": subprotocol})
         await WebSocketConnection(sessions, codec, token, address_of(connection), receive, send).run()
 
 

@@ -23,11 +23,16 @@ from zmesh.frontend.events import BurstPool, BurstQuota
 from zmesh.gateway.services.agents import message_details
 from zmesh.gateway.websocket.messages import Codec, ErrorOp, Line, MissedOp, PublishedOp, format_fields
 
-BUFFER_BYTES: Final = 1024 * 1024  # waiting for a client; above this, further messages wait elsewhere
-MAX_BUFFERED_BYTES: Final = 8 * BUFFER_BYTES  # an answer that would exceed this is replaced by an error
-BATCH_BYTES: Final = 64 * 1024  # the ops in one WebSocket message fill about this much
-STREAM_AHEAD: Final = 256  # items of a client's stream that its reader has not used yet
-STREAM_BYTES: Final = 1024 * 1024  # the same in bytes, for any stream
+# A client's buffer is full at this size. Senders then wait, and published messages go to its backlog.
+BUFFER_BYTES: Final = 1024 * 1024
+# An answer that would grow the buffer beyond this size is replaced by an error.
+MAX_BUFFERED_BYTES: Final = 8 * BUFFER_BYTES
+# Ops are combined into WebSocket messages of about this size.
+BATCH_BYTES: Final = 64 * 1024
+# A client that writes a stream may be this many items ahead of its reader.
+STREAM_AHEAD: Final = 256
+# The writer of any stream may be this many bytes ahead of its reader.
+STREAM_BYTES: Final = 1024 * 1024
 
 
 class ResumeBuffer:
@@ -49,7 +54,7 @@ class ResumeBuffer:
         self._waiters: list[asyncio.Future[None]] = []
         self._sender: _Sender | None = None
         self._is_closed = False
-        self.size = 0  # of all stored ops
+        self.size = 0  # the total length of the waiting and sent ops
 
     # -- connections ---------------------------------------------------------------------------------------------------
 
@@ -141,7 +146,7 @@ class ResumeBuffer:
         self._flush_soon()
 
     def retain(self, keeps: Callable[[Line], bool]) -> None:
-        """Drop some of the ops that were not sent yet."""
+        """Drop the unsent ops that ``keeps`` rejects."""
         waiting = self._waiting
         self._waiting = deque(filter(keeps, self._waiting))
         self.size -= sum(map(len, waiting)) - sum(map(len, self._waiting))
@@ -208,7 +213,8 @@ class _Sender:
         self.send = send
         self.may_send = may_send
         self.is_busy = False
-        self.flushing: asyncio.Task[None] | None = None  # scheduled, but not started
+        # This task is set from when a flush is scheduled until it ends.
+        self.flushing: asyncio.Task[None] | None = None
 
 
 class EventBacklog:
@@ -288,7 +294,8 @@ class StreamWindow:
 
     def __init__(self, ahead: int) -> None:
         self._ahead = ahead
-        self._sizes: deque[int] = deque()  # of the unused items
+        # These are the sizes of the items that the reader has not used yet, and their sum.
+        self._sizes: deque[int] = deque()
         self._size = 0
         self._taken = 0
         self._changed = asyncio.Event()
@@ -320,7 +327,7 @@ class ClientWork:
         """With ``packs_text``, the requester reads MessagePack, so the client's text must be converted."""
         self.message = message
         self.packs_text = packs_text
-        self.encoding = Encoding.BYTES  # of the answer
+        self.encoding = Encoding.BYTES  # the answer's encoding
         self.ended: asyncio.Future[bytes | None] = asyncio.get_running_loop().create_future()
         self._items: deque[bytes] = deque()
         self._size = 0

@@ -1,8 +1,9 @@
 """The messages between a client and the gateway over a WebSocket (docs/reference/websocket.md).
 
-Both sides start requests, streams and messages with an ``id`` of their choice, and answers refer to that ``id``.
-Therefore both sides use the same structures. A ``Codec`` encodes them as JSON, with one or more lines in a WebSocket
-message, or as MessagePack.
+Each message of the protocol is an *op*. Either side starts an operation, such as a request, with an ``id`` of its
+choice, and the other side's answers repeat that ``id``. Both sides therefore use the same classes for answers.
+
+A ``Codec`` encodes ops as JSON or MessagePack. An encoded op is a *line*, and one WebSocket message can have several.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ from zmesh.gateway.services.values import Format, encoding_of, value_fields
 
 VERSION: Final = 1
 MAX_PAYLOAD_BYTES: Final = 1024 * 1024
-MAX_NEWEST_BYTES: Final = 4 * MAX_PAYLOAD_BYTES  # one at a time, and only for clients that ask: a raw picture in 720p
+# A subscription with ``newest`` gets one message at a time, so that message may be larger. A raw 720p image fits.
+MAX_NEWEST_BYTES: Final = 4 * MAX_PAYLOAD_BYTES
 Line: TypeAlias = str | bytes  # an encoded op
 JSON_PROTOCOL: Final = "zmesh-v1"
 MSGPACK_PROTOCOL: Final = "zmesh-v1-msgpack"
@@ -73,7 +75,9 @@ def check_content(text: str | None, data: bytes | None) -> bytes:
 
 def encoding_in(sent: ToAgentOp | PublishOp | BroadcastOp | AnswerOp, payload: bytes) -> Encoding:
     """The encoding of an op's payload. Without a format, ``data`` is opaque."""
-    return encoding_of(payload, sent.format or ("bytes" if sent.text is None else None))
+    if not sent.format and sent.text is None:
+        return encoding_of(payload, "bytes")
+    return encoding_of(payload, sent.format)
 
 
 def format_fields(codec: Codec, message: AgentMessage) -> dict[str, Any]:
@@ -89,7 +93,8 @@ class _WithValue(_Op, kw_only=True):
     format: Format | None = None
     value: msgspec.Raw = msgspec.Raw()
     value_error: str = ""
-    details: dict[str, object] | None = None  # for a client that has asked for them in ``hello``
+    # The message's remaining fields are included if the client has asked for details in ``hello``.
+    details: dict[str, object] | None = None
 
 
 # -- start of a connection ---------------------------------------------------------------------------------------------
@@ -98,31 +103,41 @@ class _WithValue(_Op, kw_only=True):
 class HelloOp(_FromClient):
     """The first message of every connection."""
 
-    token: str = ""  # may be omitted if the HTTP request had one
-    session: str = ""  # the previous session, to be continued
-    received: int = 0  # the number of messages received in that session
-    agent: bool = False  # whether the client receives messages, and needs an agent of its own
-    capabilities: tuple[str, ...] = ()  # of that agent
+    # The token may be omitted if the HTTP request had one.
+    token: str = ""
+    # To resume a session, the client names it, and says how many messages it has received in it.
+    session: str = ""
+    received: int = 0
+    # A client that receives messages asks for an agent of its own, which the next three fields describe.
+    agent: bool = False
+    capabilities: tuple[str, ...] = ()
     metadata: dict[str, str] = {}
-    agent_id: str | int | None = None  # by default, an unused one
-    details: bool = False  # whether messages come with all their fields, and values with their versions and conflicts
+    # Without an id, the gateway chooses an unused one.
+    agent_id: str | int | None = None
+    # With details, messages come with all their fields, and values with their versions and conflicts.
+    details: bool = False
 
 
 class SessionLimits(Struct):
     """The limits of a session."""
 
-    open: int  # requests, streams, subscriptions and writes that may be open
-    payload_bytes: int  # of one message
-    unacknowledged: int  # messages after which the other side must acknowledge
-    window_s: float  # how long a session waits for a new connection
-    buffer_bytes: int  # for waiting messages; above it, group messages are dropped and counted
+    # This many requests, streams, subscriptions and writes may be open at once.
+    open: int
+    # The payload of one message may have this size.
+    payload_bytes: int
+    # Each side must send an ``ack`` after it has received this many messages.
+    unacknowledged: int
+    # After a disconnect, the session waits this long for a new connection.
+    window_s: float
+    # Once this many bytes wait for the client, further group messages are dropped and counted.
+    buffer_bytes: int
 
 
 class WelcomeOp(_Op):
     """The answer to ``hello``."""
 
     version: int
-    session: str  # a secret
+    session: str  # The session's id is a secret.
     resumed: bool  # whether a previous session continues
     received: int  # the number of messages received from the client in this session
     node: str  # the name of the gateway's node
@@ -134,8 +149,9 @@ class WelcomeOp(_Op):
 class ByeOp(_Op):
     """The last op before the gateway closes a connection."""
 
-    error: str  # for programs, such as NotLetIn
-    text: str  # for people
+    # ``error`` is a name for programs, such as NotLetIn, and ``text`` explains it to people.
+    error: str
+    text: str
 
 
 class TokenOp(_FromClient):
@@ -162,7 +178,8 @@ class AnswerOp(_WithValue):
     """The answer to a request."""
 
     id: int
-    from_agent: str = ""  # empty if sent by a client
+    # A client leaves the sender empty.
+    from_agent: str = ""
     text: str | None = None
     data: bytes | None = None
 
@@ -200,15 +217,18 @@ class DoneOp(_Op):
     """A message was handled, or an operation is complete."""
 
     id: int
-    message_id: str = ""  # of the sent message, for ``zmesh why``
-    expires_in_s: float | None = None  # after ``token``: the lifetime of the new one
+    # The id of the sent message can be passed to ``zmesh why``.
+    message_id: str = ""
+    # The answer to ``token`` has the remaining lifetime of the new token.
+    expires_in_s: float | None = None
 
 
 class ErrorOp(_Op):
     """The operation ``id`` has failed. Without an ``id``, it is about the connection or an unreadable message."""
 
-    error: str  # for programs, such as RequestTimeout
-    text: str  # for people
+    # ``error`` is a name for programs, such as RequestTimeout, and ``text`` explains it to people.
+    error: str
+    text: str
     id: int | None = None
 
 
@@ -231,14 +251,15 @@ class ToAgentOp(_FromClient):
     to: str | int  # an agent's id, or a capability
     text: str | None = None
     data: bytes | None = None
-    choice: Choice | None = None  # by default round robin, and for a function whoever is free
+    # By default, agents are chosen in turn, and a function's call goes to a free worker.
+    choice: Choice | None = None
     key: str = ""
     priority: MessagePriority = MessagePriority.NORMAL
     format: Format | None = None
 
 
 class RequestOp(ToAgentOp):
-    """Answered by ``answer`` or ``error``."""
+    """Send a request. The gateway responds with ``answer`` or ``error``."""
 
     timeout_s: float | None = None
     idle_timeout_s: float | None = None
@@ -247,7 +268,7 @@ class RequestOp(ToAgentOp):
 
 
 class StreamOp(ToAgentOp):
-    """Answered by one ``item`` for each item, then ``end`` or ``error``."""
+    """Request a stream. The gateway sends one ``item`` for each item, and then ``end`` or ``error``."""
 
     ahead: int = 256
     timeout_s: float | None = None
@@ -257,7 +278,10 @@ class StreamOp(ToAgentOp):
 
 
 class SendOp(ToAgentOp):
-    """Answered by ``done`` when the message is sent, or, if it is durable, stored on the disk of the gateway's node."""
+    """Send a one-way message.
+
+    The gateway responds with ``done`` once the message is sent or, if it is durable, stored on disk.
+    """
 
     ttl_ms: int = 0
     durable: bool = False
@@ -281,7 +305,7 @@ class BroadcastOp(_FromClient):
 
 
 class PublishOp(_FromClient):
-    """Answered like ``send``."""
+    """Publish a message to a group. Answered like ``send``."""
 
     id: int
     group: str
@@ -348,7 +372,7 @@ class PresenceOp(_FromClient):
 
 
 class GetOp(_FromClient):
-    """Answered by ``value``."""
+    """Read a shared value. Answered by ``value``."""
 
     id: int
     key: str
@@ -384,7 +408,7 @@ class DeleteOp(_FromClient):
 
 
 class KeysOp(_FromClient):
-    """Answered by ``keys``."""
+    """List the keys that begin with ``prefix``. Answered by ``keys``."""
 
     id: int
     prefix: str = ""
@@ -405,12 +429,16 @@ class MessageOp(_WithValue):
     kind: str  # "message", "request" or "stream"
     text: str | None = None
     data: bytes | None = None
-    group: str | None = None  # set if it was published to a queue of this group
+    # The group is set if the message reached the client as a member of a queue group.
+    group: str | None = None
     key: str = ""
     timeout_s: float | None = None  # how long the requester will wait
-    offset: int = 0  # of a stream: the number of items that the requester has
-    function: str = ""  # set for a call of a function that the client serves
-    subscription: str = ""  # set for an event of a durable queue group: the ``group`` of its ``join``
+    # A resumed stream skips this many items, which the requester already has.
+    offset: int = 0
+    # The function's name is set if the message calls a function that the client serves.
+    function: str = ""
+    # An event of a durable queue group repeats the ``group`` of the client's ``join``.
+    subscription: str = ""
 
 
 class ServingOp(_Op):
@@ -429,7 +457,8 @@ class PublishedOp(_WithValue):
     group: str | None = None
     key: str = ""
     retained: bool = False
-    newest: bool = False  # the client acknowledges it at once: only then does it get the next one
+    # The client must acknowledge such a message at once, because it gets the next one only then.
+    newest: bool = False
 
 
 class MissedOp(_Op):
@@ -573,7 +602,9 @@ class JsonCodec:
             raise msgspec.DecodeError(
                 f"{error}: to send binary data, connect with the subprotocol {MSGPACK_PROTOCOL}"
             ) from None
-        return (text,) if "\n" not in text else [line for line in text.split("\n") if line]
+        if "\n" not in text:
+            return (text,)
+        return [line for line in text.split("\n") if line]
 
     def message(self, lines: Sequence[Line]) -> dict[str, object]:
         text = lines[0] if len(lines) == 1 else "\n".join(cast("Sequence[str]", lines))

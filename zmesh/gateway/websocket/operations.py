@@ -23,7 +23,8 @@ from zmesh.gateway.websocket.flow_control import MAX_BUFFERED_BYTES, ResumeBuffe
 from zmesh.gateway.websocket.messages import check_content, check_size, encoding_in, format_fields
 from zmesh.topics.backend import publish_options
 
-MAX_OPEN: Final = 256  # requests, streams, subscriptions and writes that one client may have open
+# One client may have this many requests, streams, subscriptions and writes open.
+MAX_OPEN: Final = 256
 _WATCHES: Final = (op.PresenceOp, op.WatchOp, op.ServeOp)
 
 Reply: TypeAlias = Struct | None  # None: the operation has already sent its answer
@@ -116,7 +117,8 @@ class ClientSender:
         self._caller = caller
         self._buffer = buffer
         self._open_ops = open_ops
-        self._windows: dict[int, StreamWindow] = {}  # of streams to the client, by the client's id
+        # Each stream to the client has a window, under the id of its op.
+        self._windows: dict[int, StreamWindow] = {}
         gateway.session_counts[agent.agent_id] += 1
 
     async def _current_agent(self) -> Agent:

@@ -34,7 +34,8 @@ from zmesh.gateway.websocket.messages import Codec, Line, check_content
 from zmesh.gateway.websocket.operations import ClientSender, OpenOps, Perform, Reply
 from zmesh.security import Act
 
-UNACKNOWLEDGED: Final = 64  # the other side must acknowledge at least after so many ops
+# Each side must acknowledge after it has received this many ops.
+UNACKNOWLEDGED: Final = 64
 
 
 class ClientSession:
@@ -52,11 +53,14 @@ class ClientSession:
         """``sender`` is the agent that sends for clients without an agent of their own."""
         self._gateway = gateway
         self._address = address
-        self.caller = caller = caller.copy()  # it changes with each new token
+        # The session needs its own copy, because each new token changes it.
+        caller = caller.copy()
+        self.caller = caller
         self.codec = codec
         self.buffer = ResumeBuffer(codec, gateway.tasks)
-        self.received = 0  # the number of the client's ops
-        self._acknowledged = 0  # of those, the acknowledged ones
+        # These count the client's ops that have arrived, and those that the gateway has acknowledged.
+        self.received = 0
+        self._acknowledged = 0
         self._needs_filtering = False  # whether rights have changed since the client last resumed
         self._state = ClientState(caller)
         self._open_ops = OpenOps(caller, self.buffer, gateway.tasks)
@@ -133,7 +137,8 @@ class ClientSession:
         Raises ``UsageError``.
         """
         self.buffer.resume(received)
-        if self._needs_filtering:  # of the ops that were sent, and have not arrived
+        # Ops that were sent but have not arrived are waiting again, and must pass the new rights too.
+        if self._needs_filtering:
             self._needs_filtering = False
             self.buffer.retain(self._may_be_sent)
         self.receiver.backlog.drain_soon()
@@ -203,7 +208,8 @@ class ClientSession:
             raise UsageError(f"{op.op_name(kind.__name__)!r} must be sent first, and only once per connection")
         try:
             handle(request)
-        except UsageError as error:  # without an id, because it would be one of the gateway's ids
+        # The error has no id, because the client would mistake the gateway's id for one of its own.
+        except UsageError as error:
             if isinstance(request, op.HANDLER_OPS):
                 self.works.abort(request.id or 0, str(error))
             self.buffer.emit(op.ErrorOp("UsageError", f"{op.op_name(kind.__name__)}: {error}"))
@@ -250,7 +256,8 @@ class ClientSession:
         if found.value is None:
             return op.ValueOp(number, found.key, other=found.other or None)
         details = found.details(_content_fields) if self.receiver.wants_details else None
-        return op.ValueOp(number, found.key, *content_of(found.value.data), found.seen, found.other or None, details)
+        text, data = content_of(found.value.data)
+        return op.ValueOp(number, found.key, text, data, found.seen, found.other or None, details)
 
     async def _put(self, request: op.PutOp) -> Reply:
         data = check_content(request.text, request.data)

@@ -22,10 +22,10 @@ from zmesh.security.rulings_file import Rulings, machine_certificate
 CONTEXT: Final = b"zmesh audit beginning 1\0"
 MAX_BYTES: Final = 8192
 MAX_ENDED: Final = 32
-MAX_REASON: Final = 300  # characters
+MAX_REASON_CHARS: Final = 300
 
 _LogId = Annotated[str, Meta(pattern=r"^[0-9a-f]{32}\Z")]
-_Text = Annotated[str, Meta(max_length=MAX_REASON)]
+_Text = Annotated[str, Meta(max_length=MAX_REASON_CHARS)]
 
 
 class LogReset(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
@@ -33,7 +33,7 @@ class LogReset(Struct, array_like=True, forbid_unknown_fields=True, frozen=True)
 
     mesh_id: str
     machine: _Text  # whose log it is
-    log: _LogId  # the new one
+    log: _LogId  # the id of the new log
     ended: Annotated[tuple[_LogId, ...], Meta(max_length=MAX_ENDED)]
     by: str  # the node that has signed
     user: _Text
@@ -49,15 +49,16 @@ class SignedLogReset(Struct, frozen=True):
 
     reset: LogReset
     certificate: bytes  # the signer's chain
-    proof: bytes  # all of it, as it is stored and sent
+    proof: bytes  # the statement, its signature and the chain, as they are stored and sent
 
     def roles(self, rulings: Rulings) -> tuple[str, ...]:
-        """Those that the signer's machine has now."""
-        _, machine, keys = prove(machine_certificate((self.reset.by, self.certificate))[1], *rulings.mesh)
+        """Return the roles that the signer's machine has now."""
+        _, chain = machine_certificate((self.reset.by, self.certificate))
+        _, machine, keys = prove(chain, *rulings.mesh)
         return tuple(rulings.role_changes().roles_of(keys.public_keys[0].holder, machine.roles))
 
     def entry(self, at_ms: int, detail: str) -> AuditEntry:
-        """The entry about it, in the new log and in those of witnesses."""
+        """Create the entry that records this reset, in the new log and in the logs of witnesses."""
         reset = self.reset
         return AuditEntry(
             at_ms=at_ms,
@@ -72,9 +73,11 @@ class SignedLogReset(Struct, frozen=True):
 
 
 def check_reason(reason: object) -> str:
-    """Raises ``UsageError``."""
-    if not isinstance(reason, str) or not reason.strip() or len(reason) > MAX_REASON or not reason.isprintable():
-        raise UsageError(f"give the reason for starting a new audit log, in one line of up to {MAX_REASON} characters")
+    """Validate the reason for a reset, and return it without surrounding spaces. Raises ``UsageError``."""
+    if not isinstance(reason, str) or not reason.strip() or len(reason) > MAX_REASON_CHARS or not reason.isprintable():
+        raise UsageError(
+            f"give the reason for starting a new audit log, in one line of up to {MAX_REASON_CHARS} characters"
+        )
     return reason.strip()
 
 
@@ -112,7 +115,7 @@ def log_reset_of(files: AuditFiles, mesh_id: str, authority_public: bytes) -> Si
     try:
         signed = read_log_reset(proof, mesh_id, authority_public) if proof else None
     except ProtocolViolation:
-        return None  # then it excuses nothing
+        return None  # An invalid statement counts as none.
     return signed if signed is not None and signed.reset.log == files.log_id() else None
 
 

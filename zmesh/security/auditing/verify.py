@@ -37,7 +37,7 @@ from zmesh.security.crypto.certificates import Identity, is_genuine, prove
 from zmesh.security.crypto.keys import explained
 from zmesh.security.protocol.chains import CLOCK_GRACE_MS, CertificateRefused
 
-# part of what is signed, so that a signature for another purpose is not valid
+# This prefix is signed too, so that a signature for another purpose is not valid here.
 CONTEXT: Final = b"zmesh audit checkpoint 1\0"
 MAX_PROOF_BYTES: Final = 4096
 
@@ -47,11 +47,11 @@ class Checkpoint(Struct, array_like=True, forbid_unknown_fields=True, frozen=Tru
 
     mesh_id: str
     node: str  # the node whose log it is
-    log: str  # as in ``AuditHeader``
+    log: str  # the log's id, as in ``AuditHeader``
     number: int  # the number of the last entry
     hash: str
     witness: str  # the node that states it
-    at_ms: int  # by the clock of the witness
+    at_ms: int  # the time on the witness's clock
 
 
 class _SignedCheckpoint(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
@@ -146,7 +146,8 @@ def check_log(
     remembered = sorted(remembered, key=lambda checkpoint: checkpoint.number)
     try:
         if files.segments():
-            with files.locked(), explained("read", files.directory):  # otherwise an entry may be half written
+            # Without the lock, the last entry could be half written.
+            with files.locked(), explained("read", files.directory):
                 found = {path: path.read_bytes() for path in files.segments()}
             for path, data in found.items():
                 check.read(path, data, files.box())
@@ -194,33 +195,35 @@ class _Check:
         lines = data.split(b"\n")
         torn = lines.pop()
         if not lines:
-            raise _ProblemFound(self._next, path, "the audit log file contains no complete line")
+            raise _ProblemFound(self._next_number, path, "the audit log file contains no complete line")
         lines = box.open(lines)
         self._read_header(path, lines[0])
         for line in lines[1:]:
             self._read_line(path, line)
         if torn:
-            raise _ProblemFound(self._next, path, f"entry {self._next} is incomplete or truncated")
+            raise _ProblemFound(self._next_number, path, f"entry {self._next_number} is incomplete or truncated")
 
     @property
-    def _next(self) -> int:
+    def _next_number(self) -> int:
         return self.end.number + 1 if self.end is not None else 1
 
     def _read_header(self, path: Path, line: bytes) -> None:
         try:
             header = decode_header(line)
         except (msgspec.MsgspecError, UnicodeDecodeError):
-            raise _ProblemFound(self._next, path, "the first line of the file was modified or is corrupt") from None
+            raise _ProblemFound(
+                self._next_number, path, "the first line of the file was modified or is corrupt"
+            ) from None
         if header.format != FORMAT:
             raise _ProblemFound(
                 header.first, path, f"the file has format {header.format}, from a newer version of zmesh: upgrade zmesh"
             )
         if self.end is None:
             self._begin(path, header)
-        elif header.first > self._next:
-            missing = _missing(self._next, header.first - 1)
-            raise _ProblemFound(self._next, path, f"{missing}: a file was removed or truncated")
-        elif (header.log, header.first, header.previous) != (self.end.log, self._next, self.end.hash):
+        elif header.first > self._next_number:
+            missing = _missing(self._next_number, header.first - 1)
+            raise _ProblemFound(self._next_number, path, f"{missing}: a file was removed or truncated")
+        elif (header.log, header.first, header.previous) != (self.end.log, self._next_number, self.end.hash):
             raise _ProblemFound(header.first, path, f"the file does not continue from entry {self.end.number}")
 
     def _begin(self, path: Path, header: AuditHeader) -> None:
@@ -231,7 +234,7 @@ class _Check:
 
     def _read_line(self, path: Path, line: bytes) -> None:
         end = self.end
-        number = self._next
+        number = self._next_number
         if end is None:
             return
         try:

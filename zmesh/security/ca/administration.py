@@ -47,7 +47,7 @@ from zmesh.security.policy.signed import MAX_NUMBER, PolicyOrder, sign_policy
 from zmesh.security.policy.terms import TERM_SIZE, current_term, is_valid, position_of, term_of, term_starts
 from zmesh.security.propagation import Reach
 from zmesh.security.protocol.amendments import Amendment, AmendmentKind, NameRelease, amendment_in, release_in
-from zmesh.security.protocol.chains import EPHEMERAL_MARK, NAME_PATTERN, CertificateRefused
+from zmesh.security.protocol.chains import EPHEMERAL_MARK, NAME_PATTERN, CertificateRefused, machine_index
 from zmesh.security.protocol.rulings import (
     FINGERPRINT_BYTES,
     MAX_DELEGATE_NUMBER,
@@ -119,7 +119,7 @@ class _Member(Struct, frozen=True):
     @property
     def machine(self) -> KeyNames:
         """The keys of its machine, which signs for the names below its own."""
-        return self.chain.public_keys[1 if "/" in self.verified.name else 0]
+        return self.chain.public_keys[machine_index(self.verified.name)]
 
 
 @exported_from("zmesh.security")
@@ -685,7 +685,7 @@ class Administration:
 
     def _find_key(self, digest: bytes, members: Mapping[str, _Member], now_ms: int) -> tuple[str, bytes]:
         for name, member in members.items():
-            if digest in [keys.fingerprint for keys in member.chain.public_keys[: 2 if "/" in name else 1]]:
+            if digest in [keys.fingerprint for keys in member.chain.public_keys[: machine_index(name) + 1]]:
                 return name.partition("/")[0], member.machine.holder
         for ruling in self._rulings.in_force():
             # Also accept the label by which ``reinstate`` lists a machine.
@@ -714,7 +714,7 @@ def holders(rulings: Rulings) -> list[Ruling]:
 @exported_from("zmesh.security")
 def key_label(ruling: Ruling) -> str:
     """The fingerprint of a ruling's keys, which is shown if they have no name."""
-    return show_fingerprint(ruling.subject[:10])
+    return show_fingerprint(ruling.subject[:FINGERPRINT_BYTES])
 
 
 def _refused(violation: ProtocolViolation) -> None:
@@ -722,6 +722,7 @@ def _refused(violation: ProtocolViolation) -> None:
 
 
 def _key_names(keys: bytes) -> KeyNames:
+    """Wrap a ruling's subject, which may be either of the two names of a node's keys."""
     return KeyNames(keys, keys)
 
 

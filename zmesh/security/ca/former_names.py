@@ -15,7 +15,8 @@ from typing import Final
 
 from zmesh.security.crypto.keys import StoredRecord, load, save
 
-# Short, so that forgotten machines soon have no valid certificate. Renewal at half of it precedes the first warning.
+# An ephemeral certificate is short-lived, so that a forgotten machine soon has none. It is renewed after half of this
+# time, which is before the first warning of its expiry.
 EPHEMERAL_LIFE_MS: Final = 90 * 86_400_000
 FILTER_BYTES: Final = 65_536  # with 20,000 names, one new name in 2,500 is a false positive
 HASHES: Final = 4
@@ -26,13 +27,16 @@ class _Filters(StoredRecord):
 
     file_kind = "former names"
 
-    began_ms: int = 0  # of the current generation
+    began_ms: int = 0  # when the current generation began
     current: bytes = b""
     previous: bytes = b""
 
 
 class FormerNames:
-    """The file. Its methods block, and raise ``KeystoreError``. Call ``add`` in a transaction of the ledger."""
+    """Reads and updates the filters.
+
+    The methods block, and raise ``KeystoreError``. Call ``add`` in a transaction of the ledger.
+    """
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "former-names.msgpack"

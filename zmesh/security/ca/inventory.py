@@ -34,11 +34,14 @@ from zmesh.security.protocol.chains import AUTHORITY_ROLE, EPHEMERAL_MARK, Certi
 from zmesh.security.protocol.rulings import FINGERPRINT_BYTES, KeyNames, Standing
 from zmesh.security.rulings_file import Rulings, machine_certificate, signer_of
 
-# part of what is signed, so that a signature for another purpose is not valid here
+# This prefix is signed too, so that a signature for another purpose is not valid here.
 CONTEXT: Final = b"zmesh inventory 1\0"
-FOUNDER: Final = "the machine that founded the mesh"  # no ruling names it until it has given a delegation
-PAGE_BYTES: Final = 12_000  # with a signature and a certificate, a page is one record
-MAX_DEPARTED: Final = 128  # ephemeral machines that have gone, and are remembered so that they can be revoked by name
+# This stands for the root CA's name, which no ruling contains until that CA has given a delegation.
+FOUNDER: Final = "the machine that founded the mesh"
+# A page of this size still fits into one record, together with its signature and certificate.
+PAGE_BYTES: Final = 12_000
+# This many departed ephemeral machines are remembered, so that they can be revoked by name.
+MAX_DEPARTED: Final = 128
 
 
 @exported_from("zmesh.security")
@@ -129,7 +132,7 @@ class InventoryListing(Struct, frozen=True):
 class _SignedPage(Struct, frozen=True, array_like=True):
     body: bytes
     signature: bytes
-    certificate: bytes  # of the signer; empty for the root CA key
+    certificate: bytes  # the signer's certificate; empty for the root CA key
 
 
 @exported_from("zmesh.security")
@@ -170,13 +173,18 @@ class Inventory:
         return replace(records, machines=tuple(each for each in records.machines if not self._is_released(each)))
 
     def _is_released(self, entry: MachineEntry) -> bool:
-        """A revoked machine stays listed, because its entry keeps the invitations that it has used withdrawn."""
+        """Whether a ruling has forgotten this machine.
+
+        A revoked machine stays listed, because its entry keeps the invitations that it has used withdrawn.
+        """
         is_released = self.rulings.release_of(entry.name, entry.holder, entry.issued_ms) is not None
         return is_released and not is_revoked(entry, self.rulings)
 
     def _all_records(self, now_ms: int) -> InventoryRecords:
         first = next(iter(self.own), "")
-        stored = self._file.read()  # first: ``prune`` empties the ledger first, whose entries alone look permanent
+        # Read in the opposite order to ``prune``. Otherwise, a machine could appear only in the ledger, and would look
+        # permanent.
+        stored = self._file.read()
         issued = self._ledger.read().entries()
         invitations = tuple(replace(each, by=first) for each in issued.invitations)
         met = self._entries_of(self.rulings.members())
@@ -216,7 +224,8 @@ class Inventory:
         ]
         if not forgotten:
             return
-        if self._has_ledger:  # first, because only the inventory knows which machines are ephemeral
+        # Prune the ledger first, because only the inventory knows which machines are ephemeral.
+        if self._has_ledger:
             self._ledger.forget(forgotten, now_ms)
         self._file.remove({(each.name, each.holder) for each in forgotten})
 
@@ -261,7 +270,9 @@ class Inventory:
     def untold(self, concerns: Callable[[str], bool], now_ms: int, why: str) -> Reach:
         """The reach of a decision that was only stored on this machine, for this reason."""
         names: dict[str, None] = {}
-        with suppress(KeystoreError):  # the decision is made, whatever else is damaged
+        # The decision is already stored, so damaged files must not fail it. The members serve as a fallback if the full
+        # listing cannot be read.
+        with suppress(KeystoreError):
             names = dict.fromkeys(self.rulings.members())
             names = dict.fromkeys(each.name for each in self.listing(now_ms, warns=False).expected(now_ms))
         others = [name for name in names if name not in self.own and concerns(name)]
@@ -348,7 +359,9 @@ class Inventory:
         invitations = tuple(each for each in entries[first:end] if isinstance(each, InvitationEntry))
         body = msgspec.msgpack.encode(InventoryRecords(machines, invitations))
         signed = msgspec.msgpack.encode(_SignedPage(body, *authority.sign_ruling(CONTEXT + body)))
-        return signed, end if first < end < len(entries) else 0
+        has_more = first < end < len(entries)
+        next_index = end if has_more else 0
+        return signed, next_index
 
     def add_pages(self, pages: Iterable[bytes], now_ms: int) -> None:
         """Store what a holder of the authority has sent. Raises ``ProtocolViolation`` if none has signed it."""
@@ -380,7 +393,8 @@ def users_by_label(records: InventoryRecords) -> dict[str, list[MachineEntry]]:
 def names_of(entry: MachineEntry, rulings: Rulings) -> KeyNames:
     """The names of a machine's keys. Without its certificate, the fingerprint is not known."""
     with suppress(CertificateRefused):
-        return prove(entry.certificate, *rulings.mesh)[2].public_keys[0]
+        _, _, keys = prove(entry.certificate, *rulings.mesh)
+        return keys.public_keys[0]
     return KeyNames(entry.holder, entry.holder)
 
 
@@ -411,7 +425,10 @@ def named_machines(rulings: Rulings) -> frozenset[str]:
 
 @lru_cache(maxsize=1)
 def _parties_of(signed: SignedPolicy | None) -> tuple[Party, ...]:
-    """The result is cached, because parsing a large policy at each enrolment would delay heartbeats."""
+    """Return the parties of the enforced and the observed policy.
+
+    The result is cached, because parsing a large policy at each enrolment would delay heartbeats.
+    """
     texts = texts_of(signed.order) if signed is not None else ()
     parties: list[Party] = []
     for text in filter(None, texts):

@@ -35,6 +35,7 @@ from zmesh.security.protocol.chains import (
     SignedCertificate,
     check_claims,
     check_period,
+    machine_index,
 )
 from zmesh.security.protocol.rulings import CertifiedKeys, Ruling, Standing
 
@@ -43,8 +44,9 @@ from zmesh.security.protocol.rulings import CertifiedKeys, Ruling, Standing
 # Decoding accepts a single encoding, the one that ``encode_chain`` makes. So every changed bit of a chain is noticed,
 # even one that no signature covers.
 
-MAX_CHAIN_BYTES = 4096  # two certificates are about 500 bytes; a stranger cannot make us parse more than this
-# part of what is signed, so that a signature for another purpose is not valid here
+# This limits what an unauthenticated peer can make a node parse. Two certificates take about 500 bytes.
+MAX_CHAIN_BYTES = 4096
+# This prefix is signed too, so that a signature for another purpose is not valid here.
 SIGNED_CONTEXT = b"zmesh certificate 1\0"
 
 
@@ -176,7 +178,7 @@ class Identity(HoldsSecrets, Struct, frozen=True, kw_only=True):
 
         Certificates that the machine signs expire with it.
         """
-        return decode_chain(self.certificate)[1 if "/" in self.node_id else 0].certificate.not_after_ms
+        return decode_chain(self.certificate)[machine_index(self.node_id)].certificate.not_after_ms
 
     def __repr__(self) -> str:
         return f"Identity(node_id={self.node_id!r}, mesh={self.mesh!r}, fingerprint={self.fingerprint!r})"
@@ -184,7 +186,8 @@ class Identity(HoldsSecrets, Struct, frozen=True, kw_only=True):
 
 # -- checking certificates and signatures ------------------------------------------------------------------------------
 
-MAX_REMEMBERED: Final = 8192  # chains of some 500 bytes; all nodes of a process share them
+# All nodes of a process share a cache of this many chains, at about 500 bytes each.
+MAX_REMEMBERED: Final = 8192
 
 
 @exported_from("zmesh.security")
@@ -278,7 +281,8 @@ class Verifier:
     def revocation_of(self, chain: bytes) -> str:
         """Why the owner of this chain was revoked; "" if it was not, or the chain is not valid."""
         try:
-            self._check_rulings(prove(chain, self._mesh_id, self._authority_public)[2])
+            _, _, keys = prove(chain, self._mesh_id, self._authority_public)
+            self._check_rulings(keys)
         except CertificateRefused as refusal:
             return str(refusal) if refusal.reason_code is RefusalReason.REVOKED else ""
         return ""
@@ -294,7 +298,7 @@ class Verifier:
     def former_key_of(self, name: str, chain: bytes) -> bytes | None:
         """Internal. Like ``signing_key_of`` for an ephemeral machine, whatever the dates and the rulings."""
         try:
-            verified = prove(chain, self._mesh_id, self._authority_public)[1]
+            _, verified, _ = prove(chain, self._mesh_id, self._authority_public)
         except CertificateRefused:
             return None
         return verified.signing_public if verified.name == name and is_ephemeral(chain) else None
@@ -304,9 +308,10 @@ class Verifier:
 def prove(
     chain: bytes, mesh_id: str, authority_public: bytes
 ) -> tuple[Certificate, VerifiedCertificate, CertifiedKeys]:
-    """Check everything about a chain but its dates and the rulings. Returns its leaf. Raises ``CertificateRefused``.
+    """Check everything about a chain but its dates and the rulings. Raises ``CertificateRefused``.
 
-    The cache only keeps valid chains, because it does not store exceptions.
+    Returns the leaf, the same certificate in its public form, and the keys of the whole chain. The cache only keeps
+    valid chains, because it does not store exceptions.
     """
     links = decode_chain(chain)
     leaf = check_claims(links, mesh_id=mesh_id, authority_public=authority_public, is_genuine=is_genuine)
@@ -327,7 +332,7 @@ def prove(
         names=tuple(certificate.name for certificate in certificates),
         public_keys=public_keys,
         is_by_delegation=len(certificates) > 1 and "/" not in certificates[-2].name,
-        issued_ms=certificates[1 if "/" in leaf.name else 0].not_before_ms,
+        issued_ms=certificates[machine_index(leaf.name)].not_before_ms,
     )
     return leaf, verified, keys
 
@@ -357,7 +362,8 @@ def check_key(verified: VerifiedCertificate, curve_public: bytes) -> None:
 STATEMENT_CONTEXT: Final = b"zmesh statement 2\0"
 BROADCAST_CONTEXT: Final = b"zmesh broadcast 1\0"
 
-MAX_STATEMENTS: Final = 16_384  # of some 200 bytes; all nodes of a process share them
+# All nodes of a process share a cache of this many verified statements, at about 200 bytes each.
+MAX_STATEMENTS: Final = 16_384
 
 
 @exported_from("zmesh.security")

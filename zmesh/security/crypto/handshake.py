@@ -24,7 +24,8 @@ from nacl.bindings import crypto_box_keypair
 from zmesh.security.crypto.keys import HoldsSecrets, shared_key, z85_decode, z85_encode
 
 KEY_BYTES: Final = 32
-PROOF_BYTES: Final = 2 * KEY_BYTES  # of the second and third packet: a public key, and a hash that proves it
+# The second and third packets each have a public key, and a hash as its proof.
+PROOF_BYTES: Final = 2 * KEY_BYTES
 
 _DIALLER: Final = b"zmesh dialler"
 _LISTENER: Final = b"zmesh listener"
@@ -40,7 +41,7 @@ class DiallerProof(HoldsSecrets):
 
     def __init__(self, protocol: bytes, keys: tuple[bytes, bytes], listener_key: bytes) -> None:
         """``protocol`` names the protocol and its version. All keys are Z85."""
-        self._keys = keys
+        self._public_key, self._secret_key = keys
         self._listener_key = listener_key
         new_public, self._new_secret = _new_keys()
         self.hello = protocol + new_public  # the first packet
@@ -54,8 +55,8 @@ class DiallerProof(HoldsSecrets):
             packet[KEY_BYTES:], _proof(shared_key(self._new_secret, self._listener_key), _LISTENER, transcript)
         ):
             raise ValueError("the process listening at that address does not have the node's key")
-        public = z85_decode(self._keys[0])
-        return public + _proof(shared_key(self._keys[1], z85_encode(listener_new)), _DIALLER, transcript + public)
+        public = z85_decode(self._public_key)
+        return public + _proof(shared_key(self._secret_key, z85_encode(listener_new)), _DIALLER, transcript + public)
 
 
 class ListenerProof(HoldsSecrets):
@@ -66,8 +67,9 @@ class ListenerProof(HoldsSecrets):
         if len(hello) != hello_bytes(protocol) or not hello.startswith(protocol):
             raise ValueError("the peer uses a different protocol or protocol version")
         new_public, self._new_secret = _new_keys()
-        self._transcript = hello + z85_decode(keys[0]) + new_public + binding
-        key = shared_key(keys[1], z85_encode(hello[len(protocol) :]))
+        public_key, secret_key = keys
+        self._transcript = hello + z85_decode(public_key) + new_public + binding
+        key = shared_key(secret_key, z85_encode(hello[len(protocol) :]))
         self.answer = new_public + _proof(key, _LISTENER, self._transcript)
 
     def dialler(self, packet: bytes) -> bytes:

@@ -25,8 +25,10 @@ from zmesh.base.public import exported_from
 from zmesh.errors import InvitationError
 from zmesh.security.crypto.keys import HoldsSecrets
 
-CODE_DIGITS: Final = 6  # one guess in a million
-MESSAGE_BYTES: Final = 33  # of SPAKE2: the side, and a point
+# An impostor's single guess succeeds once in a million attempts.
+CODE_DIGITS: Final = 6
+# A SPAKE2 message has one byte for the side, and a point of the curve.
+MESSAGE_BYTES: Final = 33
 PROOF_BYTES: Final = 32
 WRONG_CODE: Final = "wrong pairing code: the other machine now shows a new one, unless this was the third attempt"
 
@@ -102,7 +104,8 @@ def _finish(exchange: Any, message: bytes) -> bytes:
         if len(message) != MESSAGE_BYTES:
             raise ValueError(f"{len(message)} bytes")
         key: bytes = exchange.finish(message)
-    except (SPAKEError, NotOnCurve, ValueError, AssertionError):  # not a point of the curve, or our own message
+    # The message is not a point of the curve, or is this side's own message.
+    except (SPAKEError, NotOnCurve, ValueError, AssertionError):
         raise InvitationError("the other machine sent a message that is not part of the pairing protocol") from None
     return key
 

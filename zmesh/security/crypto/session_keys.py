@@ -24,15 +24,19 @@ if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 SESSION_MAGIC: Final = b"\0zmesh sealed 2\0"
-KEY_PURPOSE: Final = "session key for "  # precedes the purpose of the messages
+# A key is sealed for its messages' purpose, with this prefix.
+KEY_PURPOSE: Final = "session key for "
 LENGTH_BYTES: Final = 2
 KEY_START: Final = len(SESSION_MAGIC) + LENGTH_BYTES
 KEY_BYTES: Final = 32
 NONCE_BYTES: Final = 12
 TAG_BYTES: Final = 16
-KEY_LIFETIME_S: Final = 60  # limits what a key that is read from the sender's memory can decrypt
-MAX_SESSION_PAYLOAD_BYTES: Final = 16 << 20  # for more, a new key is a negligible cost; the cipher stops at 2 GiB
-MAX_CACHED_KEYS: Final = 1024  # of a receiver; a key that was evicted is decrypted again from the next message
+# The short lifetime limits what a key that is stolen from the sender's memory can decrypt.
+KEY_LIFETIME_S: Final = 60
+# A larger payload gets a key of its own, whose cost is then negligible. The cipher's limit is 2 GiB.
+MAX_SESSION_PAYLOAD_BYTES: Final = 16 << 20
+# A receiver caches this many keys. It decrypts an evicted key again from the next message.
+MAX_CACHED_KEYS: Final = 1024
 
 
 def _cipher(key: bytes) -> ChaCha20Poly1305:

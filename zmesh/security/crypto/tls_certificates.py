@@ -23,7 +23,8 @@ from zmesh.security.crypto.keys import HoldsSecrets
 if TYPE_CHECKING:
     from cryptography import x509
 
-LIFE: Final = timedelta(days=3650)  # not checked by anyone, and the certificate ends with its process
+# No peer checks the dates of a self-signed certificate, which is discarded when its process ends.
+LIFE: Final = timedelta(days=3650)
 
 
 def fingerprint_of_certificate(der: bytes) -> bytes:
@@ -39,7 +40,10 @@ class TlsCertificate(HoldsSecrets, Struct, frozen=True):
 
     @classmethod
     def generate(cls, password: bytes = b"") -> TlsCertificate:
-        """With a password, the key is encrypted. The first call takes 50 ms, for the import. Raises ``ImportError``."""
+        """Create a key and its certificate.
+
+        With a password, the key is encrypted. The first call takes 50 ms, for the import. Raises ``ImportError``.
+        """
         load("cryptography.x509")
         from cryptography import x509
         from cryptography.hazmat.primitives import hashes, serialization
@@ -68,8 +72,9 @@ class TlsCertificate(HoldsSecrets, Struct, frozen=True):
 
 # -- for browsers ------------------------------------------------------------------------------------------------------
 
-WEB_LIFE: Final = timedelta(days=397)  # browsers refuse longer ones of public authorities
-CLOCKS_DIFFER: Final = timedelta(days=2)
+# Browsers refuse longer lifetimes from public CAs.
+WEB_LIFE: Final = timedelta(days=397)
+MAX_CLOCK_SKEW: Final = timedelta(days=2)
 AUTHORITY_PERIOD: Final = datetime(2025, 1, 1), datetime(2049, 12, 31)
 # These are the only names and addresses for which the authority is trusted. So a stolen root CA key cannot be used to
 # fake a bank's site.
@@ -101,7 +106,7 @@ class WebAuthority(HoldsSecrets):
         from cryptography import x509
         from cryptography.hazmat.primitives.asymmetric import ec
 
-        order = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # of the curve P-256
+        order = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551  # the order of the curve P-256
         derived = hmac.digest(founding_seed, b"zmesh/web-authority/1", "sha512")
         self._key = ec.derive_private_key(int.from_bytes(derived) % (order - 1) + 1, ec.SECP256R1())
         self._name = x509.Name(
@@ -148,7 +153,7 @@ class WebAuthority(HoldsSecrets):
         subject = x509.Name([x509.NameAttribute(x509.NameOID.ORGANIZATION_NAME, "zmesh gateway")])
         certificate = (
             x509.CertificateBuilder(self._name, subject, key.public_key(), x509.random_serial_number())
-            .not_valid_before(now - CLOCKS_DIFFER)
+            .not_valid_before(now - MAX_CLOCK_SKEW)
             .not_valid_after(now + WEB_LIFE)
             .add_extension(x509.SubjectAlternativeName(list(map(_alternative, hosts))), critical=False)
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)

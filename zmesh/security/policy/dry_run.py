@@ -17,16 +17,20 @@ from zmesh.security.policy.parser import MAX_POLICY_BYTES, PolicyError, PolicyPr
 from zmesh.security.policy.signed import PolicyOrder
 
 MARK: Final = b"\n# zmesh observes another policy beside this one: "
-MAX_PIECES_BYTES: Final = 4 * MAX_POLICY_BYTES  # before compression
+# This limits the size of the pieces after decompression.
+MAX_PIECES_BYTES: Final = 4 * MAX_POLICY_BYTES
 
 _Line = Annotated[int, Meta(ge=0)]
-Piece = bytes | tuple[_Line, _Line]  # a new line, or the lines of the policy in force from one up to another
+# A piece of the observed policy is a new line, or a range (start, end) of lines of the enforced policy.
+Piece = bytes | tuple[_Line, _Line]
 _decode_pieces = msgspec.msgpack.Decoder(list[Piece]).decode
 
 
 def texts_of(order: PolicyOrder) -> tuple[bytes, bytes]:
     """The text of the policy that an order puts in force, and of the one that it observes; b"" for none."""
-    in_force, observed = (b"", order.text) if order.is_observed else split_text(order.text)
+    if order.is_observed:
+        return b"", restore_new_rules(order.text)
+    in_force, observed = split_text(order.text)
     return restore_new_rules(in_force), restore_new_rules(observed)
 
 
@@ -43,7 +47,11 @@ def split_text(text: bytes) -> tuple[bytes, bytes]:
     lines = in_force.splitlines(keepends=True)
     observed = bytearray()
     for piece in pieces:
-        observed += piece if isinstance(piece, bytes) else b"".join(lines[piece[0] : piece[1]])
+        if isinstance(piece, bytes):
+            observed += piece
+        else:
+            start, end = piece
+            observed += b"".join(lines[start:end])
         if len(observed) > MAX_POLICY_BYTES:
             return text, b""
     return in_force, bytes(observed)
@@ -63,13 +71,19 @@ def join_texts(in_force: bytes, observed: bytes) -> bytes:
 
 
 def _pieces(in_force: bytes, observed: bytes) -> list[Piece]:
+    """Express the observed policy as ranges of the enforced policy's lines, and the new lines between them."""
     lines = in_force.splitlines(keepends=True)
     index_of = {line: at for at, line in reversed(list(enumerate(lines)))}
     pieces: list[Piece] = []
     for line in observed.splitlines(keepends=True):
         last = pieces[-1] if pieces else b""
-        if isinstance(last, tuple) and lines[last[1] : last[1] + 1] == [line]:
-            pieces[-1] = last[0], last[1] + 1
+        if isinstance(last, tuple):
+            start, end = last
+            if end < len(lines) and lines[end] == line:
+                pieces[-1] = start, end + 1
+                continue
+        if line in index_of:
+            pieces.append((index_of[line], index_of[line] + 1))
         else:
-            pieces.append((index_of[line], index_of[line] + 1) if line in index_of else line)
+            pieces.append(line)
     return pieces

@@ -29,19 +29,25 @@ from zmesh.security.policy.sentences import line_for, other_lines_for
 from zmesh.security.propagation import Reach
 from zmesh.security.protocol.amendments import RoleChanges
 
-MAX_ADMITTED: Final = 65_536  # pairs of agents, some 10 MB
+# A cache of decisions is cleared at this many entries, which take about 10 MB.
+MAX_ADMITTED: Final = 65_536
 MAX_ACTORS: Final = 10_000
-MAX_REFUSALS: Final = 1000  # kinds of refusals that are counted separately
+# This many different refusals are counted separately.
+MAX_REFUSALS: Final = 1000
 NOBODY: Final = 0  # the agent id of messages from the node itself
-KEYED: Final = "keyed"  # in the metadata of an agent that sends and answers for keyed agents: their name
-OTHERS: Final = "others"  # refusals beyond ``MAX_REFUSALS``
+# An agent that hosts keyed agents has their name under this metadata key.
+KEYED: Final = "keyed"
+# Refusals beyond ``MAX_REFUSALS`` are counted together, under this node name.
+OTHERS: Final = "others"
 SUSPENDED: Final = "the node cannot write its audit log, and the mesh policy denies all requests until it can"
-# see ``Refusal.observed``
+# The next two are the values of ``Refusal.observed``.
 REFUSES = "refuses"
 ALLOWS = "allows"
 KEEP_STATE: Final = "store shared state for others"
 
-Rule = Callable[[Policy], object]  # true if a policy allows the act in question
+# A rule asks one question of a policy, and returns a true value if the policy allows the act. The same rule is applied
+# to the enforced and the observed policy.
+Rule = Callable[[Policy], object]
 
 
 class Directory(Protocol):
@@ -139,30 +145,41 @@ class AccessControl:
         # Stored messages outlast an ephemeral machine's certificate. They keep its roles, unless it is revoked.
         self.former_roles_of = roles_of
         self.revocation_of: Callable[[bytes], str] = lambda certificate: ""
-        # sending node, its agent, and the receiving agent on this node
+        # These combinations of sending node, sending agent and local receiving agent are known to be allowed.
         self.admitted: dict[tuple[str, int, int], None] = {}
         # Agents of this node that call for other processes. They are checked like those of another node.
         self.guests: set[int] = set()
         self.enforced: Policy | None = None  # the policy in force
         self.observed: Policy | None = None
-        self.policy: Policy | None = None  # the first of these two: while it is None, nothing needs to be checked
-        self.on_policy: list[Callable[[], None]] = []  # called when a policy or a role has changed
-        self.before_policy: list[Callable[[], None]] = []  # called while the previous policy still decides
-        self.on_suspension: list[Callable[[], None]] = []  # called when ``is_suspended`` has changed
-        self.refused_total = self.observed_total = 0  # since the start: what was refused, and what only would have been
-        # called with a node and its agent when they are allowed to send
+        # This is the enforced policy, or else the observed one. While it is None, nothing needs to be checked.
+        self.policy: Policy | None = None
+        # These callbacks run after a policy or a role has changed.
+        self.on_policy: list[Callable[[], None]] = []
+        # These callbacks run just before a new policy is installed.
+        self.before_policy: list[Callable[[], None]] = []
+        # These callbacks run after ``is_suspended`` has changed.
+        self.on_suspension: list[Callable[[], None]] = []
+        # These count, since the node's start, what was refused, and what only an observed policy would refuse.
+        self.refused_total = 0
+        self.observed_total = 0
+        # These callbacks get a node and its agent when that agent is allowed to send.
         self.on_sender: list[Callable[[str, int], None]] = []
         self._own = own
         self._directory = directory
         self._roles_of = roles_of
-        self._publishers: dict[tuple[str, str | None, int], None] = {}  # node, group and agent that may publish
+        # These combinations of node, group and agent are known to be allowed to publish.
+        self._publishers: dict[tuple[str, str | None, int], None] = {}
         self._actors: dict[tuple[Policy, str, int | None], Actor] = {}
-        self._refusals: Counter[tuple[str, str, str]] = Counter()  # by the fields of a ``Refusal``
-        self.logged_elsewhere: Counter[tuple[str, str, str]] = Counter()  # those that nodes passed on as they left
-        # what was allowed to agents whose records have not arrived, and is still to be shown to the observed policy
+        # The keys are the fields ``node``, ``what`` and ``observed`` of a ``Refusal``.
+        self._refusals: Counter[tuple[str, str, str]] = Counter()
+        # Other nodes have audited these refusals, and have passed them on when they left.
+        self.logged_elsewhere: Counter[tuple[str, str, str]] = Counter()
+        # These acts were allowed before the agent's record had arrived. The observed policy judges them once it has.
+        # The keys are the node, the agent and the act.
         self._unevaluated: dict[tuple[str, int | None, str], Callable[[], object]] = {}
+        # While a new policy is being parsed, only these nodes get decisions.
         self._while_reading: Container[str] | None = None
-        # by node, and the agent of another node in whose name it has sent
+        # This counts messages by their node, and by the agent that they falsely named as their sender.
         self.impostors: Counter[tuple[str, int]] = Counter()
         self._has_audit = True
         self._was_suspended = False
@@ -216,8 +233,10 @@ class AccessControl:
         self.admitted.clear()
         self._publishers.clear()
         self._actors.clear()
-        for key in [key for key in self._unevaluated if self._knows(*key[:2])]:
-            self._unevaluated.pop(key)()
+        for node_id, agent_id, what in list(self._unevaluated):
+            if self._knows(node_id, agent_id):
+                evaluate = self._unevaluated.pop((node_id, agent_id, what))
+                evaluate()
 
     def set_audit_state(self, *, is_written: bool) -> None:
         """Record whether the audit log can be written now."""
@@ -272,11 +291,14 @@ class AccessControl:
         return True
 
     def may_deliver(self, node_id: str, from_agent: int, to_agent: int, group: str, certificate: bytes) -> bool | None:
-        """``may_send``, or ``may_publish`` for a ``group``. A sender's ``certificate`` overrides what is listed."""
+        """Decide about a stored message, like ``may_send``, or like ``may_publish`` if it has a ``group``.
+
+        If the registry no longer lists the sender with the rights of its ``certificate``, the certificate decides.
+        """
         if self.enforced is None or not certificate or self._is_listed_as(node_id, from_agent, certificate):
-            return (
-                self.may_publish(node_id, group, from_agent) if group else self.may_send(node_id, from_agent, to_agent)
-            )
+            if group:
+                return self.may_publish(node_id, group, from_agent)
+            return self.may_send(node_id, from_agent, to_agent)
         if self.is_suspended or self._while_reading is not None:
             return None
 
@@ -286,10 +308,15 @@ class AccessControl:
                 return policy.find(sender, Act.PUBLISH, group)
             return policy.find_for_message(sender, self._actor(policy, self._own, to_agent))
 
-        return self._evaluate(node_id, _words(Act.PUBLISH, group) if group else _words(*self._what_is(to_agent)), rule)
+        if group:
+            return self._evaluate(node_id, _words(Act.PUBLISH, group), rule)
+        return self._evaluate(node_id, _words(*self._what_is(to_agent)), rule)
 
     def _is_listed_as(self, node_id: str, agent_id: int, certificate: bytes) -> bool:
-        """False if the sender is gone or forgotten, or if a machine with other rights has its name now."""
+        """Whether the registry lists the sender with this certificate's name and roles.
+
+        It does not if the sender is gone or forgotten, or if a machine with other rights has its name now.
+        """
         certified = name_in_policy(node_id, certificate), self.former_roles_of(node_id, certificate)
         return self._knows(node_id, agent_id) and self._name_and_roles(node_id) == certified
 
@@ -350,8 +377,10 @@ class AccessControl:
         return self._evaluate_unsealed(node_id, group)
 
     def _evaluate_unsealed(self, node_id: str, group: str) -> bool:
-        """Under an observed policy no error gives the reason, so the list of refusals does."""
-        what = f"{Act.PUBLISH} {group}" + (" unsealed" if self.observed is not None else "")
+        what = f"{Act.PUBLISH} {group}"
+        if self.observed is not None:
+            # An observed policy raises no error that could give the reason, so the list of refusals gives it.
+            what += " unsealed"
         return self._evaluate(node_id, what, lambda policy: not policy.needs_sealed_messages(group))
 
     def check_publish_unsealed(self, group: str | None) -> None:
@@ -465,7 +494,8 @@ class AccessControl:
             return explain_refused_message(node_id, to_agent)
         if node_id != self._own and not self._rule(node_id, from_agent, Act.PUBLISH, group)(policy):
             return self.explain(node_id, Act.PUBLISH, group)
-        if not self.allows(act := self.receiving_act(to_agent, group), group, to_agent):
+        act = self.receiving_act(to_agent, group)
+        if not self.allows(act, group, to_agent):
             return self.explain(self._own, act, group)
         if policy.needs_sealed_messages(group):
             return explain_unsealed_message(group)
@@ -545,6 +575,7 @@ class AccessControl:
         return lambda policy: policy.find(self._actor(policy, node_id, agent_id), act, target)
 
     def _actor(self, policy: Policy, node_id: str, agent_id: int | None) -> Actor:
+        """Return an agent as the subject of a decision. Without ``agent_id``, it stands for all agents of the node."""
         actor = self._actors.get((policy, node_id, agent_id))
         if actor is None:
             agents = self._directory.agents_of(node_id)
@@ -608,8 +639,12 @@ class AccessControl:
 
 
 def _words(act: Act, target: str) -> str:
-    """Refusals and the audit log have the same words for all subscriptions, whichever permission is missing."""
-    return str(act) if act is Act.ADMINISTER else f"{Act.SUBSCRIBE if act is Act.WATCH else act} {target}"
+    """Describe an act for the list of refusals and the audit log. Watching is described as subscribing."""
+    if act is Act.ADMINISTER:
+        return str(act)
+    if act is Act.WATCH:
+        act = Act.SUBSCRIBE
+    return f"{act} {target}"
 
 
 def _claims_of(agent: AgentRecord) -> tuple[str, ...]:
@@ -688,22 +723,39 @@ def name_in_policy(node_id: str, certificate: bytes) -> str:
 
 
 def certified_roles(
-    verifier: Verifier, now_ms: Callable[[], int] | None, changes: Callable[[], RoleChanges] = RoleChanges
+    verifier: Verifier, now_ms: Callable[[], int], changes: Callable[[], RoleChanges] = RoleChanges
 ) -> Callable[[str, bytes], tuple[str, ...]]:
-    """A function that returns the roles of a node: those of its machine, which also apply to ``machine/...``.
+    """Return a function that gives the roles of a node, or none if its certificate is invalid.
 
     ``changes`` returns the roles that the authority has changed since. They count, whatever certificate a node shows.
-    Without ``now_ms``, it returns the roles of an ephemeral machine whose certificate need not be valid any more.
     """
 
     def roles_of(node_id: str, certificate: bytes) -> tuple[str, ...]:
-        named = node_id, certificate
-        if not (verifier.signing_key_of(*named, now_ms()) if now_ms else verifier.former_key_of(*named)):
+        if not verifier.signing_key_of(node_id, certificate, now_ms()):
             return ()
-        machine = decode_chain(certificate)[1 if "/" in node_id else 0].certificate
-        return changes().roles_of(holder_of(z85_encode(machine.curve_key), machine.signing_key), machine.roles)
+        return _machine_roles(node_id, certificate, changes())
 
     return roles_of
+
+
+def former_roles(
+    verifier: Verifier, changes: Callable[[], RoleChanges] = RoleChanges
+) -> Callable[[str, bytes], tuple[str, ...]]:
+    """Like ``certified_roles``, for an ephemeral machine whose certificate need not be valid any more."""
+
+    def roles_of(node_id: str, certificate: bytes) -> tuple[str, ...]:
+        if not verifier.former_key_of(node_id, certificate):
+            return ()
+        return _machine_roles(node_id, certificate, changes())
+
+    return roles_of
+
+
+def _machine_roles(node_id: str, certificate: bytes, changes: RoleChanges) -> tuple[str, ...]:
+    """Return the roles of a node's machine. The chain of ``desk/2`` has the machine's certificate in second place."""
+    position = 1 if "/" in node_id else 0
+    machine = decode_chain(certificate)[position].certificate
+    return changes.roles_of(holder_of(z85_encode(machine.curve_key), machine.signing_key), machine.roles)
 
 
 class PausedWatches:
@@ -718,7 +770,10 @@ class PausedWatches:
         return bool(self._paused)
 
     def begin(self, paused: Hashable, what: str, refusal: str) -> None:
-        """``what`` describes it, as in ``watch of rooms/``. ``refusal`` names the line that would allow it."""
+        """Report a paused watch or membership.
+
+        ``what`` describes it, as in ``watch of rooms/``. ``refusal`` names the line that would allow it.
+        """
         if paused not in self._paused:
             self._paused[paused] = what
             self._counts[what] += 1
@@ -726,7 +781,7 @@ class PausedWatches:
             self._incidents.begin(IncidentKind.PAUSED_BY_POLICY, source=what, reason=reason)
 
     def end(self, paused: Hashable) -> None:
-        """It is allowed again, or closed. Does nothing if it was not paused."""
+        """End the report, because the watch is allowed again or closed. Does nothing if it was not paused."""
         if (what := self._paused.pop(paused, None)) is not None:
             self._counts[what] -= 1
             if not self._counts[what]:

@@ -14,7 +14,8 @@ from zmesh.security.crypto.keys import StoredRecord, explained, load, make_direc
 from zmesh.security.policy.dry_run import texts_of
 from zmesh.security.policy.signed import PolicyOrder, SignedPolicy
 
-MAX_VERSIONS: Final = 50  # of up to 256 KiB each
+# A machine keeps this many policies, each of up to 256 KiB.
+MAX_VERSIONS: Final = 50
 
 
 class PolicyFile(StoredRecord):
@@ -39,7 +40,7 @@ class PolicyHistory:
     def record(self, policy: SignedPolicy) -> None:
         """Remember an order that replaces the present one, until ``store``. It uses no disk."""
         before = self._in_force
-        self._in_force = texts_of(policy.order)[0]
+        self._in_force, _ = texts_of(policy.order)
         if before != self._in_force:
             self._unstored = dict([*self._unstored.items(), (policy.order.number, policy.data)][-MAX_VERSIONS:])
 
@@ -80,7 +81,7 @@ def changes_among(orders: Iterable[PolicyOrder]) -> list[PolicyOrder]:
     """The orders that changed the policy in force, the newest first, each with only the text of that policy."""
     changes: list[PolicyOrder] = []
     for order in sorted(orders, key=lambda order: order.number):
-        text = texts_of(order)[0]
-        if text != (changes[-1].text if changes else None):
+        text, _ = texts_of(order)
+        if not changes or text != changes[-1].text:
             changes.append(replace(order, text=text, is_observed=False))
     return changes[::-1][:MAX_VERSIONS]

@@ -42,8 +42,10 @@ from zmesh.security.policy.rules import (
 from zmesh.security.policy.sentences import KEYS, example_problem, nearest_name, parse_sentence, target_problem
 from zmesh.security.protocol.chains import MAX_ROLE_LENGTH, NAME_PATTERN
 
-MAX_POLICY_BYTES: Final = 256 * 1024  # 5,000 lines; each node keeps it, and sends it to others in one message
-MAX_PROBLEMS: Final = 20  # shown at a time
+# This allows about 5,000 lines. Each node keeps the policy, and sends it to others in one message.
+MAX_POLICY_BYTES: Final = 256 * 1024
+# At most this many problems are reported at once.
+MAX_PROBLEMS: Final = 20
 # In a signed policy, this prefix turns a line into a comment for earlier versions: see ``comment_out_new_rules``.
 NEW_RULE: Final = b"#[zmesh 0.7+] "
 _NEW_RULE_PREFIXES: Final = re.compile(rb"(?<![^\r\n])(?:%b)+" % re.escape(NEW_RULE))
@@ -83,7 +85,8 @@ def read_policy(data: bytes, file: str = "policy.toml", *, is_signed: bool = Fal
 
     With ``is_signed``, the examples are only counted, since they were checked before the policy was signed.
     """
-    load("tomllib")  # slow to import, and many meshes have no policy
+    # The import is deferred, because it is slow, and many meshes have no policy.
+    load("tomllib")
     import tomllib
 
     text = _decode(data, file)
@@ -136,12 +139,18 @@ def _decode(data: bytes, file: str) -> str:
         line = data.count(b"\n", 0, error.start) + 1
         shown = data[error.start : error.start + 1].hex()
         raise PolicyError(file, [PolicyProblem(line, f"byte {shown} is not UTF-8: save the file as UTF-8")]) from None
-    return text.replace("\r\n", "\n").replace("\r", "\n")  # also the line ends of old Macs
+    # Accept the line endings of Windows and of classic Mac OS too.
+    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def _syntax_problem(error: ValueError, text: str) -> PolicyProblem:
+    """Convert an error of tomllib to a problem with a line number and advice."""
     found = re.match(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", str(error), re.DOTALL)
-    reason, line = (found[1], int(found[2] or text.count("\n") + 1)) if found else (str(error), 0)
+    reason = str(error)
+    line = 0
+    if found:
+        reason, number = found.groups()
+        line = int(number or text.count("\n") + 1)
     written = text.split("\n")[line - 1] if 0 < line <= text.count("\n") + 1 else ""
     twice = re.match(r"cannot declare \('([^']*)',\) twice", reason, re.IGNORECASE)
     if twice:
@@ -152,7 +161,8 @@ def _syntax_problem(error: ValueError, text: str) -> PolicyProblem:
     return PolicyProblem(line, f"{reason[:1].lower()}{reason[1:]}{advice}")
 
 
-_SYNTAX_ADVICE: Final = (  # by a pattern that the line matches
+# The first pattern that matches the faulty line selects the advice.
+_SYNTAX_ADVICE: Final = (
     ("[\u201c\u201d\u201e\u2018\u2019]", '; replace the curly quotes with straight ones (")'),
     (
         "[\u00a0\u2007\u202f\u3000\u200b\ufeff]",
@@ -163,7 +173,8 @@ _SYNTAX_ADVICE: Final = (  # by a pattern that the line matches
 )
 
 
-Path = tuple[str, ...]
+# A path names a place in the file, such as ("robots", "nodes", "0") for the first item of a list.
+KeyPath = tuple[str, ...]
 T = TypeVar("T")
 
 _TOKENS: Final = re.compile(
@@ -175,7 +186,7 @@ _TOKENS: Final = re.compile(
 )
 
 
-def find_lines(text: str) -> dict[Path, int]:
+def find_lines(text: str) -> dict[KeyPath, int]:
     """The line of each table, key and list item in valid TOML, since tomllib does not report lines.
 
     Everything in an inline table has the line of its statement.
@@ -192,13 +203,17 @@ def _scan(text: str) -> _LineFinder:
 
 
 class _LineFinder:
+    """Follows the tokens of valid TOML, and records the line on which each table, key and list item begins."""
+
     def __init__(self) -> None:
-        self.lines: dict[Path, int] = {}
-        self.statements: dict[Path, range] = {}  # all lines of each key and its value
-        self._table: Path = ()
-        self._key: list[str] = []  # of the present header or statement
+        self.lines: dict[KeyPath, int] = {}
+        self.statements: dict[KeyPath, range] = {}  # all lines of each key and its value
+        self._table: KeyPath = ()
+        # These are the parts of the dotted key in the current header or statement.
+        self._key: list[str] = []
         self._items = 0
-        self._depth = 0  # of brackets in a value
+        # This many brackets of the current value are open.
+        self._depth = 0
         self._is_value = False
         self._line = 1
 
@@ -235,22 +250,27 @@ class _LineFinder:
         elif token in ("]", "}"):
             self._depth -= 1
 
-    def _record_line(self, path: Path) -> None:
+    def _record_line(self, path: KeyPath) -> None:
         self.lines.setdefault(path, self._line)
 
 
 def _plain_key(token: str) -> str:
-    if token[0] == "'":
+    """Remove a key's quotes, and resolve its escapes."""
+    if token.startswith("'"):
         return token[1:-1]
+    if not token.startswith('"'):
+        return token
     import tomllib
 
-    return str(next(iter(tomllib.loads(f"{token} = 0")))) if token[0] == '"' else token
+    (key,) = tomllib.loads(f"{token} = 0")
+    return key
 
 
 # -- tables ------------------------------------------------------------------------------------------------------------
 
 _MEMBERS: Final = {"nodes": "machine names", "roles": "role names", "capabilities": "capability names"}
-_SPELLINGS: Final = {  # other spellings that people use, and that can have no other meaning
+# These other spellings are accepted, because they are common and unambiguous.
+_SPELLINGS: Final = {
     "send": "send-to",
     "send_to": "send-to",
     "publish": "publish-to",
@@ -270,7 +290,7 @@ _CONTINUE: Final = "go on"
 class _Reader:
     """Builds a policy from TOML tables, and collects their errors."""
 
-    def __init__(self, lines: Mapping[Path, int]) -> None:
+    def __init__(self, lines: Mapping[KeyPath, int]) -> None:
         self.problems: list[PolicyProblem] = []
         self._lines = lines
         self._parties: dict[str, Party] = {}
@@ -279,7 +299,8 @@ class _Reader:
         self._needs_audit = False
         self._sealed: list[str] = []
         self._sealed_groups: list[str] = []
-        self._settings = {  # settings for the whole mesh, whichever table they are in
+        # These settings apply to the whole mesh, whichever table they are in.
+        self._settings = {
             AUDIT_FAILS: self._read_audit,
             SEALED: self._read_sealed,
             SEALED_GROUPS: self._read_sealed_groups,
@@ -288,7 +309,7 @@ class _Reader:
     def read(self, tables: Mapping[str, Any], *, is_signed: bool) -> Policy:
         for name, table in tables.items():
             if name == "examples":
-                self._examples += self._texts((name,), table, "sentences")
+                self._examples += self._strings((name,), table, "sentences")
             elif name in self._settings:
                 self._settings[name]((name,), table)
             elif isinstance(table, dict):
@@ -324,7 +345,7 @@ class _Reader:
             self._check_examples(policy)
         return policy
 
-    def _read_audit(self, path: Path, value: Any) -> None:
+    def _read_audit(self, path: KeyPath, value: Any) -> None:
         if value not in (_REFUSE, _CONTINUE):
             self._report(
                 path,
@@ -333,31 +354,32 @@ class _Reader:
             )
         self._needs_audit = value == _REFUSE
 
-    def _read_sealed(self, path: Path, value: Any) -> None:
+    def _read_sealed(self, path: KeyPath, value: Any) -> None:
         self._sealed += self._targets(path, value, Act.WRITE, "shared state keys")
 
-    def _read_sealed_groups(self, path: Path, value: Any) -> None:
+    def _read_sealed_groups(self, path: KeyPath, value: Any) -> None:
         self._sealed_groups += self._targets(path, value, Act.PUBLISH, "groups")
 
-    def _targets(self, path: Path, value: Any, act: Act, what: str) -> list[str]:
+    def _targets(self, path: KeyPath, value: Any, act: Act, what: str) -> list[str]:
         """The valid names and patterns in a list of targets for an act."""
         found = []
-        for line, name in self._texts(path, value, what):
+        for line, name in self._strings(path, value, what):
             if problem := target_problem(act, name):
                 self.problems.append(PolicyProblem(line, problem))
             else:
                 found.append(name)
         return found
 
-    def _report(self, path: Path, text: str) -> None:
+    def _report(self, path: KeyPath, text: str) -> None:
         self.problems.append(PolicyProblem(self._line(path), text))
 
-    def _line(self, path: Path) -> int:
+    def _line(self, path: KeyPath) -> int:
+        """Return the line of a path, or else of its nearest parent, or else 0."""
         while path and path not in self._lines:
             path = path[:-1]
         return self._lines.get(path, 0)
 
-    def _texts(self, path: Path, value: Any, what: str) -> list[tuple[int, str]]:
+    def _strings(self, path: KeyPath, value: Any, what: str) -> list[tuple[int, str]]:
         """The strings of a list, with their lines. A single string needs no brackets."""
         key = ".".join(path[1:] or path)
         values = [value] if isinstance(value, str) else value
@@ -389,7 +411,7 @@ class _Reader:
             elif key == "may":
                 self._read_grants(name, value)
             elif key == "examples":  # in TOML, what stands below the last header belongs to that table
-                self._examples += self._texts(path, value, "sentences")
+                self._examples += self._strings(path, value, "sentences")
             elif key in self._settings:
                 self._settings[key](path, value)
             else:
@@ -404,9 +426,9 @@ class _Reader:
             self._report((name,), f"[{name}] has no members: add {who}")
         self._parties[name] = Party(name, **members, line=self._line((name,)))
 
-    def _members(self, path: Path, value: Any) -> Iterator[str]:
+    def _members(self, path: KeyPath, value: Any) -> Iterator[str]:
         kind = path[-1]
-        for line, text in self._texts(path, value, _MEMBERS[kind]):
+        for line, text in self._strings(path, value, _MEMBERS[kind]):
             if "*" in text or ">" in text:
                 problem = f"{text!r} in {kind} must be a single name: " + (
                     "a joining machine chooses its own name, so a wildcard would match any machine. Use a role instead"
@@ -443,15 +465,15 @@ class _Reader:
             else:
                 self._grant(party, KEYS[key], at, value)
 
-    def _grant(self, party: str, act: Act, path: Path, value: Any) -> None:
-        for line, target in self._texts(path, value, "names"):
+    def _grant(self, party: str, act: Act, path: KeyPath, value: Any) -> None:
+        for line, target in self._strings(path, value, "names"):
             problem = target_problem(act, target)
             if problem:
                 self.problems.append(PolicyProblem(line, problem))
             else:
                 self._grants.append(Grant(party, act, target, line))
 
-    def _grant_everything(self, party: str, path: Path, value: Any) -> None:
+    def _grant_everything(self, party: str, path: KeyPath, value: Any) -> None:
         if value != _EVERYTHING:
             self._report(
                 path, 'the only value of may.do is "everything"; to grant less, name the action: may.ask = ["..."]'
@@ -459,7 +481,7 @@ class _Reader:
             return
         self._grants += [Grant(party, act, target, self._line(path)) for act, target in EVERYTHING]
 
-    def _grant_administration(self, party: str, path: Path, value: Any) -> None:
+    def _grant_administration(self, party: str, path: KeyPath, value: Any) -> None:
         if value is not True:
             self._report(path, "write may.administer = true, or remove the line")
             return
@@ -473,6 +495,7 @@ class _Reader:
         return takewhile(lambda _: len(self.problems) < enough, items)
 
     def _check_names(self) -> None:
+        """Report rules that name an undefined section, need a capability that nobody offers, or trust one too much."""
         known = dict.fromkeys((*self._parties, EVERYONE))
         names = [grant.target for grant in self._grants if grant.act is Act.OFFER]
         offered = PatternIndex(words_of(Act.OFFER, name) for name in names)

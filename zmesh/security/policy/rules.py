@@ -53,7 +53,8 @@ class Act(enum.StrEnum):
 
 GROUP_ACTS: Final = (Act.PUBLISH, Act.SUBSCRIBE, Act.WATCH)
 STATE_ACTS: Final = (Act.READ, Act.WRITE, Act.LOCK)
-NODE_ACTS: Final = (Act.OFFER, Act.ADMINISTER)  # granted to nodes alone, since an agent's capabilities depend on OFFER
+# These acts are granted only to nodes, because an agent's capabilities themselves depend on OFFER.
+NODE_ACTS: Final = (Act.OFFER, Act.ADMINISTER)
 EVERYTHING: Final = tuple((act, EVERYONE if act is Act.SEND else ANYTHING) for act in Act if act is not Act.WATCH)
 
 
@@ -93,7 +94,9 @@ class Grant(Struct, frozen=True):
     """The line in the policy's file."""
 
     def __str__(self) -> str:
-        return f"{self.party} may {self.act}" + (f" {self.target}" if self.act is not Act.ADMINISTER else "")
+        if self.act is Act.ADMINISTER:
+            return f"{self.party} may {self.act}"
+        return f"{self.party} may {self.act} {self.target}"
 
 
 @exported_from("zmesh.security")
@@ -139,7 +142,8 @@ class Party(Struct, frozen=True):
 _GROUP_WORDS: Final = re.compile(r"(\.)")
 _WORDS: Final = re.compile(r"([./])")
 
-Words = tuple[str, ...]  # with the separators between them
+# Words alternate with their separators, as in ("rooms", "/", "hall"), so the words have even positions.
+Words = tuple[str, ...]
 
 
 def words_of(act: Act, name: str) -> Words:
@@ -184,7 +188,8 @@ class PatternIndex:
 
     def __init__(self, patterns: Iterable[Words]) -> None:
         self._patterns = list(patterns)
-        self._with: dict[tuple[int, str], list[int]] = {}  # by position and word: the numbers of the patterns
+        # This maps a position and a word to the numbers of the patterns that have the word there.
+        self._with: dict[tuple[int, str], list[int]] = {}
         for number, words in enumerate(self._patterns):
             for at in range(0, len(words), 2):
                 self._with.setdefault((at, words[at]), []).append(number)
@@ -200,7 +205,8 @@ class PatternIndex:
     def _candidates(self, wanted: Words) -> Iterable[int]:
         """The patterns that fit the rarest word."""
         best: tuple[Sequence[int], ...] = (range(len(self._patterns)),)
-        ended: list[Sequence[int]] = []  # those that have their ``>`` here or before
+        # These patterns have ended with ``>`` at or before the current position, so they fit every later word.
+        ended: list[Sequence[int]] = []
         for at in range(0, len(wanted), 2):
             if rest := self._with.get((at, REST)):
                 ended.append(rest)
@@ -212,7 +218,8 @@ class PatternIndex:
 
 # -- decisions ---------------------------------------------------------------------------------------------------------
 
-MAX_REMEMBERED: Final = 10_000  # actors and decisions, a few MB; an attacker who invents names can only clear the cache
+# Each cache is cleared at this many entries, which take a few MB. Invented names therefore cannot use up memory.
+MAX_REMEMBERED: Final = 10_000
 
 
 class _Rights:
@@ -291,8 +298,9 @@ class Policy:
         granted: dict[tuple[str, Act], list[Grant]] = {}
         for grant in self.grants:
             granted.setdefault((grant.party, grant.act), []).append(grant)
-        self._granted = {key: Grants(key[1], found) for key, found in granted.items()}
-        self._listing: dict[tuple[str, str], list[tuple[int, Party]]] = {}  # by list and name, with their positions
+        self._granted = {(name, act): Grants(act, found) for (name, act), found in granted.items()}
+        # This maps a selector, such as ("role", "family"), to the parties that list it, with their positions.
+        self._listing: dict[tuple[str, str], list[tuple[int, Party]]] = {}
         for at, party in enumerate(self.parties.values()):
             if party.name == EVERYONE:
                 continue
@@ -340,8 +348,11 @@ class Policy:
 
     def allows_below(self, actor: Actor, act: Act, prefix: str) -> bool:
         """Whether there can be a name with this prefix to which the actor may do this."""
-        heads = ((re.split("[*>]", grant.target)[0], grant.target) for grant in self.grants_of(actor, act))
-        return any(head.startswith(prefix) or (head != target and prefix.startswith(head)) for head, target in heads)
+        for grant in self.grants_of(actor, act):
+            literal, *after_wildcard = re.split("[*>]", grant.target)
+            if literal.startswith(prefix) or (after_wildcard and prefix.startswith(literal)):
+                return True
+        return False
 
     def grants_of(self, actor: Actor, act: Act, target: str | None = None) -> list[Grant]:
         """An actor's grants of one act, in the order of the file. With ``target``, those that allow some of it."""
@@ -409,7 +420,7 @@ class Policy:
         return rights
 
 
-def _remember(memory: dict, key: object, value: object) -> None:  # type: ignore[type-arg]  # of any of the three
+def _remember(memory: dict, key: object, value: object) -> None:  # type: ignore[type-arg]  # caches differ in type
     if len(memory) >= MAX_REMEMBERED:
         memory.clear()
     memory[key] = value

@@ -142,7 +142,7 @@ def ask_policy(policy: Policy, sentence: PolicySentence, actor: Actor | None = N
     if (grant := policy.find(actor, sentence.act, sentence.target)) is not None:
         return PolicyAnswer(True, (grant,))
     some = tuple(policy.grants_of(actor, sentence.act, sentence.target))
-    # a party that may send to agents can ask them for everything they can do
+    # A party that may send to agents can also ask them for any of their capabilities.
     sending = policy.grants_of(actor, Act.SEND) if sentence.act is Act.ASK else []
     if sending:
         offering = {policy.parties[grant.party] for grant in policy.offers_of(sentence.target)}
@@ -190,11 +190,9 @@ def example_problem(example: PolicySentence, policy: Policy) -> str:
     except UsageError as error:
         return str(error)
     if example.is_allowed:
-        return (
-            ""
-            if answer.is_allowed
-            else f"the example {str(example)!r} fails: no rule allows it; the rule {answer.missing} would"
-        )
+        if answer.is_allowed:
+            return ""
+        return f"the example {str(example)!r} fails: no rule allows it; the rule {answer.missing} would"
     if not answer.grants:
         return ""
     return f"the example {str(example)!r} fails: line {answer.grants[0].line} says that {answer.grants[0]}"
@@ -207,19 +205,19 @@ def nearest_name(name: str, known: Iterable[str]) -> str:
     return f" (did you mean {close[0]!r}?)" if close else ""
 
 
-_OTHER_WILDCARDS: Final = {"#": ">", "**": ">", "+": "*"}  # of MQTT and of shells
+# This maps the wildcards of MQTT and of shells to those of zmesh, for advice in errors.
+_OTHER_WILDCARDS: Final = {"#": ">", "**": ">", "+": "*"}
 
 
 def target_problem(act: Act, target: str) -> str:
+    """Explain why a name or pattern is no valid target for this act. Returns "" if it is valid."""
     words = words_of(act, target)[::2]
     if act in GROUP_ACTS and target.startswith("#"):
         return f"write the group's name without '#': {target[1:] or '>'!r}"
     if act is Act.SEND:
-        return (
-            f"{target!r} must be the name of a policy section: wildcards are not allowed here"
-            if is_pattern(words)
-            else ""
-        )
+        if is_pattern(words):
+            return f"{target!r} must be the name of a policy section: wildcards are not allowed here"
+        return ""
     if act is Act.LOCK and "/" in target:
         return (
             f"a lock name cannot contain a slash: use {target.replace('/', '.')!r}, both in the policy and in your code"

@@ -15,7 +15,7 @@ from zmesh.security.crypto.certificates import is_genuine
 from zmesh.security.policy.parser import MAX_POLICY_BYTES
 from zmesh.security.protocol.rulings import KeyNames
 
-# part of what is signed, so that a signature for another purpose is not valid here
+# This prefix is signed too, so that a signature for another purpose is not valid here.
 CONTEXT: Final = b"zmesh policy 1\0"
 MAX_BYTES: Final = MAX_POLICY_BYTES + 8192
 MAX_NUMBER: Final = (1 << 63) - 1
@@ -45,7 +45,8 @@ class SignedPolicy(Struct, frozen=True):
     order: PolicyOrder
     signer: KeyNames | None  # the node that signed it; None for the root CA key
     data: bytes
-    certificate: bytes  # of the signer's delegation; empty for the root CA key
+    # The certificate proves the signer's delegation. It is empty for the root CA.
+    certificate: bytes
 
     def rank(self) -> tuple[int, bytes]:
         """The order with the greatest rank counts, even if two were signed on two sides of a partition."""
@@ -59,11 +60,12 @@ class SignedPolicy(Struct, frozen=True):
 class _SignedBody(Struct, array_like=True, forbid_unknown_fields=True, frozen=True):
     body: bytes
     signature: bytes
-    certificate: bytes  # of the signer; empty for the root CA key
-    kind: int = 1  # a ruling has no such field
+    certificate: bytes  # the signer's certificate; empty for the root CA key
+    # This fourth field distinguishes a policy from a ruling, which has three.
+    kind: int = 1
 
 
-# the first byte of a signed policy, by which it differs from a ruling
+# MessagePack starts an array with 0x90 plus its length, so the first byte identifies a signed policy.
 POLICY_HEADER: Final = bytes([0x90 + len(_SignedBody.__struct_fields__)])
 _decode_signed = msgspec.msgpack.Decoder(_SignedBody).decode
 _decode_order = msgspec.msgpack.Decoder(PolicyOrder).decode

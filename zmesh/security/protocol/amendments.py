@@ -28,7 +28,7 @@ class AmendmentKind(enum.StrEnum):
 
 
 class Amendment(Struct, frozen=True, array_like=True):
-    """The content of such a ruling."""
+    """The content of an amendment, which is encoded in its ruling's field ``certificate``."""
 
     kind: AmendmentKind
     about: bytes  # the hash of a machine's keys, the label of an invitation, or a delegate's keys and a term
@@ -110,7 +110,8 @@ class RoleChanges(Struct, frozen=True):
     """Where the roles of machines differ from those in their certificates. Keys are the hashes of their keys."""
 
     given: Mapping[bytes, tuple[str, ...]] = {}
-    without_delegation: frozenset[bytes] = frozenset()  # their certificates may still have the role ``authority``
+    # These machines have no delegation, although their certificates may still have the role ``authority``.
+    without_delegation: frozenset[bytes] = frozenset()
 
     def roles_of(self, holder: bytes, certified: tuple[str, ...]) -> tuple[str, ...]:
         """The roles that count for a machine."""

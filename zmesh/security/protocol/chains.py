@@ -19,9 +19,12 @@ from msgspec import Struct
 from zmesh.base.public import exported_from
 from zmesh.errors import Refused
 
-AUTHORITY = ""  # the ``issuer`` of a certificate signed by the mesh authority; no node can have this name
-AUTHORITY_ROLE = "authority"  # the role of a node that may certify others; only the mesh authority can give it
-EPHEMERAL_MARK = "~ephemeral"  # among the roles of an ephemeral machine; no role that users give can have this name
+# A certificate that the root CA has signed has this ``issuer``. No node can have this name.
+AUTHORITY = ""
+# A node with this role may certify others. Only the root CA can give it.
+AUTHORITY_ROLE = "authority"
+# An ephemeral machine has this mark among its roles. Users cannot give a role with this name.
+EPHEMERAL_MARK = "~ephemeral"
 KEY_BYTES = 32
 SIGNATURE_BYTES = 64
 NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0-9._-]{0,30})?")
@@ -83,15 +86,20 @@ class SignedCertificate(Struct, frozen=True):
 
 
 HOUR_MS = 3_600_000
-CLOCK_GRACE_MS = 36 * HOUR_MS  # a clock set to the wrong day, in any time zone, must not lock a machine out
-MAX_CHAIN_LINKS = 3  # a name below a node's, the node, and its certifier: none of the three may delegate further
-MAX_ISSUED_LIFE_MS = 365 * 24 * HOUR_MS  # of certificates signed by a node with a delegation
-MAX_DELEGATED_LIFE_MS = 30 * 24 * HOUR_MS  # nobody records delegated certificates, so they expire soon
+# A certificate is accepted this long before it begins, so that a clock that is set to the wrong day, in any time zone,
+# does not lock a machine out.
+CLOCK_GRACE_MS = 36 * HOUR_MS
+# The longest chain has a node such as ``desk/2``, its machine, and the delegated CA that has admitted the machine.
+MAX_CHAIN_LINKS = 3
+# A certificate from a delegated CA is valid for at most this long.
+MAX_ISSUED_LIFE_MS = 365 * 24 * HOUR_MS
+# A certificate that a machine signs for one of its own nodes expires sooner, because no CA records it.
+MAX_DELEGATED_LIFE_MS = 30 * 24 * HOUR_MS
 MAX_ROLES = 16
 MAX_ROLE_LENGTH = 64
 _MAX_I64 = (1 << 63) - 1  # the largest number that every language's signed integer can hold
 
-# (public key, signed bytes, signature) -> whether the signature is genuine
+# This callback gets a public key, the signed bytes and a signature, and returns whether the signature is genuine.
 SignatureCheck = Callable[[bytes, bytes, bytes], bool]
 
 
@@ -126,6 +134,11 @@ def check_period(leaf: Certificate, now_ms: int) -> None:
     """Check the dates of the leaf, whose period lies inside its issuer's. Raises ``CertificateRefused``."""
     check_started(leaf, now_ms)
     check_not_expired(leaf, now_ms)
+
+
+def machine_index(node_id: str) -> int:
+    """Return where a node's chain has its machine's certificate: first for ``desk``, and second for ``desk/2``."""
+    return 1 if "/" in node_id else 0
 
 
 def show_span(span_ms: int) -> str:

@@ -18,11 +18,15 @@ from zmesh.base.public import exported_from
 from zmesh.errors import ProtocolViolation
 from zmesh.security.protocol.chains import KEY_BYTES, NAME_PATTERN
 
-FINGERPRINT_BYTES: Final = 10  # 80 bits: short enough to read aloud, too long to find another key with the same one
-MAX_RULINGS: Final = 4096  # signed by the root CA key, and as many by all others: at most 3 MB of each kind
+# These 80 bits are few enough to read aloud, and too many to find another key with the same fingerprint.
+FINGERPRINT_BYTES: Final = 10
+# A node keeps this many rulings of the root CA, and as many of all delegated CAs. Each kind takes at most 3 MB.
+MAX_RULINGS: Final = 4096
 MAX_NUMBER: Final = (1 << 63) - 1
 # Higher numbers are reserved for the root CA, so that it can always replace a delegate's ruling or policy.
 MAX_DELEGATE_NUMBER: Final = 1 << 62
+# This stands for the root CA where rulings are indexed by their signer.
+_ROOT: Final = b""
 DIGEST_MASK: Final = (1 << 64) - 1
 
 _Time = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
@@ -93,9 +97,11 @@ class KeyNames(Struct, frozen=True):
 class CertifiedKeys(Struct, frozen=True):
     """The keys in a chain of certificates, beginning with the leaf."""
 
-    names: tuple[str, ...]  # of the nodes
+    # Both tuples have one entry per certificate: its node's name, and the names of that node's keys.
+    names: tuple[str, ...]
     public_keys: tuple[KeyNames, ...]
-    is_by_delegation: bool  # the last node has certified the one before it by its delegation
+    # If this is true, the last node is a delegated CA, and has certified the one before it.
+    is_by_delegation: bool
     issued_ms: int = 0  # the start of the machine's certificate
 
 
@@ -104,25 +110,29 @@ class SignedRuling(Struct, frozen=True):
 
     ruling: Ruling
     signer: KeyNames | None  # the node that signed it; None for the root CA key
-    data: bytes  # as it is sent and stored
+    # These are the signed bytes that nodes send and store.
+    data: bytes
 
 
 class RulingBook:
-    """All rulings known to a node. It holds no keys: signatures are verified before.
+    """Holds all rulings that a node knows, and decides which of them are in force.
 
-    A ruling signed by the root CA key always counts. One signed by another holder of the authority counts while the
-    signer holds the authority, and never if it is about another holder. So a stolen delegation cannot shut out
-    the other holders, and all its rulings are void once the root CA key revokes the delegation.
+    The caller verifies their signatures first. A ruling of the root CA always counts. A ruling of a delegated CA counts
+    only while the delegation lasts, and never if it is about another CA. So a stolen delegation cannot revoke the other
+    CAs, and all its rulings are void once the root CA revokes it.
     """
 
     def __init__(self) -> None:
-        self._about: dict[bytes, dict[bytes, SignedRuling]] = {}  # by the name of the keys, then by the signer's
+        # This maps a subject, and then a signer, to the signer's latest ruling about that subject.
+        self._about: dict[bytes, dict[bytes, SignedRuling]] = {}
         self._root_count = 0  # rulings by the root CA key
-        self._other_count = 0  # rulings by delegated CAs
-        self.digest = 1  # of all rulings; never 0, which means that a node knows no rulings
+        self._delegated_count = 0  # rulings by delegated CAs
+        # The digest is a sum of the rulings' hashes, so their order does not matter. It starts at 1, because 0 stands
+        # for a node without rulings.
+        self.digest = 1
 
     def __len__(self) -> int:
-        return self._root_count + self._other_count
+        return self._root_count + self._delegated_count
 
     def __iter__(self) -> Iterator[SignedRuling]:
         return iter([signed for about in self._about.values() for signed in about.values()])
@@ -154,10 +164,13 @@ class RulingBook:
 
     def ruling_on(self, names: KeyNames) -> Ruling | None:
         """The ruling in force for these keys: a revocation, if there is one under either name."""
-        is_holder = self._has_root_ruling(names.holder, Standing.AUTHORITY)
-        found = [self.in_force(name, root_only=is_holder) for name in (names.holder, names.fingerprint)]
-        revoked = [ruling for ruling in found if ruling is not None and ruling.standing is Standing.REVOKED]
-        return revoked[0] if revoked else found[0]
+        is_ca = self._has_root_ruling(names.holder, Standing.AUTHORITY)
+        by_holder = self.in_force(names.holder, root_only=is_ca)
+        by_fingerprint = self.in_force(names.fingerprint, root_only=is_ca)
+        for ruling in (by_holder, by_fingerprint):
+            if ruling is not None and ruling.standing is Standing.REVOKED:
+                return ruling
+        return by_holder
 
     def in_force(self, name: bytes, *, root_only: bool = False) -> Ruling | None:
         """The ruling in force among those about keys of this name."""
@@ -179,15 +192,15 @@ class RulingBook:
 
     def delegation_ended_ms(self, names: KeyNames) -> int | None:
         """Return the time of the root CA's ruling that ends this node's delegation, or None if there is none."""
-        by_root = self._about.get(names.holder, {}).get(b"")
+        by_root = self._about.get(names.holder, {}).get(_ROOT)
         if by_root is not None and by_root.ruling.standing is not Standing.AUTHORITY:
             return by_root.ruling.at_ms
         if self._has_root_ruling(names.fingerprint, Standing.REVOKED):
-            return self._about[names.fingerprint][b""].ruling.at_ms
+            return self._about[names.fingerprint][_ROOT].ruling.at_ms
         return None
 
     def _has_root_ruling(self, name: bytes, standing: Standing) -> bool:
-        by_root = self._about.get(name, {}).get(b"")
+        by_root = self._about.get(name, {}).get(_ROOT)
         return by_root is not None and by_root.ruling.standing is standing
 
     def next_number(self, name: bytes) -> int:
@@ -208,25 +221,27 @@ class RulingBook:
         if known is not None:
             self._drop(known)
         self._put(signed)
-        if signed.signer is None and signed.ruling.standing is not Standing.AUTHORITY and self._other_count:
+        if signed.signer is None and signed.ruling.standing is not Standing.AUTHORITY and self._delegated_count:
             self._drop_void()
         return self._make_room(signed)
 
     def _drop_void(self) -> None:
+        """Drop the rulings of CAs that have lost their delegation."""
         for signed in self:
             if signed.signer is not None and not self.is_authority(signed.signer):
                 self._drop(signed)
 
     def _make_room(self, added: SignedRuling) -> bool:
-        """Forget the ruling that expires first if there are too many: every node forgets the same one.
+        """Drop the ruling that expires first if there are too many. Returns whether ``added`` is kept.
 
-        This does not use the clock: a clock that is years ahead for an hour would otherwise cancel all revocations.
+        Every node drops the same ruling. The clock is not used, because a clock that is years ahead for an hour would
+        cancel all revocations.
         """
-        is_other = added.signer is not None
-        count = self._other_count if is_other else self._root_count
+        is_delegated = added.signer is not None
+        count = self._delegated_count if is_delegated else self._root_count
         if count <= MAX_RULINGS:
             return True
-        alike = [signed for signed in self if (signed.signer is not None) is is_other]
+        alike = [signed for signed in self if (signed.signer is not None) is is_delegated]
         first = min(alike, key=lambda signed: (signed.ruling.until_ms, signed.data))
         self._drop(first)
         return first is not added
@@ -248,11 +263,11 @@ class RulingBook:
         if signed.signer is None:
             self._root_count += change
         else:
-            self._other_count += change
+            self._delegated_count += change
 
 
 def _signer(signed: SignedRuling) -> bytes:
-    return signed.signer.holder if signed.signer is not None else b""
+    return signed.signer.holder if signed.signer is not None else _ROOT
 
 
 def _order(signed: SignedRuling) -> tuple[int, bool, bytes]:
