@@ -39,6 +39,7 @@ IMAGE = dict(re.findall(r"^(CMD|VOLUME|WORKDIR) (.*)$", DOCKERFILE, re.MULTILINE
 GUIDE = (DEPLOY.parent / "docs/guides/deployment.md").read_text(encoding="utf-8")
 COMPOSE = (DEPLOY / "compose.yaml").read_text(encoding="utf-8")
 SERVICES = yaml.safe_load(COMPOSE)["services"]
+DISCOVERY = SERVICES["worker"]["environment"]
 MANIFEST = (DEPLOY / "kubernetes.yaml").read_text(encoding="utf-8")
 UNIT = dict(re.findall(r"^(\w+)=(.*)$", (DEPLOY / "zmesh-node.service").read_text(encoding="utf-8"), re.MULTILINE))
 STOPS = (signal.SIGTERM, signal.SIGKILL, signal.SIGKILL)  # how each run of a deployment ends
@@ -103,7 +104,7 @@ def test_a_node_with_an_empty_join_string_says_once_that_it_has_created_a_mesh(
     engine: Engine, arguments: tuple[str, ...]
 ) -> None:
     for times in (1, 0):
-        node = from_image(engine, {"ZMESH_JOIN": ""}, {"/data": engine.volume("data")}, [])
+        node = from_image(engine, DISCOVERY | {"ZMESH_JOIN": ""}, {"/data": engine.volume("data")}, [])
         node.start(["zmesh-node", *arguments])
         node.wait_until_ready(HEALTH_CHECK)
         engine.remove([node], signal.SIGTERM)
@@ -115,7 +116,7 @@ def test_a_node_with_an_empty_join_string_says_once_that_it_has_created_a_mesh(
 @pytest.mark.slow
 @pytest.mark.parametrize(("option", "address"), [("8080", "127.0.0.1:8080"), ("0.0.0.0:8080", "0.0.0.0:8080")])
 def test_the_log_shows_where_the_gateway_listens(engine: Engine, option: str, address: str) -> None:
-    node = from_image(engine, {}, {}, [])
+    node = from_image(engine, DISCOVERY, {}, [])
     node.start(["zmesh-node", "--http", option])
     node.wait_for_log(f"listening on {address}")
 
@@ -268,12 +269,15 @@ def test_compose_keeps_its_data_and_its_voters_through_down_and_up(engine: Engin
 
 
 @pytest.mark.slow
-def test_the_workers_join_string_is_replaced_when_it_is_old(engine: Engine) -> None:
-    file = engine.volume("join") / "ephemeral"
-    file.write_text("expired")
-    os.utime(file, (0, 0))
+def test_the_workers_join_string_is_kept_until_it_is_old(engine: Engine) -> None:
     compose_up(engine, ["founder", "invitation"])
-    assert file.read_text().startswith("zmesh1.")
+    file = engine.volume("join") / "ephemeral"
+    first = file.read_text()
+    assert start_service(engine, "invitation").wait() == 0
+    assert file.read_text() == first
+    os.utime(file, (0, 0))
+    assert start_service(engine, "invitation").wait() == 0
+    assert file.read_text() != first
 
 
 @pytest.mark.slow
@@ -290,6 +294,7 @@ def test_a_server_names_the_backup_that_repairs_a_founder_without_its_volume(eng
     running["server-1"].output("zmesh", "state", "put", "--strong", "run-0", "kept")
     engine.remove(list(running.values()), signal.SIGTERM)
     run_on_founders_volume("zmesh", "backup", "/mnt/monday")
+    join = (engine.volume("join") / "ephemeral").read_text()
 
     lose_founders_volume()
     founder = compose_up(engine, ["founder", "invitation"])["founder"]
@@ -299,6 +304,8 @@ def test_a_server_names_the_backup_that_repairs_a_founder_without_its_volume(eng
     assert re.search("lost its volume.*keep this directory.*zmesh restore", server.log.read_text())
     engine.remove([founder], signal.SIGTERM)
 
+    # The restore withdraws the workers' invitation, so they need a new one.
+    (engine.volume("join") / "ephemeral").write_text(join)
     lose_founders_volume()
     run_on_founders_volume("zmesh", "restore", "/mnt/monday")
     check_application(compose_up(engine, ["founder", "invitation", "server-1", "worker"])["worker"], run=1)
@@ -380,7 +387,7 @@ def build_own_image(engine: Engine, version: int) -> dict[str, Path]:
     (writable,) = re.findall(r"chown -R zmesh (\S+)", DOCKERFILE)
     (install,) = re.findall(r"\nRUN (.*)", GUIDE)
     venv = engine.volume()
-    builder = from_image(engine, {}, {"/app:ro": app, writable: venv, "/tmp": engine.volume()}, [])
+    builder = from_image(engine, {}, {"/app:ro": app, writable: venv, "/var/tmp": engine.volume()}, [])
     builder.start(["sh", "-c", f"{create_venv} && {install}"])
     assert builder.wait() == 0
 
@@ -431,7 +438,7 @@ def test_a_deploy_of_an_own_image_updates_its_packages_and_fails_no_call(engine:
     founder = compose_up(engine, ["founder", "invitation", "server-1", "server-2"])["founder"]
     workers = {"old": start_service(engine, "worker", old_image)}
     workers["old"].wait_until_ready(HEALTH_CHECK)
-    caller = from_image(engine, {"ZMESH_JOIN": (engine.volume("join") / "ephemeral").read_text()}, {}, [])
+    caller = from_image(engine, DISCOVERY | {"ZMESH_JOIN": (engine.volume("join") / "ephemeral").read_text()}, {}, [])
     caller.start(["python", "-c", CALLER])
     caller.wait_for_log("Version 1")
     check_servers(founder)
@@ -444,7 +451,7 @@ def test_a_deploy_of_an_own_image_updates_its_packages_and_fails_no_call(engine:
 
 @pytest.mark.slow
 def test_a_web_container_calls_a_function_and_publishes_durably(engine: Engine) -> None:
-    image = {"/app:ro": files_of_guide(engine, SUBSCRIBER), "/tmp": engine.volume()}
+    image = {"/app:ro": files_of_guide(engine, SUBSCRIBER), "/var/tmp": engine.volume()}
     founder = compose_up(engine, ["founder", "invitation"])["founder"]
     worker = start_service(engine, "worker", image)
     worker.wait_until_ready(HEALTH_CHECK)
