@@ -446,6 +446,26 @@ async def test_replies_that_wait_for_their_client_count_towards_the_limit(front)
     assert b"TooMuch" in [(await program.receive())[-2] for _ in range(20)]
 
 
+@functools.partial(with_frontend, limits=Limits(body_bytes=25 * MIB))
+async def test_replies_that_have_waited_free_their_bytes(front):
+    """The limit has room for the replies of one round."""
+    results = []
+
+    async def large() -> str:
+        results.append("x" * 2 * MIB)
+        return results[-1]
+
+    await front.network.serve(large)
+    program = front.program(front.keys() | {zmq.RCVHWM: 1})
+    for _ in range(2):
+        results.clear()
+        for _ in range(12):
+            await program.send(b"MDPC01", b"large")
+        await until(lambda: len(results) == 12, "all calls have run")
+        for _ in range(12):
+            assert ERROR not in await program.receive()
+
+
 @with_frontend
 async def test_only_the_unread_items_of_a_worker_count_towards_its_limit(front):
     worker = await front.program().serve("parts", stream=True)

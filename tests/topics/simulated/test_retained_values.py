@@ -244,6 +244,20 @@ async def test_ttl_keeps_its_length_when_all_clocks_are_set(mesh, names, restart
     assert await set_points(nodes[0]) == []
 
 
+@simulated
+async def test_servers_adopt_the_new_time_within_seconds_when_all_clocks_are_set(mesh):
+    a, b = await mesh.pair()
+    await a.topic("level").publish(18, retain=True)
+    assert await retained(b, "level") == [18]
+    channel = node_of(b).retained.channel
+    for step_s in (0, 3600, -180):
+        for name in "ab":
+            mesh.simulation.host(name).clock.step_wall(step_s)
+        await asyncio.sleep(3)
+        reply = await channel.request("a", lambda ticket: ReadValues(ticket, "level", {shard_of_topic("level"): 0}))
+        assert abs(reply.now_ms - mesh.simulation.host("a").wall_ms) < 1000
+
+
 @directed
 async def test_value_keeps_its_ttl_when_the_clock_is_set_before_it_is_stored(mesh):
     board = await mesh.node("board")

@@ -93,6 +93,17 @@ def test_an_idle_leader_writes_one_checkpoint_in_five_minutes_and_none_without_s
     assert len(leaders.checkpoints) == 12
 
 
+def test_a_key_expires_on_time_despite_steady_writes_and_elections():
+    leaders = Leaders()
+    seat = leaders.put("seat", 100)
+    for second in range(1, 200):
+        leaders.put("other", 100)
+        leaders.advance(1)
+        if second % 40 == 0:
+            leaders.elect(0.0)
+    assert 100 <= leaders.ended_at[seat] <= 110 * GRACE + 3 * 5
+
+
 def test_the_ages_of_steadily_written_keys_stay_small():
     leaders = Leaders()
     while leaders.now < 3650 * DAY_S:

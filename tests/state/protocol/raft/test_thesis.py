@@ -340,8 +340,10 @@ def test_reads_that_are_not_urgent_ask_voters_in_turn_and_replace_heartbeats(nam
     assert group.rafts["a"].next_deadline() < group.now + 0.07
 
 
-def test_a_silent_voter_delays_one_read_by_20_ms() -> None:
+@pytest.mark.parametrize("idle_s", [0.0, 0.05])  # At one of these times, no heartbeat is about to ask the other voter.
+def test_a_silent_voter_delays_one_read_by_20_ms(idle_s: float) -> None:
     group = idle_group("abc")
+    group.pass_time(idle_s)
     group.cut["b"] = None
     ticket = read(group, "a", is_urgent=False)
     group.run()
