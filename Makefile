@@ -26,13 +26,14 @@ help:
 	@echo 'make test-bindings  format check, lint and tests of the Rust crate and the Zig module'
 	@echo 'make mistakes  switch off safety rules and plant mistakes, one at a time, and see the tests catch each'
 	@echo 'make mutants   mutation testing of FILES with their tests (TESTS, SINCE, SAMPLE, SEED)'
+	@echo 'make coverage  line and branch coverage of the quick tests, or of TESTS; report in build/coverage'
 	@echo 'make docs      generate the reference pages for commands and settings'
 	@echo 'make blocking  generate the methods of the blocking classes from the async ones'
 	@echo 'make site      build the manual as a site with search, in build/site'
 	@echo 'make bench     measure; writes perf/results/*.json'
 	@echo 'make compare   install other libraries, compare with them, and write perf/results/comparison.md'
 	@echo 'make soak      simulate SEEDS (1000) seeds of each protocol on all cores; report in build/soak'
-	@echo 'make crashes   kill, suspend and partition real nodes for 25 minutes, and check their guarantees'
+	@echo 'make crashes   kill, suspend and partition real nodes for 30 minutes, and check their guarantees'
 	@echo 'make replay    prove that seeds decide everything (SUBJECTS, FIRST, SEEDS, REPLAYS)'
 	@echo 'make clean     remove $(VENV), caches and builds'
 
@@ -263,6 +264,18 @@ $(VENV)/.installed-mutants: $(VENV)/.installed-dev
 mutants: $(VENV)/.installed-mutants
 	@$(BIN)/python -m tests.mutants $(FILES) $(if $(TESTS),--tests $(TESTS)) $(if $(SINCE),--since $(SINCE)) \
 	  $(if $(SAMPLE),--sample $(SAMPLE)) $(if $(SEED),--seed $(SEED))
+
+$(VENV)/.installed-coverage: $(VENV)/.installed-dev
+	$(BIN)/python $(PIP) 'coverage>=7.9'
+	@touch $@
+
+# Child processes are not measured, because tests check what those import and how fast they start.
+.PHONY: coverage
+coverage: export COVERAGE_FILE := build/coverage.sqlite
+coverage: $(VENV)/.installed-coverage
+	$(BIN)/coverage run --branch --source=zmesh,patterns,tools -m pytest -q $(TESTS)
+	$(BIN)/coverage report --skip-covered
+	$(BIN)/coverage html --directory=build/coverage
 
 .PHONY: bench
 bench: $(VENV)/.installed-dev

@@ -213,6 +213,7 @@ nav:
           - reference/api/security.md
           - reference/api/files.md
   - Internals:
+      - development.md
       - Design:
           - Overview: design/README.md
           - design/01-foundation.md

@@ -33,6 +33,7 @@ from zmesh.testing.plugin import local_mesh  # noqa: F401  # a fixture
 
 pytest_plugins = [
     "tests.durations",
+    "tests.plain_pytest",
     "tests.support.directories",
     "tests.support.namespaces",
     "tests.support.routers",

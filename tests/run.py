@@ -90,7 +90,7 @@ def files_of(tier, paths):
     if tier == "core":
         files = selection.core_files()
     elif tier == "quick":
-        files = {selection.TESTS / name.partition("::")[0] for name in selection.quick_names()}
+        files = selection.quick_files()
     else:
         files = set(selection.TESTS.rglob("test_*.py"))
     chosen = [file for file in files if any(file.is_relative_to(path) for path in paths)]

@@ -1,6 +1,6 @@
 """Assigns each test to one of three tiers, which together are ``make test-all``.
 
-- ``quick`` is ``make test``: the tests of ``quick.toml``.
+- ``quick`` is ``make test``, or plain ``pytest``: the tests of ``quick.toml``.
 - ``standard`` is the rest of CI: all tests that are not slow, those of ``standard.toml`` and ``threats.toml``, and the
   first of each promise in ``promises.toml``.
 - ``extended`` has the other slow tests, the ablations, and most repetitions on further transports.
@@ -48,6 +48,10 @@ def quick_names() -> set[str]:
     return names | {*quick["commands"].values(), *quick["routes"].values()}
 
 
+def quick_files() -> set[Path]:
+    return {TESTS / name.partition("::")[0] for name in quick_names()}
+
+
 def standard_names() -> set[str]:
     """The tests that CI runs even if they are slow."""
     promised = {tests[0] for section in read_table("promises.toml").values() for tests in section.values()}
@@ -58,7 +62,7 @@ def standard_names() -> set[str]:
 def core_files() -> set[Path]:
     """The files of ``make test-core``."""
     files = {path for folder in CORE_FOLDERS for path in (TESTS / folder).rglob("test_*.py")}
-    quick = {TESTS / name.partition("::")[0] for name in quick_names()}
+    quick = quick_files()
     return {path for path in files if path in quick or runs_whole_in_core(path)}
 
 

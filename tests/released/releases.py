@@ -1,4 +1,4 @@
-"""The released commits. "Releases" in CONTRIBUTING.md explains how to add one."""
+"""The released commits. "Releases" in docs/development.md explains how to add one."""
 
 from pathlib import Path
 
