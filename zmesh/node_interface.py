@@ -17,7 +17,8 @@ from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 
-if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+# These modules are loaded on first use: see ``zmesh/state/lazy_start.py``.
+if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination
     from zmesh.state.state import StateHost
 
@@ -56,25 +57,35 @@ class NodeReference:
         """``node`` raises ``NotJoined``, and ``UsageError`` outside the node's event loop."""
         self.node = node
         self.network = network
-        self.agent: Agent | None = None  # the caller, from the first call on
-        self.clock: Callable[[], float] = time.monotonic  # that of the caller's node, from the first call on
-        self.serving_agents: dict[Any, Agent] = {}  # by their value of ``SERVING``
-        self.services: dict[type, Any] = {}  # what higher layers keep for the node, by class; each has ``close``
+        # The default caller agent. It is None until the first call.
+        self.agent: Agent | None = None
+        # The first call replaces this clock with that of the node.
+        self.clock: Callable[[], float] = time.monotonic
+        # The agent of each served function, by the value that ``SERVING`` has while the function runs.
+        self.serving_agents: dict[Any, Agent] = {}
+        # The services that higher layers keep for the node, by class. Each has a ``close`` method.
+        self.services: dict[type, Any] = {}
 
     def caller(self) -> Agent:
         """The agent that this task's calls come from."""
         node = self.node()
         server = SERVING.get()
         if self.agent is None:
-            ids = caller_ids(node.plane.runtime.node_id)  # The agent's handler ignores broadcasts.
+            ids = caller_ids(node.plane.runtime.node_id)
+            # The agent's handler ignores the broadcasts that it receives.
             self.agent = node.agent_manager.register(None, (), lambda _: None, None, None, 1, random_ids=ids)
             self.clock = node.plane.runtime.clock
-        own = None if server is None else self.serving_agents.get(server)
-        return own if own is not None and own.agent_id in node.plane.mailboxes else self.agent
+        if server is not None:
+            serving_agent = self.serving_agents.get(server)
+            if serving_agent is not None and serving_agent.agent_id in node.plane.mailboxes:
+                return serving_agent
+        return self.agent
 
     def note_serving(self) -> None:
         """Add this network to the ``serving_references`` of this thread."""
-        vars(_in_thread).setdefault("serving", WeakSet()).add(self)
+        if not hasattr(_in_thread, "serving"):
+            _in_thread.serving = WeakSet()
+        _in_thread.serving.add(self)
 
     def close(self) -> None:
         """Forget the node, which has left."""

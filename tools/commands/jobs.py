@@ -38,21 +38,29 @@ if TYPE_CHECKING:
     from zmesh import JobAttempt, JobCounts, JobSchedule, JobState, JobStatus, JobStep
     from zmesh.gateway.services.jobs import BulkAction, ClientFilters, ClientJob, ClientJobs
 
-STATES: Final = ("queued", "running", "asking", "done", "failed", "cancelled", "blocked")  # without importing JobState
-LISTED: Final = 20
-PAGE: Final = 1000  # jobs that are read at once
-SHORT_S: Final = 100.0  # a longer step is shown in hours, minutes and seconds
-MAX_REMARK_CHARS: Final = 60  # of a question or an error in a list
+# These repeat the values of ``JobState``, so that the command's help need not import it.
+STATES: Final = ("queued", "running", "asking", "done", "failed", "cancelled", "blocked")
+DEFAULT_COUNT: Final = 20
+# This many jobs are read at once.
+PAGE_SIZE: Final = 1000
+# A step that takes longer than this is shown in hours, minutes and seconds.
+SHORT_S: Final = 100.0
+# In a list, a question or an error is cut to this length.
+MAX_REMARK_CHARS: Final = 60
 LOG_RECORDS: Final = 20
-CANDIDATES: Final = 10  # in the error about an ambiguous id
+# The error about an ambiguous id names at most this many jobs.
+MAX_CANDIDATES: Final = 10
 MIN_PREFIX_CHARS: Final = 4
 _RANDOM_ID: Final = re.compile("[0-9a-f-]{32,}")
 ANSWER: Final = "answer"
-RETRY_INTERVAL_S: Final = 0.5  # between two searches for a job, while the Raft store cannot be used
+# How often the search for a job is retried while the Raft store is unavailable.
+RETRY_INTERVAL_S: Final = 0.5
 
 
 def _state(word: str) -> JobState:
-    state = {"canceled": "cancelled"}.get(word.strip().lower(), word.strip().lower())
+    state = word.strip().lower()
+    if state == "canceled":
+        state = "cancelled"
     if state not in STATES:
         raise UsageError(f"{word!r:.60} is not a job state{nearest(state, STATES)}")
     return zmesh.JobState(state)
@@ -89,31 +97,38 @@ async def _jobs(context: CommandContext) -> ClientJobs:
     return ClientJobs(context.rights)
 
 
-async def _job(context: CommandContext, job_id: str, function: str | None, *, any_prefix: bool = False) -> ClientJob:
+async def _find_job(
+    context: CommandContext, job_id: str, function: str | None, *, any_prefix: bool = False
+) -> ClientJob:
     """Find a job by its id, or by the beginning of its id.
 
     Without ``any_prefix``, only random ids can be abbreviated. Otherwise, a command for the expired job ``order-1``
     would act on ``order-12``.
     """
-    if function is None and job_id.count("/") == 1 and job_id == job_id.strip("/"):  # as a parent is printed
+    # Accept FUNCTION/ID, the form in which a job's parent is printed.
+    if function is None and job_id.count("/") == 1 and job_id == job_id.strip("/"):
         function, job_id = job_id.split("/")
     jobs = await _jobs(context)
     try:
         return await jobs.job(job_id, function)
     except UnknownJob:
-        found = await jobs.list(function, id_prefix=job_id, limit=CANDIDATES + 1)
+        found = await jobs.list(function, id_prefix=job_id, limit=MAX_CANDIDATES + 1)
         if not found:
             raise
     except UsageError as error:
         if error.case == "ambiguous_job":
             raise UsageError(f"{error}, with --function NAME") from None
         raise
-    if len(found) == 1 and (any_prefix or (len(job_id) >= MIN_PREFIX_CHARS and _RANDOM_ID.fullmatch(found[0].id))):
-        return await jobs.job(found[0].id, found[0].function)
-    candidates = ", ".join(f"{each.id} ({each.function}, {each.state.value})" for each in found[:CANDIDATES])
+    if len(found) == 1:
+        only = found[0]
+        if any_prefix or (len(job_id) >= MIN_PREFIX_CHARS and _RANDOM_ID.fullmatch(only.id)):
+            return await jobs.job(only.id, only.function)
+    candidates = ", ".join(
+        f"{status.id} ({status.function}, {status.state.value})" for status in found[:MAX_CANDIDATES]
+    )
     if len(found) == 1:
         raise UnknownJob(f"job {job_id!r} was not found: if you mean {candidates}, give its whole id")
-    more = " and others" if len(found) > CANDIDATES else ""
+    more = " and others" if len(found) > MAX_CANDIDATES else ""
     raise UnknownJob(f"several job ids begin with {job_id!r}, so give more of the id: {candidates}{more}")
 
 
@@ -123,7 +138,7 @@ async def _job(context: CommandContext, job_id: str, function: str | None, *, an
     Argument("function", "only the jobs of this function", "FUNCTION", options={"nargs": "?"}),
     Argument("--function", "the same as FUNCTION", "NAME", options={"dest": "named"}),
     *FILTERS,
-    Argument("--count", f"list N jobs (default: {LISTED})", "N", whole_number, {"default": LISTED}),
+    Argument("--count", f"list N jobs (default: {DEFAULT_COUNT})", "N", whole_number, {"default": DEFAULT_COUNT}),
 )
 async def list_jobs(
     context: CommandContext, function: str | None, named: str | None, count: int, **filters: Unpack[ClientFilters]
@@ -133,32 +148,35 @@ async def list_jobs(
     before = ""
     state = filters.get("state")
     has_period = bool(filters.get("since") or filters.get("until"))
-    every = await jobs.counts()
-    counts = [each for each in every if function in (None, each.function)]
-    for report in _counted(counts):
+    all_counts = await jobs.counts()
+    counts = [counted for counted in all_counts if function in (None, counted.function)]
+    for report in _count_reports(counts):
         yield report
     listed = 0
     while listed < count:
-        page = await jobs.list(function, limit=min(PAGE, count - listed), before=before, **filters)
+        page = await jobs.list(function, limit=min(PAGE_SIZE, count - listed), before=before, **filters)
         if page and not listed:
             yield Report("", [""], beside_output=True)
         for line, status in zip(table([_row(status) for status in page]), page, strict=True):
             yield Report("job", [line], msgspec.to_builtins(status))
         listed += len(page)
-        if len(page) < PAGE:
+        if len(page) < PAGE_SIZE:
             break
         before = page[-1].cursor
-    total = sum(getattr(each, name) for each in counts for name in ([state] if state else STATES))
+    selected_states = [state] if state else STATES
+    total = sum(getattr(counted, name) for counted in counts for name in selected_states)
     if listed == count < total:
         more = "there may be" if has_period else f"{total - listed:,}"
         yield Report("", [f"{more} more: use --count N to list them"], beside_output=True)
-    elif function is not None and every and not counts:
-        yield Report("", [f"{function!r} has no jobs{nearest(function, [each.function for each in every])}"])
+    elif function is not None and all_counts and not counts:
+        yield Report("", [f"{function!r} has no jobs{nearest(function, [counted.function for counted in all_counts])}"])
     elif not listed:
-        advice = "" if state else ": start one with 'zmesh call --spawn FUNCTION'"
+        line = f"no {state} jobs" if state else "no jobs"
         if has_period:
-            advice = " were spawned in that period"
-        yield Report("", [f"no {state + ' ' if state else ''}jobs{advice}"], beside_output=True)
+            line += " were spawned in that period"
+        elif not state:
+            line += ": start one with 'zmesh call --spawn FUNCTION'"
+        yield Report("", [line], beside_output=True)
 
 
 def _one_function(positional: str | None, named: str | None) -> str | None:
@@ -167,17 +185,17 @@ def _one_function(positional: str | None, named: str | None) -> str | None:
     return positional if named is None else named
 
 
-def _counted(counts: Sequence[JobCounts]) -> Iterator[Report]:
-    for each in counts:
-        parts = {state: f"{number:,} {state}" for state in STATES if (number := getattr(each, state))}
-        if each.delayed:
-            parts["queued"] += f" ({each.delayed:,} delayed)"
+def _count_reports(counts: Sequence[JobCounts]) -> Iterator[Report]:
+    for counted in counts:
+        parts = {state: f"{number:,} {state}" for state in STATES if (number := getattr(counted, state))}
+        if counted.delayed:
+            parts["queued"] += f" ({counted.delayed:,} delayed)"
         numbers = ", ".join(parts.values())
-        noun = "worker" if each.workers == 1 else "workers"
-        lines = [f"{each.function}: {numbers or 'no jobs'}; {each.workers:,} {noun}"]
-        if each.obstacle:
-            lines.append(f"  ! {each.obstacle}")
-        yield Report("job_counts", lines, msgspec.to_builtins(each))
+        noun = "worker" if counted.workers == 1 else "workers"
+        lines = [f"{counted.function}: {numbers or 'no jobs'}; {counted.workers:,} {noun}"]
+        if counted.obstacle:
+            lines.append(f"  ! {counted.obstacle}")
+        yield Report("job_counts", lines, msgspec.to_builtins(counted))
 
 
 def _row(status: JobStatus) -> list[str]:
@@ -198,7 +216,8 @@ def _remark(status: JobStatus) -> str:
     if status.error_type and status.state != "running":
         return _error(status)
     if status.wakes_ms:
-        return f"{'sleeps until' if status.starts else 'due at'} {clock_time(status.wakes_ms)}"
+        label = "sleeps until" if status.starts else "due at"
+        return f"{label} {clock_time(status.wakes_ms)}"
     return "" if status.has_ended else _progress(status)
 
 
@@ -207,7 +226,9 @@ def _error(status: JobStatus | JobAttempt) -> str:
 
 
 def _progress(status: JobStatus) -> str:
-    return ("" if status.fraction is None else f"{status.fraction:.0%} ") + status.text
+    if status.fraction is None:
+        return status.text
+    return f"{status.fraction:.0%} {status.text}"
 
 
 @network_command(
@@ -217,20 +238,25 @@ def _progress(status: JobStatus) -> str:
     FUNCTION,
 )
 async def show(context: CommandContext, job_id: str, function: str | None) -> Reports:
-    job = await _job(context, job_id, function, any_prefix=True)
+    job = await _find_job(context, job_id, function, any_prefix=True)
     status = job.found
     steps = await job.steps()
-    name = "result" if status.state == "done" else "arguments"
-    data = await job.result_json() if name == "result" else await job.arguments_json()
+    data: bytes | None
+    if status.state == "done":
+        name = "result"
+        data = await job.result_json()
+    else:
+        name = "arguments"
+        data = await job.arguments_json()
     facts = {**_facts(status), name: payload_text(data or b"")}
     lines = table([row for label, text in facts.items() for row in _wrapped(label, text)])
     if steps:
         lines += ["", *table([_step_row(step) for step in steps])]
     children = await job.children()
     if children:
-        lines += ["", "children:", *table([_row(child) for child in children[-LISTED:]])]
-        if len(children) > LISTED:
-            lines.append(f"{len(children) - LISTED:,} more: use --json to list them")
+        lines += ["", "children:", *table([_row(child) for child in children[-DEFAULT_COUNT:]])]
+        if len(children) > DEFAULT_COUNT:
+            lines.append(f"{len(children) - DEFAULT_COUNT:,} more: use --json to list them")
     attempts = await job.attempts()
     lines += _attempt_lines(attempts)
     if advice := list(_advice(status, function)):
@@ -238,7 +264,8 @@ async def show(context: CommandContext, job_id: str, function: str | None) -> Re
     fields = {**msgspec.to_builtins(status), "steps": msgspec.to_builtins(steps)}
     fields["attempts"] = msgspec.to_builtins(attempts)
     fields["children"] = msgspec.to_builtins(children)
-    yield Report("job", lines, fields | {name: data and result_report(name, {}, data).fields[name]})
+    fields[name] = result_report(name, {}, data).fields[name] if data else data
+    yield Report("job", lines, fields)
 
 
 def _wrapped(label: str, text: str) -> Iterator[list[str]]:
@@ -248,8 +275,11 @@ def _wrapped(label: str, text: str) -> Iterator[list[str]]:
 
 
 def _facts(status: JobStatus) -> dict[str, str]:
+    """The facts that ``jobs show`` prints, by label. An empty one is not printed."""
     where = f" on {status.node}" if status.node and status.state not in ("queued", "blocked") else ""
     runs = f", run {status.starts}" if status.starts > 1 else ""
+    spawner = f"token {status.owner} at {status.caller}" if status.owner else status.caller
+    change_label = "ended" if status.has_ended else "changed"
     return {
         "job": status.id,
         "function": status.function,
@@ -264,9 +294,8 @@ def _facts(status: JobStatus) -> dict[str, str]:
         "time limit": f"{status.time_limit_s:g} s" if status.time_limit_s else "",
         "resumes": clock_time(status.wakes_ms) if status.wakes_ms and status.starts else "",
         "error": _error(status),
-        "spawned": f"{clock_time(status.created_ms)} by {f'token {status.owner} at ' if status.owner else ''}"
-        + status.caller,
-        "ended" if status.has_ended else "changed": clock_time(status.changed_ms),
+        "spawned": f"{clock_time(status.created_ms)} by {spawner}",
+        change_label: clock_time(status.changed_ms),
         "tags": ", ".join(f"{name}={value}" for name, value in status.tags.items()),
         "trace": status.trace_id,
     }
@@ -312,13 +341,16 @@ def _attempt_row(attempt: JobAttempt) -> list[str]:
 
 
 def _advice(status: JobStatus, function: str | None) -> Iterator[str]:
+    """Tell the user which command lets this job continue."""
     job = ["--function", function] if function else []
     if status.id.startswith("-"):
         job.append("--")
     job.append(status.id)
     if status.state == "asking":
         schema = status.schema or {}
-        words = [f"{name}=..." for name in schema.get("required", ())] or ["yes|no" if _is_bool(schema) else "VALUE"]
+        words = [f"{name}=..." for name in schema.get("required", ())]
+        if not words:
+            words = ["yes|no" if _is_bool(schema) else "VALUE"]
         yield f"expected answer: {type_name(schema)}"
         yield from members_of(schema, 1)
         yield f"answer it with: zmesh jobs answer {shlex.join(job)} {' '.join(words)}"
@@ -333,14 +365,14 @@ def _is_bool(schema: Schema) -> bool:
     return schema.get("type") == "boolean"
 
 
-async def _job_in_time(context: CommandContext, job_id: str, function: str | None) -> tuple[ClientJob, float]:
+async def _find_job_with_retries(context: CommandContext, job_id: str, function: str | None) -> tuple[ClientJob, float]:
     """Find a job, and retry while the store is unavailable, as ``Job.result`` does. Also returns the time left."""
     clock = asyncio.get_running_loop().time
     deadline = clock() + context.timeout_s
     left_s = context.timeout_s
     while True:
         try:
-            return await _job(context, job_id, function), left_s
+            return await _find_job(context, job_id, function), left_s
         except MinorityPartition:
             left_s = round(deadline - clock() - RETRY_INTERVAL_S, 1)
             if left_s <= 0:
@@ -350,7 +382,7 @@ async def _job_in_time(context: CommandContext, job_id: str, function: str | Non
 
 @network_command("jobs result", "wait for a job to finish, and print its result as 'zmesh call' does", JOB, FUNCTION)
 async def result(context: CommandContext, job_id: str, function: str | None) -> Reports:
-    job, left_s = await _job_in_time(context, job_id, function)
+    job, left_s = await _find_job_with_retries(context, job_id, function)
     try:
         data = await job.result_json(left_s)
     except RequestTimeout as error:
@@ -371,7 +403,7 @@ async def result(context: CommandContext, job_id: str, function: str | None) -> 
     is_endless=True,
 )
 async def output(context: CommandContext, job_id: str, function: str | None, after: int) -> Reports:
-    job, _ = await _job_in_time(context, job_id, function)
+    job, _ = await _find_job_with_retries(context, job_id, function)
     async with aclosing(job.stream(after)) as items:
         async for item in items:
             json = msgspec.json.encode(item.value)
@@ -397,7 +429,7 @@ async def output(context: CommandContext, job_id: str, function: str | None, aft
         "ID",
     ),
     Argument("--early", "store the answer even if the job has not asked yet; needs --question", options=SWITCH),
-    files=lambda arguments: [each.text for each in map(_parse_word, arguments["words"]) if each.is_file],
+    files=lambda arguments: [word.text for word in map(_parse_word, arguments["words"]) if word.is_file],
 )
 async def answer(
     context: CommandContext,
@@ -411,7 +443,7 @@ async def answer(
     if early and not question:
         raise UsageError("--early needs --question ID, with the id that the job passes to input()")
     check_job_files(files)
-    job = await _job(context, job_id, function)
+    job = await _find_job(context, job_id, function)
     status = job.found
     if early and question != status.question_id:
         schema: Schema = {"type": "object"} if parse_assignment(words[0]).name else {}
@@ -433,27 +465,29 @@ async def answer(
 
 
 def _parse_word(word: str) -> Assignment:
-    """In an answer, ``:=`` needs no name before it."""
+    """Parse one word of an answer. Unlike in a call, ``:=`` needs no name before it."""
     return parse_assignment(ANSWER + word if word.startswith(":=") else word)
 
 
 def answer_of(function: str, schema: Schema, words: Sequence[str], files: Mapping[str, bytes]) -> object:
     """Parse an answer, as if the words were for a parameter of this type. Only the fields of an object have names."""
     schema = linked(schema)
-    kinds = {each.get("type") for each in alternatives(schema)} - {"null"}
+    kinds = {member.get("type") for member in alternatives(schema)} - {"null"}
     if kinds == {"string"} and len(words) > 1:
         return " ".join(word.removeprefix("@") if word.startswith("@@") else word for word in words)
     given = []
     for word in words:
         if "object" in kinds and parse_assignment(word).name:
             given.append(parse_assignment(f"{ANSWER}.{word}"))
+        elif word.startswith(":="):
+            given.append(parse_assignment(ANSWER + word))
         else:
-            given.append(parse_assignment(ANSWER + word if word.startswith(":=") else f"{ANSWER}={word}"))
+            given.append(parse_assignment(f"{ANSWER}={word}"))
     return arguments_of(function, {"type": "object", "properties": {ANSWER: schema}}, given, files)[ANSWER]
 
 
 def _check_selection(job_id: str | None, every: bool, dry_run: bool, filters: ClientFilters) -> None:
-    """A missing id never means all jobs, since an empty variable of a script looks the same."""
+    """Require either an id or --all. A missing id may be a script's empty variable, so it never means all jobs."""
     if job_id is None and not every:
         raise UsageError("give a job's ID, or --all with --function, --state, --since or --until")
     if job_id is not None and (every or dry_run or any(filters.values())):
@@ -476,7 +510,7 @@ async def _change_all(
     fields: dict[str, object] = {"count": sum(counts.values()), "functions": counts, "dry_run": dry_run}
     reports = []
     if function is not None and not counts:
-        warning = unknown_function_warning(function, [each.function for each in await jobs.counts()])
+        warning = unknown_function_warning(function, [counted.function for counted in await jobs.counts()])
         if warning:
             fields["warning"] = warning
             reports.append(Report("", [f"warning: {warning}"], beside_output=True, is_for_logs=True))
@@ -505,7 +539,7 @@ async def cancel(
         for report in await _change_all(context, "cancel", function, dry_run, filters):
             yield report
         return
-    job = await _job(context, job_id, function)
+    job = await _find_job(context, job_id, function)
     was_open = await job.cancel(children=children)
     state = (await job.status()).state.value
     line = f"cancelled job {job.id!r}" if was_open else f"job {job.id!r} had already finished: it is {state}"
@@ -532,7 +566,7 @@ async def retry(
         for report in await _change_all(context, "retry", function, dry_run, filters):
             yield report
         return
-    job = await _job(context, job_id, function)
+    job = await _find_job(context, job_id, function)
     await job.retry()
     obstacle = (await job.status()).obstacle
     lines = [f"retrying job {job.id!r} from its recorded steps"]
@@ -545,7 +579,7 @@ async def retry(
     "jobs unblock", "let a blocked job continue with the present code, which may repeat an effect", JOB, FUNCTION
 )
 async def unblock(context: CommandContext, job_id: str, function: str | None) -> Reports:
-    job = await _job(context, job_id, function)
+    job = await _find_job(context, job_id, function)
     await job.unblock()
     line = f"job {job.id!r} continues with the present code"
     yield Report("job_unblocked", [line], {"function": job.function, "id": job.id})
@@ -553,8 +587,9 @@ async def unblock(context: CommandContext, job_id: str, function: str | None) ->
 
 @network_command("jobs schedules", "list the cron schedules, with their next and last runs")
 async def schedules(context: CommandContext) -> Reports:
-    found = await (await _jobs(context)).schedules()
-    for line, schedule in zip(table([_schedule_row(each) for each in found]), found, strict=True):
+    jobs = await _jobs(context)
+    found = await jobs.schedules()
+    for line, schedule in zip(table([_schedule_row(schedule) for schedule in found]), found, strict=True):
         lines = [line, f"  ! {schedule.obstacle}"] if schedule.obstacle else [line]
         yield Report("job_schedule", lines, msgspec.to_builtins(schedule))
     if not found:

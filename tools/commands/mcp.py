@@ -1,7 +1,8 @@
 """``zmesh mcp``, by which an AI assistant takes part in the mesh over standard input and output.
 
-The assistant starts this program, and gets its first answers at once: the library is imported and the mesh joined while
-it already knows the tools. The node has the same name and keys at each start.
+The assistant starts this program, and gets the list of tools at once. Meanwhile, the program imports the library and
+joins the mesh in the background. That is why this module defers most imports. The node has the same name and keys at
+each start.
 """
 
 from __future__ import annotations
@@ -87,8 +88,10 @@ ARGUMENTS: Final = (
 
 
 HELP: Final = "run a Model Context Protocol (MCP) server on stdio, through which an AI assistant joins the mesh"
-NAME_RELEASE_TIMEOUT_S: Final = 15.0  # for the process that served the assistant before to end
-SHUTDOWN_GRACE_S: Final = 5.0  # after joining, for requests that are still open when standard input ends
+# How long to wait for the exit of the process that served this assistant before.
+NAME_RELEASE_TIMEOUT_S: Final = 15.0
+# When standard input ends, open requests get this long to finish. The time starts once the node has joined.
+SHUTDOWN_GRACE_S: Final = 5.0
 
 
 @disk_command("mcp", HELP, *ARGUMENTS)
@@ -105,8 +108,10 @@ def mcp(
     if no_builtin_tools and groups:
         raise UsageError("--group needs the built-in tool 'read': remove either --group or --no-builtin-tools")
     level = settings.log_level.upper()
-    handler = logging.StreamHandler()  # on standard error, because standard output carries the protocol
-    handler.setLevel(level)  # the root logger's level does not limit libraries that set their own, such as zeroconf
+    # The log goes to standard error, because standard output carries the protocol.
+    handler = logging.StreamHandler()
+    # The root logger's level does not limit libraries that set their own, such as zeroconf.
+    handler.setLevel(level)
     logging.basicConfig(level=level, handlers=[handler])
     with stop_on_signals() as stop:
         serve = partial(_serve, settings, own_name, groups, [*chain(*functions)], not no_builtin_tools)
@@ -163,24 +168,26 @@ async def _join(assistant: Assistant, config: NetworkConfig, groups: Sequence[st
         await asyncio.to_thread(import_module, "zmesh.api")
         await _until_name_is_free(assistant, config)
         async with zmesh.AgentNetwork(config) as network:
-            await network.wait_for_news()  # otherwise the first 'who' would show no other nodes
+            # Without this wait, the first call of the tool 'who' would show no other nodes.
+            await network.wait_for_news()
             await assistant.register(network)
             await assistant.join_groups(groups, may_wait=True)
             await asyncio.Event().wait()
     except Exception as error:  # noqa: BLE001  # any error is reported to the assistant
         assistant.fail(error)
-        logging.getLogger("zmesh.mcp").error("could not join the mesh: %s", error)  # for users
+        logging.getLogger("zmesh.mcp").error("could not join the mesh: %s", error)
 
 
 async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> None:
-    """Wait while another process is this assistant: one that was restarted leaves the mesh a moment later."""
-    from zmesh.security import Keystore  # it is loaded by now
+    """Wait until no other process has this node's name. After a restart, the old process leaves a moment later."""
+    from zmesh.security import Keystore
 
     keystore = Keystore(config.home, config.mesh_name)
     loop = asyncio.get_running_loop()
     ends_at = loop.time() + NAME_RELEASE_TIMEOUT_S
     while keystore.exists() and any(node.node_id == config.node_id for node in keystore.running()):
         if loop.time() > ends_at:
+            # Report the conflict once, and keep waiting.
             ends_at = inf
             assistant.fail(
                 UsageError(
@@ -192,15 +199,14 @@ async def _until_name_is_free(assistant: Assistant, config: NetworkConfig) -> No
 
 
 def _config(settings: ClientSettings, name: str) -> NetworkConfig:
-    """The configuration of a node named after the assistant, next to the machine's own.
-
-    It keeps its keys and messages.
-    """
-    from zmesh.security import Keystore, default_node_name  # slow imports
+    """Configure a node named MACHINE/ASSISTANT. It is no client, so it keeps its keys and messages."""
+    from zmesh.security import Keystore, default_node_name
 
     config = settings.network_config()
     keystore = Keystore(config.home, config.mesh_name)
-    machine = next((each for each in keystore.names() if "/" not in each), "") if keystore.exists() else ""
+    machine = ""
+    if keystore.exists():
+        machine = next((node_id for node_id in keystore.names() if "/" not in node_id), "")
     own = config.with_changes(client=False, node_id=f"{machine or default_node_name()}/{name}")
     return own.with_changes(bootstrap=(*own.bootstrap, *local_addresses(own)))
 
@@ -216,13 +222,17 @@ class StdioServer:
     """
 
     def __init__(self, assistant: Assistant, write: Callable[[object], None], functions: Sequence[str] = ()) -> None:
-        self._functions = functions  # the names and patterns of those that are tools
+        # The names and patterns of the functions that are offered as tools.
+        self._functions = functions
         self._assistant = assistant
         self._write = write
-        self._open: dict[object, asyncio.Task[None]] = {}  # by request id
+        # The task that serves each open request, by the request's id.
+        self._open: dict[object, asyncio.Task[None]] = {}
         self._unfinished: dict[asyncio.Task[None], None] = {}
-        self._last_read: Message | None = None  # the last answered 'read'
-        self._endless: set[asyncio.Task[None]] = set()  # they report changes, and have no answer to wait for
+        # The last call of the tool 'read' that was answered.
+        self._last_read: Message | None = None
+        # These tasks report changes and never finish, so ``finish`` does not wait for them.
+        self._endless: set[asyncio.Task[None]] = set()
         self._is_initialized = False
 
     def receive(self, line: bytes) -> None:
@@ -238,7 +248,8 @@ class StdioServer:
             return
         for cancelled_id in received.cancelled:
             if self._last_read is not None and cancelled_id == self._last_read["id"]:
-                self._assistant.inbox.redeliver(self._last_read)  # the answer came too late
+                # The answer came too late, so the assistant has not seen its messages.
+                self._assistant.inbox.redeliver(self._last_read)
             if cancelled_id in self._open:
                 self._open[cancelled_id].cancel()
         responses = list(received.errors)
@@ -274,7 +285,8 @@ class StdioServer:
             self._write(change)
 
     def _forget(self, request: object, task: asyncio.Task[None]) -> None:
-        if self._open.get(request) is task:  # else a later request has the same id
+        # A later request may have reused the id.
+        if self._open.get(request) is task:
             del self._open[request]
 
     async def _answer(self, message: Message, emit: Notify) -> None:
@@ -308,7 +320,8 @@ def _write(message: object) -> None:
     try:
         sys.stdout.buffer.write(msgspec.json.encode(message) + b"\n")
         sys.stdout.buffer.flush()
-    except BrokenPipeError:  # the assistant has gone, and standard input will end too
+    except BrokenPipeError:
+        # The assistant has gone, and standard input will end too.
         discard_output()
 
 
@@ -319,11 +332,12 @@ async def _serve_standard_streams(assistant: Assistant, functions: Sequence[str]
     parts: list[bytes] = []
 
     def receive(data: bytes) -> None:
-        for number, part in enumerate(data.split(b"\n")):
-            if number:
-                requests.receive(b"".join(parts))
-                parts.clear()
-            parts.append(part)
+        *line_ends, rest = data.split(b"\n")
+        for line_end in line_ends:
+            parts.append(line_end)
+            requests.receive(b"".join(parts))
+            parts.clear()
+        parts.append(rest)
         if not data:
             requests.receive(b"".join(parts))
             ended.set()

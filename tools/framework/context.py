@@ -31,6 +31,13 @@ if TYPE_CHECKING:
         Progress,
     )
 
+# Members report other nodes in their heartbeats, four per second on a LAN. After two without changes, all is known.
+QUIET_S = 0.6
+# After this time, a command tells the user what it is waiting for.
+SILENT_WAIT_S = 1.0
+# The first heartbeat of a node is polled for, because the registry has no event for it.
+UNHEARD_POLL_S = 0.05
+
 
 class CommandContext:
     """The network that a command works with.
@@ -49,15 +56,18 @@ class CommandContext:
         agent: Agent | None = None,
         stop: Callable[[], None] = lambda: None,
         is_shell: bool = False,
-        why_not_ready: Callable[[], str] = str,
+        why_not_ready: Callable[[], str] = lambda: "",
     ) -> None:
         """``is_shell`` means that a running node executes a command typed in a shell, not at its own prompt."""
         self.network = network
         self.rights = ClientRights(network, Frontend.COMMAND)
-        self.timeout_s = timeout_s  # how long to wait for other nodes
-        self.show = show  # prints reports before the command has a result
+        # How long to wait for other nodes.
+        self.timeout_s = timeout_s
+        # Prints a report before the command has a result.
+        self.show = show
         self.stop = stop
-        self.why_not_ready = why_not_ready  # "" unless the node is a supervisor whose workers do not serve
+        # Returns "", unless the node is a supervisor whose workers do not serve.
+        self.why_not_ready = why_not_ready
         self.is_client = agent is None
         self.is_shell = self.is_client or is_shell
         self.join_requests: list[JoinRequest] = []
@@ -138,10 +148,14 @@ class CommandContext:
     def why_missing(self) -> str:
         """The end of an error about an unknown agent, if connections to a peer work in only one direction."""
         kinds = ("not_dialled", "one_sided", "no_path")
-        return "".join([f"; {each.reason}" for each in self.network.problems() if each.kind in kinds][:1])
+        for problem in self.network.problems():
+            if problem.kind in kinds:
+                return f"; {problem.reason}"
+        return ""
 
     async def _wait_for_agent(self, typed: int | Capability) -> None:
-        async for _ in self.network.registry.watch():  # yields the existing agents first
+        # The watch begins with the agents that already exist.
+        async for _ in self.network.registry.watch():
             if self.has_agent(self.resolve(typed)):
                 return
 
@@ -168,7 +182,8 @@ class CommandContext:
         """In a client, wait until the registry is quiet and every active node has been heard, or until the timeout."""
         if not self.is_client:
             return
-        from zmesh.node.network import node_of  # commands that a running node executes need not load it
+        # The import is deferred, because a command that a running node executes does not need it.
+        from zmesh.node.network import node_of
 
         control = node_of(self.network).control
         with contextlib.suppress(TimeoutError):
@@ -177,7 +192,8 @@ class CommandContext:
                 with contextlib.suppress(TimeoutError):
                     while True:
                         event = await asyncio.wait_for(anext(events), QUIET_S)
-                        if event.agent is None and not event.node.is_client:  # it gets heartbeats from only one node
+                        # A client gets heartbeats from only one node, so it has to probe the others.
+                        if event.agent is None and not event.node.is_client:
                             control.check(event.node.node_id)
                 while any(is_unheard(node) for node in self.network.registry.nodes()):  # noqa: ASYNC110 -- no event
                     await asyncio.sleep(UNHEARD_POLL_S)
@@ -188,12 +204,6 @@ class CommandContext:
         self.show(
             Report("progress", [f"[{done}{progress.text}]"], msgspec.structs.asdict(progress), beside_output=True)
         )
-
-
-# Members report other nodes in their heartbeats, four per second on a LAN. After two without changes, all is known.
-QUIET_S = 0.6
-SILENT_WAIT_S = 1.0  # after this, users want to know what a command waits for
-UNHEARD_POLL_S = 0.05  # the registry has no event for a heartbeat
 
 
 def free_agent_id(network: AgentNetwork, name: str) -> int:
@@ -209,8 +219,8 @@ def table_reports(
     fields: Callable[[Any], Mapping[str, object]] = msgspec.to_builtins,
 ) -> Iterator[Report]:
     """One report for each item, with its row, aligned with the others, and its JSON fields."""
-    for line, each in zip(table([row(each) for each in found]), found, strict=True):
-        yield Report(event, [line], fields(each))
+    for line, item in zip(table([row(item) for item in found]), found, strict=True):
+        yield Report(event, [line], fields(item))
 
 
 def is_unheard(node: NodeInfo | AgentNode) -> bool:

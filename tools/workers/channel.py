@@ -19,7 +19,8 @@ from zmesh.topics.backend import SubscribeOptions
 from zmesh.topics.handover import HandoverStep, Remainder
 
 MAX_LINE_BYTES: Final = 2**32  # One line has all events that a worker hands over, which flow control limits.
-MAX_TEXT_CHARS: Final = 100_000  # of an error or a traceback
+# An error or a traceback is cut to this length.
+MAX_TEXT_CHARS: Final = 100_000
 
 
 class _Message(msgspec.Struct, frozen=True, tag=True):
@@ -32,9 +33,12 @@ class _Message(msgspec.Struct, frozen=True, tag=True):
 class Load(_Message, frozen=True):
     """The first message: import the user's code."""
 
-    settings: NodeSettings  # of the worker's own node
-    label: str  # its short name in the log
-    shares_prompt: bool  # the supervisor shows a prompt on the same terminal
+    # The settings of the worker's own node.
+    settings: NodeSettings
+    # The worker's short name in the log.
+    label: str
+    # Whether the supervisor shows a prompt on the same terminal.
+    shares_prompt: bool
     directory: WorkingDirectory
 
 
@@ -42,10 +46,14 @@ class Join(_Message, frozen=True):
     """Join the mesh, and run the startup code."""
 
     is_drained: bool
-    is_replacement: bool  # another worker stops when this one is ready, so all callers must know this one by then
-    successors: tuple[str, ...] = ()  # these subscribers wait for ``HandOver``
-    former_patterns: dict[str, str] = {}  # for each durable subscriber whose pattern has changed
-    only_delivers: bool = False  # deliver what the journal has, and exit
+    # Another worker stops when this one is ready, so all callers must know this one by then.
+    is_replacement: bool
+    # These subscribers wait for ``HandOver``.
+    successors: tuple[str, ...] = ()
+    # The previous pattern of each durable subscriber whose pattern has changed.
+    former_patterns: dict[str, str] = {}
+    # The worker only delivers the messages in its journal, and then exits.
+    only_delivers: bool = False
 
 
 class HandOver(_Message, frozen=True):
@@ -80,9 +88,12 @@ class Forked(_Message, frozen=True):
 
 
 class Loaded(_Message, frozen=True):
-    has_fixed_ids: bool  # then two such workers cannot run at the same time
-    has_message_handlers: bool  # their ids derive from the worker's name, and others may send to these ids
-    subscriptions: dict[str, SubscribeOptions] = {}  # by the name of the subscriber
+    # Two workers whose agents have fixed ids cannot run at the same time.
+    has_fixed_ids: bool
+    # The ids of message handlers derive from the worker's name, and others may send to these ids.
+    has_message_handlers: bool
+    # The options of each subscriber, by its name.
+    subscriptions: dict[str, SubscribeOptions] = {}
 
 
 class HandedOver(_Message, frozen=True):
@@ -91,7 +102,8 @@ class HandedOver(_Message, frozen=True):
 
 
 class Ready(_Message, frozen=True):
-    incarnation: int  # of its node
+    # The incarnation of the worker's node.
+    incarnation: int
     agent_ids: tuple[int, ...]
     served: tuple[str, ...]
 
@@ -124,7 +136,7 @@ class FatalError(_Message, frozen=True):
 
 
 class Exited(_Message, frozen=True):
-    """From the fork server, which is the worker's parent. A negative code is the signal that killed the worker."""
+    """The worker has exited. Its parent, the fork server, sends this message. A negative code is a signal."""
 
     code: int
 
@@ -133,11 +145,12 @@ _Order = Load | Join | HandOver | Drain | Retire | Stop
 _Report = Forked | Loaded | Ready | HandedOver | Drained | Retired | ShutdownCode | Unhealthy | FatalError | Exited
 Message = _Order | _Report
 
+# This hook and that of ``encode`` convert between paths and strings.
 _decoder: msgspec.json.Decoder[Message] = msgspec.json.Decoder(Message, dec_hook=lambda kind, value: kind(value))
 
 
 def encode(message: Message) -> bytes:
-    return msgspec.json.encode(message, enc_hook=str) + b"\n"  # the hooks convert paths
+    return msgspec.json.encode(message, enc_hook=str) + b"\n"
 
 
 def decode(line: bytes) -> Message:
@@ -150,6 +163,7 @@ async def messages(reader: asyncio.StreamReader) -> AsyncIterator[Message]:
         async for line in reader:
             try:
                 message = decode(line)
-            except msgspec.DecodeError:  # a worker was killed in the middle of a line
+            except msgspec.DecodeError:
+                # A worker was killed in the middle of a line.
                 continue
             yield message

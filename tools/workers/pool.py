@@ -29,11 +29,16 @@ from zmesh.tools.workers.names import worker_prefix, worker_settings
 from zmesh.tools.workers.process import ForkServer, WorkerFailed, WorkerProcess
 from zmesh.tools.workers.reloader import WorkingDirectory
 
-KILL_MARGIN_S: Final = STOP_MARGIN_S + 2.0  # after the grace period; a worker's own watchdog says where it hangs
-HURRIED_STOP_S: Final = STOP_TIMEOUT_S  # for a worker without a grace period
-RELOAD_GRACE_S: Final = 0.3  # for short calls, which includes those that are on their way to an old worker
-RELOAD_STEP_S: Final = 0.5  # for it to hand over its jobs, and again to exit; the new code should serve within 2 s
-REMOVAL_S: Final = 1.5  # for the mesh to notice that a worker was killed
+# A worker is killed this long after its grace period. Before that, its own watchdog reports where it hangs.
+KILL_MARGIN_S: Final = STOP_MARGIN_S + 2.0
+# How long a worker without a grace period may take to stop.
+HURRIED_STOP_S: Final = STOP_TIMEOUT_S
+# The grace period during a reload. It covers short calls, including those on their way to the old worker.
+RELOAD_GRACE_S: Final = 0.3
+# The old worker then gets this long to hand over its jobs, and again to exit. The new code should serve within 2 s.
+RELOAD_STEP_S: Final = 0.5
+# How long a reload waits for the mesh to notice that a worker was killed.
+REMOVAL_S: Final = 1.5
 
 
 class WorkerPool:
@@ -65,12 +70,17 @@ class WorkerPool:
         self._former_workers = former_workers
         self.prefix = worker_prefix(network.node_id)
         self._fork_server = ForkServer(seed_of(node_of(network).home.identity.gate_public), prompt)
-        self.processes: dict[WorkerProcess, asyncio.Task[None]] = {}  # all that have not exited, with their ``watch``
-        self.current: dict[int, WorkerProcess] = {}  # the latest worker of each number that the supervisor restarts
+        # All workers that have not exited, each with the task that watches it.
+        self.processes: dict[WorkerProcess, asyncio.Task[None]] = {}
+        # The latest worker of each number. The supervisor restarts these when they exit.
+        self.current: dict[int, WorkerProcess] = {}
         self.blocked = asyncio.Event()  # A worker is blocked by code that may still succeed.
-        self.announced: set[WorkerProcess] = set()  # those whose agents this node knows
-        self.unhealthy: WeakSet[WorkerProcess] = WeakSet()  # those that were reported as unhealthy
-        self.has_loaded = False  # whether the code has ever been imported
+        # The workers whose agents this node knows.
+        self.announced: set[WorkerProcess] = set()
+        # The workers that were reported as unhealthy.
+        self.unhealthy: WeakSet[WorkerProcess] = WeakSet()
+        # Whether any worker has ever imported the user's code successfully.
+        self.has_loaded = False
         self.last_traceback = ""
         self._is_drained = add_drainable(network.coordinator, self)
 
@@ -81,8 +91,8 @@ class WorkerPool:
     @property
     def replaced(self) -> list[WorkerProcess]:
         """The unhealthy workers that have a successor and are not being stopped, the oldest first."""
-        kept = self.current.values()
-        return [each for each in self.processes if each in self.unhealthy and not (each in kept or each.is_stopping)]
+        unhealthy = [worker for worker in self.processes if worker in self.unhealthy]
+        return [worker for worker in unhealthy if worker not in self.current.values() and not worker.is_stopping]
 
     def free_number(self) -> int:
         used = {*self.current, *(worker.number for worker in self.processes)}
@@ -93,7 +103,8 @@ class WorkerPool:
     def spawn(self, number: int) -> WorkerProcess:
         name = f"{self.prefix}{number}"
         settings = worker_settings(self._network, self._settings, name)
-        load = Load(settings, name.partition("/")[2], self._has_prompt, self._directory)
+        _, _, label = name.partition("/")
+        load = Load(settings, label, self._has_prompt, self._directory)
         worker = WorkerProcess(number, name, load)
         self.processes[worker] = asyncio.ensure_future(self._watch(worker))
         return worker
@@ -120,7 +131,7 @@ class WorkerPool:
         self.has_loaded = True
         await self._former_workers.release(worker.name)
         successors = predecessors(predecessor.subscriptions, worker.subscriptions) if predecessor else {}
-        patterns = former_patterns((each.subscriptions for each in self.processes), worker.subscriptions)
+        patterns = former_patterns((other.subscriptions for other in self.processes), worker.subscriptions)
         worker.send(Join(self._is_drained, is_replacement, tuple(successors), patterns))
         if predecessor is not None:
             await hand_over_state(predecessor, worker, self._network.config.grace_period_s)
@@ -145,12 +156,14 @@ class WorkerPool:
         registry = self._network.registry
 
         def is_announced() -> bool:
-            if registry.incarnation_of(worker.name) < ready.incarnation:  # an earlier worker had the same name
+            # The registry may still list an earlier worker of the same name.
+            if registry.incarnation_of(worker.name) < ready.incarnation:
                 return False
             agents = [registry.agent(agent_id) for agent_id in ready.agent_ids]
             return all(agent is not None and (agent.healthy or not must_be_healthy) for agent in agents)
 
-        async for event in registry.watch():  # yields the present nodes first
+        # The watch begins with the nodes that are already present.
+        async for event in registry.watch():
             if event.node.node_id == worker.name and is_announced():
                 return
 
@@ -171,14 +184,14 @@ class WorkerPool:
         worker.request_stop(skips_grace_period=True)
         await worker.wait_for_quick_exit(node_of(self._network).plane.runtime.with_min_wait(RELOAD_STEP_S))
         await self._await_exit(worker, 0, "delayed the reload: killed")
-        # Until the mesh has removed a killed worker, it takes the successor's traffic for a sign of the old one's life.
+        # Until the mesh has removed a killed worker, it would mistake the successor's traffic for the old worker's.
         table = self._network.registry.table
         if listed := table.nodes.get(worker.name):
             await table.wait_at_most(lambda: listed.status is NodeStatus.DISCONNECTED, REMOVAL_S, "")
 
     async def stop_workers(self, workers: Iterable[WorkerProcess], *, skips_grace_period: bool = False) -> None:
         running = [worker for worker in workers if not worker.has_exited]
-        await asyncio.gather(*(self.stop_worker(each, skips_grace_period=skips_grace_period) for each in running))
+        await asyncio.gather(*(self.stop_worker(worker, skips_grace_period=skips_grace_period) for worker in running))
 
     async def stop_worker(self, worker: WorkerProcess, *, skips_grace_period: bool = False) -> None:
         worker.request_stop(skips_grace_period=skips_grace_period)
@@ -203,7 +216,7 @@ class WorkerPool:
 
     def report_unhealthy(self, worker: WorkerProcess, unhealthy: Unhealthy) -> None:
         self.unhealthy.add(worker)
-        is_last = not any(each.is_answering and each not in self.unhealthy for each in self.serving)
+        is_last = not any(other.is_answering and other not in self.unhealthy for other in self.serving)
         if is_last and worker in self.current.values() and not self._stop.is_set:
             self._echo.metadata[RELOADING_KEY] = self.prefix  # Callers wait for the successor.
         text = f"{unhealthy.reason}; replacing it"
@@ -212,7 +225,7 @@ class WorkerPool:
             print_error(*unhealthy.stack.splitlines())
 
     def print_traceback(self, worker: WorkerProcess) -> None:
-        """All workers usually fail in the same way, and again after each backoff: print that only once."""
+        """Print a worker's traceback, unless it repeats the last one: all workers usually fail in the same way."""
         traceback = "" if worker.failure is None else worker.failure.traceback
         if traceback and traceback != self.last_traceback:
             self.last_traceback = traceback
@@ -237,10 +250,10 @@ class WorkerPool:
             worker.set_drained(is_on=is_on)
 
     def nodes_changed(self) -> None:
-        """The exits of workers are known from their processes."""
+        """Do nothing, because the pool learns of exits from the processes themselves."""
 
     def begin_shutdown(self, grace_s: float) -> None:
-        """Each worker has its own grace period."""
+        """Do nothing, because each worker has its own grace period."""
 
     async def leave(self, timeout_s: float) -> None:
-        """``close`` has stopped the workers before the node leaves."""
+        """Do nothing, because ``close`` has stopped the workers before the node leaves."""

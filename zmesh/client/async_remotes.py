@@ -19,11 +19,17 @@ from zmesh.node.clients.messages import Op, decode
 
 
 def attached_remote_for(dispatcher: Dispatcher, function: Target, key: str | None, options: CallOptions) -> BaseRemote:
+    """Create the remote through which a client calls a function."""
     return remote_for(AttachedCalls(dispatcher, Callee.of(function, key), options))
 
 
 class AttachedCalls:
-    """The ``CallBackend`` of a client. Each method sends a request, for which the node uses ``LocalCalls``."""
+    """The ``CallBackend`` of a client, which has no links of its own to the workers.
+
+    Each method sends a request to the node that the client is attached to, and that node makes the call with
+    ``LocalCalls``. The ``Stub`` builds the requests, and decodes their replies and errors. See ``CallBackend`` for what
+    each method does.
+    """
 
     def __init__(self, dispatcher: Dispatcher, callee: Callee, options: CallOptions) -> None:
         self._dispatcher = dispatcher
@@ -64,7 +70,9 @@ class AttachedCalls:
 
     async def stream(self, payload: bytes | PackLater) -> AsyncGenerator[Any]:
         stub = self._stub
-        request = stub.request(Op.STREAM, payload if isinstance(payload, bytes) else await payload())
+        if not isinstance(payload, bytes):
+            payload = await payload()
+        request = stub.request(Op.STREAM, payload)
         try:
             async with aclosing(self._dispatcher.items(request, stub.on_progress)) as items:
                 async for item in items:

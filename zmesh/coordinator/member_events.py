@@ -33,7 +33,9 @@ from zmesh.transport.interfaces import PeerAddress
 
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 
-NOTICES_PER_TICK: Final = 128  # after these, the loop's other callbacks run
+# After this many notices, the event loop's other callbacks get a turn.
+NOTICES_PER_TICK: Final = 128
+# How long to wait for the last acknowledgements of a node that has left, and in how many steps.
 PARTING_GRACE_S: Final = 0.5
 PARTING_STEPS: Final = 5
 LINK_CHECK_INTERVAL_S: Final = 1.0
@@ -75,12 +77,14 @@ class MemberEventHandler:
         self._partitions = partitions
         self._is_closed = False
         self._notices: deque[ControlNotice] = deque()
-        self._is_scheduled = False  # whether the loop is going to handle them
-        # by node: the timer that gives up or forgets an absent node
+        # Whether ``_handle_queued`` is scheduled or running.
+        self._is_scheduled = False
+        # For each absent node, the timer that gives it up or forgets it.
         self._removals: dict[str, asyncio.TimerHandle] = {}
         # Listed nodes that have shut down gracefully. Any other may only be suspended, and resend its messages later.
         self._shut_down: set[str] = set()
-        self._unreachable_s: dict[Link, float] = {}  # by link: how long it has had data to send and no connection, in s
+        # How long each link has had data to send, but no connection.
+        self._unreachable_s: dict[Link, float] = {}
         self._timers = plane.runtime.timers
         self._timers.add(self._close_unreachable_links, LINK_CHECK_INTERVAL_S)
 
@@ -98,12 +102,13 @@ class MemberEventHandler:
             logger.debug("the event loop is closed, so the membership event %r was dropped", notice)
 
     def _handle_queued(self) -> None:
-        """A new view brings a notice for each member. Waking the loop for each would cost more than handling it."""
+        """Handle a batch of notices. A new view brings one per member, and waking the loop for each would be costly."""
         try:
             for _ in range(min(len(self._notices), NOTICES_PER_TICK)):
                 self._handle(self._notices.popleft())
         finally:
-            self._is_scheduled = False  # before the check, or a notice that arrives in between would wait
+            # Clear the flag before checking the queue. Otherwise a notice that arrives in between would be stranded.
+            self._is_scheduled = False
             if self._notices:
                 self._is_scheduled = True
                 self._loop.call_soon(self._handle_queued)
@@ -128,7 +133,8 @@ class MemberEventHandler:
             self._expel(notice.node_id, notice.reason)
         elif isinstance(notice, PolicyNotice):
             self._take_policy(notice.order)
-        elif not isinstance(notice, RolesNotice | RelaysNotice | ShortageNotice):  # ``on_notice`` has handled them
+        elif not isinstance(notice, RolesNotice | RelaysNotice | ShortageNotice):
+            # ``on_notice`` has handled those three kinds. All remaining notices are incidents.
             self._incident(notice)
 
     def _handle_peer(self, notice: PeerNotice) -> None:
@@ -140,11 +146,7 @@ class MemberEventHandler:
             self._links.forget_sessions(record.node_id, f"node {record.node_id} has restarted")
         is_known = self._registry.incarnation_of(record.node_id) == record.incarnation
         was_dead = is_known and not self._registry.is_alive(record.node_id)
-        # without a route, as in a wide mesh, a relay is the likely path
-        relay = notice.path.relay if notice.host else next((via.relay for via in record.via), "")
-        # the first address that the node states, until one has answered
-        host = ("" if relay else notice.host) or next(iter(record.hosts), "")
-        self._registry.table.apply(event, host, notice.fingerprint, 0 if relay else notice.shift, relay)
+        self._update_registry(notice)
         self._partitions.take(event)
         if event.kind is MemberEventKind.LEFT and event.has_ended:
             self._shut_down.add(record.node_id)
@@ -152,7 +154,7 @@ class MemberEventHandler:
             self._shut_down.discard(record.node_id)
         if event.kind not in (MemberEventKind.SUSPECTED, MemberEventKind.DIED, MemberEventKind.LEFT):
             self._connect(record, notice)
-            if was_dead:  # the same process is back
+            if was_dead:
                 self._links.peer_returned(record.node_id)
         if event.kind in (MemberEventKind.DIED, MemberEventKind.LEFT):
             self._agent_manager.groups.set_wide(notice.is_wide)
@@ -168,6 +170,20 @@ class MemberEventHandler:
         elif event.kind is not MemberEventKind.SUSPECTED:
             self._cancel_removal(record.node_id)
         self._agent_manager.forget_routes()
+
+    def _update_registry(self, notice: PeerNotice) -> None:
+        record = notice.event.record
+        relay = notice.path.relay
+        if not notice.host:
+            # No route is known, as in a wide mesh. If the node has a relay, that is the likely path.
+            relay = next((via.relay for via in record.via), "")
+        # Until an address of the node has answered directly, list the first one that it announces.
+        host = next(iter(record.hosts), "")
+        shift = 0
+        if not relay:
+            host = notice.host or host
+            shift = notice.shift
+        self._registry.table.apply(notice.event, host, notice.fingerprint, shift, relay)
 
     def _expel(self, node_id: str, reason: str) -> None:
         """Close everything that concerns a revoked node, and forget its address."""
@@ -223,7 +239,8 @@ class MemberEventHandler:
             node_id = link.node_id
             if link.is_reachable or link.is_idle() or node_id in self._removals:
                 continue
-            waited_s = before.get(link, 0.0)  # counted in checks, which leaves out time when the process was suspended
+            # Time is measured by counting checks, which leaves out the time when this process was suspended.
+            waited_s = before.get(link, 0.0)
             if waited_s < self._timings.resume_window_s:
                 self._unreachable_s[link] = waited_s + LINK_CHECK_INTERVAL_S
             else:
@@ -246,7 +263,7 @@ class MemberEventHandler:
         self._removals[node_id] = self._loop.call_later(delay_s, self._forget, node_id)
 
     def _forget(self, node_id: str) -> None:
-        """Keep no data by the name of a node that is no longer listed: containers and clients seldom reuse one."""
+        """Drop all data about a node. It would accumulate, because containers and clients seldom reuse a name."""
         del self._removals[node_id]
         self._links.expire_closed_session(node_id, may_return=node_id not in self._shut_down)
         self._shut_down.discard(node_id)

@@ -28,21 +28,33 @@ from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 
 logger = logging.getLogger("zmesh.functions")
+# This request asks a worker for its description. If a job's arguments follow, the worker checks them instead.
 DESCRIBE: Final = b"?"
-AS_JSON: Final = b"??"  # before the arguments of a job in MessagePack
-LIST_WAIT_S: Final = 1.0  # how long a list waits for a description; a later one is in the next list
-FETCH_S: Final = 10.0  # for the answer of one agent
-CHECK_S: Final = 0.5  # for a worker to check the arguments of a job; without its answer, they are checked at the start
-NEXT_AGENT_S: Final = 0.2  # without an answer, until another agent with the same description is asked too
-YOUNG_S: Final = 1.5  # a node that joined less long ago may serve functions that are not announced yet
-POLL_INTERVAL_S: Final = 0.25  # between two checks whether discovery has finished
-PARAMETERS_S: Final = 0.1  # for which calls by name rely on a description, without checking all workers
-MAX_ASKED: Final = 4  # agents, for one description
+# This request is followed by a job's arguments in MessagePack, and asks for them as JSON.
+AS_JSON: Final = b"??"
+# How long a listing waits for a description. One that arrives later appears in the next listing.
+LIST_WAIT_S: Final = 1.0
+# How long one agent may take to send its description.
+FETCH_TIMEOUT_S: Final = 10.0
+# How long a worker may take to check a job's arguments. Without an answer, they are checked when the job starts.
+JOB_CHECK_TIMEOUT_S: Final = 0.5
+# If an agent has not answered after this time, another agent with the same description is asked too.
+HEDGE_DELAY_S: Final = 0.2
+# A node is "young" for this long after its start: it may serve functions that it has not announced yet.
+YOUNG_S: Final = 1.5
+# How often to check whether discovery has finished.
+POLL_INTERVAL_S: Final = 0.25
+# How long calls by name rely on a description, without checking all workers again.
+RECENT_TTL_S: Final = 0.1
+# At most this many agents are asked for one description.
+MAX_ASKED: Final = 4
 MAX_DESCRIPTION_BYTES: Final = 1024 * 1024
-MAX_NAMED: Final = 10  # known functions in the text of an error
+# An error message names at most this many functions or nodes.
+MAX_NAMED: Final = 10
 
 
-Version = tuple[str, str]  # a function's name, and the hash of its description
+# A function's name, and the hash of its description.
+Version = tuple[str, str]
 
 
 class FunctionInstance(NamedTuple):
@@ -52,7 +64,19 @@ class FunctionInstance(NamedTuple):
     node_id: str
     agent_id: int
     version: Version
+    # Whether the agent's node is not responding.
     is_silent: bool
+
+    @property
+    def function(self) -> str:
+        name, _ = self.version
+        return name
+
+
+class _DescriptionFetch(NamedTuple):
+    task: asyncio.Task[None]
+    # Listings wait for the task until this time.
+    wait_until: float
 
 
 def hash_of(description: bytes) -> str:
@@ -61,10 +85,11 @@ def hash_of(description: bytes) -> str:
 
 def unknown_function(name: str, known: Collection[str]) -> UnknownFunction:
     """The error for a name that nobody serves, with the nearest of the known names."""
-    import difflib  # only errors need it
+    # The import is deferred, because only errors need it.
+    import difflib
 
-    folded = {each.casefold(): each for each in sorted(known)}
-    close = [folded[each] for each in difflib.get_close_matches(name[:200].casefold(), folded, n=3)]
+    folded = {candidate.casefold(): candidate for candidate in sorted(known)}
+    close = [folded[candidate] for candidate in difflib.get_close_matches(name[:200].casefold(), folded, n=3)]
     summary = f"no node serves the function {name!r:.200}"
     if close:
         advice = f"; did you mean {' or '.join(map(repr, close))}?"
@@ -97,15 +122,19 @@ class Catalog:
         self._runtime = runtime
         self._registry = registry
         self._caller = caller
-        self._known: dict[Version, FunctionInfo] = {}
-        self._known_after_pruning = 0
+        self._descriptions: dict[Version, FunctionInfo] = {}
+        self._size_after_pruning = 0
+        # The cache of ``recent`` and ``parameters``, by function name.
         self._recent: dict[str, FunctionInfo] = {}
         self._recent_parameters: dict[str, list[str]] = {}
         self._recent_until = 0.0
-        self._fetches: dict[Version, tuple[asyncio.Task[None], float]] = {}  # and until when lists wait for each
+        self._fetches: dict[Version, _DescriptionFetch] = {}
 
     def workers(self, name: str | None = None, node: str | None = None) -> list[FunctionInstance]:
-        """The agents that serve a function, or any, on nodes that are not gone and may offer it; the oldest first."""
+        """List the agents that serve the function ``name``, or any function, the oldest first.
+
+        Nodes that are disconnected, or that the policy does not allow to offer the function, are left out.
+        """
         nodes = self._registry.table.nodes
         if name is None:
             homes = [(agent_id, node_id) for node_id, listed in nodes.items() for agent_id in listed.agents]
@@ -135,7 +164,7 @@ class Catalog:
     def has_new_worker(self, name: str, within_s: float) -> bool:
         """Whether an active node has begun to serve a function within this time, by the two nodes' wall clocks."""
         now_ms = self._runtime.wall_ms()
-        new = {each.node_id for each in self.workers(name) if abs(now_ms - each.since_ms) < 1000 * within_s}
+        new = {worker.node_id for worker in self.workers(name) if abs(now_ms - worker.since_ms) < 1000 * within_s}
         return any(self._registry.table.nodes[node_id].status is NodeStatus.ACTIVE for node_id in new)
 
     def denied(self, name: str) -> UnknownFunction | None:
@@ -144,7 +173,8 @@ class Catalog:
         return UnknownFunction(f"the function {name!r:.200} is paused, because {reason}") if reason else None
 
     def unknown(self, name: str) -> UnknownFunction:
-        error = self.denied(name) or unknown_function(name, {worker.version[0] for worker in self.workers()} - {name})
+        """The error for a function that has no worker."""
+        error = self.denied(name) or unknown_function(name, {worker.function for worker in self.workers()} - {name})
         why = self._registry.table.why_missing()
         if why:
             error.args = (f"{error} ({why})",)
@@ -183,7 +213,8 @@ class Catalog:
             starts_ms = [peer.incarnation for peer in registry.nodes() if not (peer.is_self or peer.is_client)]
             age_s = (self._runtime.wall_ms() - max(starts_ms, default=0)) / 1000
             with suppress(RequestTimeout):
-                if abs(age_s) < YOUNG_S:  # its clock may be ahead
+                # The age is negative if that node's clock is ahead.
+                if abs(age_s) < YOUNG_S:
                     await registry.table.wait(is_offered, min(YOUNG_S - max(age_s, 0), timeout_s), "")
 
     async def discover_all(self, timeout_s: float) -> None:
@@ -233,7 +264,8 @@ class Catalog:
                 return False
             if not waiting_for:  # The silent worker is gone, but its supervisor may be replacing it.
                 await self._initial_sync.wait_for_reload(Capability(name, node=node), left_s)
-            was_waiting = bool(waiting_for)  # one more interval, in which a node that has answered names the others
+            # After the last slow node has answered, wait one more interval, because it may name further nodes.
+            was_waiting = bool(waiting_for)
             with suppress(RequestTimeout):
                 await self._registry.table.wait(lambda: self._is_served(name, node), min(POLL_INTERVAL_S, left_s), "")
         return True
@@ -243,7 +275,7 @@ class Catalog:
         undiscovered = self._initial_sync.undiscovered()
         if node is None or not self._registry.table.nodes_named(node):
             return undiscovered
-        return {each for each in sorted(undiscovered) if node in names_of(each)}
+        return {name for name in sorted(undiscovered) if node in names_of(name)}
 
     def _is_served(self, name: str, node: str | None) -> bool:
         """Whether an agent with this capability is on a responsive node. It may still refuse calls."""
@@ -258,22 +290,22 @@ class Catalog:
     def _longest_parameters(self, info: FunctionInfo, workers: list[FunctionInstance]) -> list[str]:
         """The parameters of ``info``, and those that another version has appended, as during a deploy."""
         names = list(info.arguments.get("properties", ()))
-        for version in dict.fromkeys(worker.version for worker in workers if worker.version in self._known):
-            others = list(self._known[version].arguments.get("properties", ()))
+        for version in dict.fromkeys(worker.version for worker in workers if worker.version in self._descriptions):
+            others = list(self._descriptions[version].arguments.get("properties", ()))
             if others[: len(names)] == names:
                 names = others
         return names
 
     def recent(self, name: str) -> FunctionInfo | None:
-        """A function's description as it was up to ``PARAMETERS_S`` ago; None until ``describe`` has fetched it."""
+        """A function's description as it was up to ``RECENT_TTL_S`` ago; None until ``describe`` has fetched it."""
         now = self._runtime.clock()
         if now >= self._recent_until:
             self._recent = {}
             self._recent_parameters = {}
-            self._recent_until = now + PARAMETERS_S
+            self._recent_until = now + RECENT_TTL_S
         if name not in self._recent:
             workers = self.workers(name)
-            info = self._described(workers)
+            info = self._most_common_description(workers)
             if info is not None:
                 self._recent[name] = info
                 self._recent_parameters[name] = self._longest_parameters(info, workers)
@@ -287,22 +319,27 @@ class Catalog:
         versions: dict[Version, list[FunctionInstance]] = {}
         for worker in self.workers(name):
             versions.setdefault(worker.version, []).append(worker)
-        missing = [version for version in versions if version not in self._known]
-        if name is None or len(self._known) > 2 * self._known_after_pruning:
+        missing = [version for version in versions if version not in self._descriptions]
+        if name is None or len(self._descriptions) > 2 * self._size_after_pruning:
             self._prune()
-        if fetches := [self._fetches.get(version) or self._start_fetch(versions[version]) for version in missing]:
-            for task, until in fetches:
-                await asyncio.wait([task], timeout=max(0.0, (deadline or until) - self._runtime.clock()))
+        fetches = [self._fetches.get(version) or self._start_fetch(versions[version]) for version in missing]
+        for fetch in fetches:
+            left_s = (deadline or fetch.wait_until) - self._runtime.clock()
+            await asyncio.wait([fetch.task], timeout=max(0.0, left_s))
         by_name: dict[str, list[FunctionInstance]] = {}
         for worker in filter(self._may_ask, self.workers(name)):
-            by_name.setdefault(worker.version[0], []).append(worker)
-        return [info for each in sorted(by_name) if (info := self._described(by_name[each])) is not None]
+            by_name.setdefault(worker.function, []).append(worker)
+        descriptions = [self._most_common_description(by_name[function]) for function in sorted(by_name)]
+        return [info for info in descriptions if info is not None]
 
     def _prune(self) -> None:
-        """Drop the descriptions that nobody serves. It reads all agents, so a call waits for the cache to double."""
+        """Drop the descriptions that nobody serves.
+
+        This scans all agents, so the lookup of a single function prunes only when the cache has doubled in size.
+        """
         served = {worker.version for worker in self.workers()}
-        self._known = {version: info for version, info in self._known.items() if version in served}
-        self._known_after_pruning = len(self._known)
+        self._descriptions = {version: info for version, info in self._descriptions.items() if version in served}
+        self._size_after_pruning = len(self._descriptions)
 
     async def check_job(self, name: str, arguments: bytes) -> bool:
         """Have a worker check the arguments of a job. Returns whether one has. Raises ``UsageError``."""
@@ -324,7 +361,9 @@ class Catalog:
 
     def _durable_workers(self, name: str) -> list[FunctionInstance]:
         return [
-            each for each in self.workers(name) if each.version in self._known and self._known[each.version].durable
+            worker
+            for worker in self.workers(name)
+            if worker.version in self._descriptions and self._descriptions[worker.version].durable
         ]
 
     async def _ask_about_job(self, name: str, payload: bytes) -> bytes | None:
@@ -336,7 +375,7 @@ class Catalog:
         for worker in self._durable_workers(name):
             if worker.version not in workers and not worker.is_silent and self._may_ask(worker):
                 workers[worker.version] = worker
-        timeout_s = self._runtime.with_min_wait(CHECK_S)
+        timeout_s = self._runtime.with_min_wait(JOB_CHECK_TIMEOUT_S)
         refusal = None
         for worker in workers.values():
             try:
@@ -357,21 +396,23 @@ class Catalog:
             return True
         return access.would_admit(own, self._caller().agent_id, worker.node_id, worker.agent_id, "")
 
-    def _described(self, workers: list[FunctionInstance]) -> FunctionInfo | None:
-        versions = [worker.version for worker in workers if worker.version in self._known]
+    def _most_common_description(self, workers: list[FunctionInstance]) -> FunctionInfo | None:
+        versions = [worker.version for worker in workers if worker.version in self._descriptions]
         if not versions:
             return None
-        info = self._known[max(dict.fromkeys(versions), key=versions.count)]  # of equals, the first is the oldest
+        # In a tie, the version of the oldest worker wins, because it comes first.
+        info = self._descriptions[max(dict.fromkeys(versions), key=versions.count)]
         return msgspec.structs.replace(info, nodes=tuple(sorted({worker.node_id for worker in workers})))
 
-    def _start_fetch(self, workers: list[FunctionInstance]) -> tuple[asyncio.Task[None], float]:
+    def _start_fetch(self, workers: list[FunctionInstance]) -> _DescriptionFetch:
         runtime = self._runtime
         version = workers[0].version
-        with without_deadline():  # other lists wait for it too
+        # Other listings wait for the same task, so it must not inherit this caller's deadline.
+        with without_deadline():
             task = runtime.tasks.spawn(self._fetch(workers), "fetching a function's schema")
         task.add_done_callback(lambda _: self._fetches.pop(version))
         wait_s = 0.0 if all(worker.is_silent for worker in workers) else runtime.with_min_wait(LIST_WAIT_S)
-        self._fetches[version] = task, runtime.clock() + wait_s
+        self._fetches[version] = _DescriptionFetch(task, runtime.clock() + wait_s)
         return self._fetches[version]
 
     async def _fetch(self, workers: list[FunctionInstance]) -> None:
@@ -381,10 +422,10 @@ class Catalog:
         version = workers[0].version
         asking: list[asyncio.Task[None]] = []
         try:
-            while (unasked or asking) and version not in self._known:
+            while (unasked or asking) and version not in self._descriptions:
                 if unasked:
                     asking.append(self._runtime.tasks.spawn(self._ask(unasked.pop(0))))
-                wait_s = NEXT_AGENT_S if unasked else None
+                wait_s = HEDGE_DELAY_S if unasked else None
                 await asyncio.wait(asking, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
                 asking = [task for task in asking if not task.done()]
         finally:
@@ -397,7 +438,7 @@ class Catalog:
             if not self._may_ask(worker):
                 return
             answer = await self._caller().request(
-                worker.agent_id, DESCRIBE, timeout_s=self._runtime.with_min_wait(FETCH_S)
+                worker.agent_id, DESCRIBE, timeout_s=self._runtime.with_min_wait(FETCH_TIMEOUT_S)
             )
             if len(answer.payload) > MAX_DESCRIPTION_BYTES or hash_of(answer.payload) != announced:
                 raise ValueError("the node's reply is too large, or does not match the announced digest")
@@ -407,4 +448,4 @@ class Catalog:
         except (NetworkError, msgspec.MsgspecError, ValueError, RecursionError) as error:
             logger.info("node %s did not provide the schema of its function %r: %s", worker.node_id, name, error)
         else:
-            self._known[worker.version] = info
+            self._descriptions[worker.version] = info

@@ -27,8 +27,10 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.base.process.threads import SERVED
 from zmesh.base.process.tracebacks import release_locals
 
-IDLE_S: Final = 10.0  # without a call, after which a thread ends
-OVERDUE_S: Final = 10.0  # for which a thread may keep running after its call was cancelled, before that is reported
+# A thread ends after this time without a call.
+IDLE_S: Final = 10.0
+# A thread that is still running this long after its call was cancelled is reported.
+OVERDUE_S: Final = 10.0
 # A supervised worker checks whether the abandoned calls of these pools keep other work waiting.
 pools_with_abandoned_calls: Final[WeakSet[ThreadPool]] = WeakSet()
 
@@ -43,7 +45,10 @@ def outcome_of(result: Any, error: BaseException | None) -> Any:
 
 
 def as_failure(error: BaseException) -> RuntimeError:
-    """``sys.exit``, as libraries call it for bad input, fails one call. Else a caller could end every worker."""
+    """Turn an exception such as ``SystemExit`` into the failure of one call.
+
+    Some libraries call ``sys.exit`` for bad input. If that ended the process, a caller could stop every worker.
+    """
     return RuntimeError(f"the function raised {error!r}")
 
 
@@ -83,7 +88,8 @@ class ThreadCall(msgspec.Struct, eq=False, weakref=True):
     future: asyncio.Future[tuple[Any, BaseException | None]]
     ended: Callable[[], None] | None
     outcome: tuple[Any, BaseException | None] = (None, None)
-    has_ended: bool = False  # and the loop knows it
+    # This flag is set in the event loop, after the thread has finished.
+    has_ended: bool = False
 
     def run(self, network: object) -> None:
         """Do the work, unless nobody waits for it any more."""
@@ -91,7 +97,7 @@ class ThreadCall(msgspec.Struct, eq=False, weakref=True):
             self.context.run(SERVED.set, (network, self.future))
             try:
                 self.outcome = self.context.run(self.work), None
-            except BaseException as error:  # noqa: BLE001  # it is for the task that waits
+            except BaseException as error:  # noqa: BLE001  # The waiting task gets the error.
                 self.outcome = None, error
 
     def __call__(self) -> None:
@@ -100,7 +106,8 @@ class ThreadCall(msgspec.Struct, eq=False, weakref=True):
         if not self.future.done():
             self.future.set_result(self.outcome)
         else:
-            release_locals(self.outcome[1])
+            _, error = self.outcome
+            release_locals(error)
         if self.ended is not None:
             self.ended()
 
@@ -108,12 +115,18 @@ class ThreadCall(msgspec.Struct, eq=False, weakref=True):
 class Abandoned(NamedTuple):
     """Describes an unfinished call that nobody waits for any more."""
 
-    since: float  # by the loop's clock
+    # When the call was abandoned, by the event loop's clock.
+    since: float
     holds_slot: bool  # The call keeps a concurrency slot until it ends.
 
 
 class ThreadPool:
-    """Up to ``limit`` daemon threads, which start when they are needed. A simulation runs each call at once instead."""
+    """Runs calls in up to ``limit`` daemon threads, which start when they are needed.
+
+    Calls go to the threads through one queue, and their outcomes return to the event loop through another. Python
+    cannot stop a thread, so a call whose caller has given up is only *abandoned*: the pool tracks it, and reports it if
+    it does not end. In a simulation there are no threads, and each call runs at once.
+    """
 
     def __init__(
         self,
@@ -126,7 +139,8 @@ class ThreadPool:
     ) -> None:
         self._incidents = incidents
         self._overdue_s = overdue_s
-        self._overdue = 0  # threads whose calls were cancelled long ago
+        # The number of calls that were abandoned more than ``overdue_s`` ago.
+        self._overdue = 0
         self.abandoned: dict[WorkItem, Abandoned] = {}
         self.loop = loop
         self._name = name
@@ -135,16 +149,24 @@ class ThreadPool:
         self.is_simulated: bool = getattr(loop, "is_simulated", False)
         self._calls: deque[WorkItem] = deque()
         self._posted: deque[Callable[[], None]] = deque()
-        self._is_posting = False  # the loop is scheduled to run what is posted
-        self._is_starting = False  # the loop will wake a thread at the end of this tick
-        self._lock = threading.Lock()  # for all below
-        self._idle: list[threading.Lock] = []  # each is held, and its thread waits for it
-        self._count = 0
-        self._is_waking = False  # a thread has been woken, and has not yet read the queue
+        # Whether the loop is scheduled to run the posted callbacks.
+        self._is_posting = False
+        # Whether the loop is scheduled to wake a thread.
+        self._is_starting = False
+        # The lock guards the remaining fields.
+        self._lock = threading.Lock()
+        # Each idle thread is blocked on a lock of its own. Releasing that lock wakes the thread.
+        self._idle: list[threading.Lock] = []
+        self._thread_count = 0
+        # Whether a thread has been woken, and has not read the queue yet.
+        self._is_waking = False
         self._is_closed = False
 
     async def call(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> Any:
-        """``run``, and return or raise the outcome. A decorator may have hidden that it is to be awaited."""
+        """Run ``work`` in a thread, and return its result or raise its error.
+
+        An awaitable result is awaited, because a decorator can make an async function look like a plain one.
+        """
         call = self.run(work, ended)
         try:
             result, error = await call.future
@@ -156,9 +178,10 @@ class ThreadPool:
         return await result if issubclass(type(result), Awaitable) else result
 
     def expect_end(self, call: WorkItem) -> None:
-        """Nobody waits for this call any more. Report it if it hangs: callers would only see a busy worker."""
+        """Track a call that nobody waits for any more, and report it if it hangs. Callers see only a busy worker."""
         if call.has_ended:
-            release_locals(call.outcome[1])
+            _, error = call.outcome
+            release_locals(error)
             return
         ended = call.ended
         self.abandoned[call] = Abandoned(self.loop.time(), holds_slot=ended is not None)
@@ -186,11 +209,13 @@ class ThreadPool:
 
     @property
     def thread_count(self) -> int:
-        return self._count
+        return self._thread_count
 
     def queued(self) -> set[WorkItem]:
         """The calls that cannot start until a thread ends its call."""
-        return set() if self._idle or self._count < self._limit else set(self._calls.copy())
+        if self._idle or self._thread_count < self._limit:
+            return set()
+        return set(self._calls.copy())
 
     def _count_overdue(self, change: int) -> None:
         self._overdue += change
@@ -206,7 +231,7 @@ class ThreadPool:
             self._incidents.end(IncidentKind.WORK_GOES_ON, source=self._name)
 
     def run(self, work: Callable[[], object], ended: Callable[[], None] | None = None) -> ThreadCall:
-        """Call ``work`` with this task's context variables. The loop calls ``ended`` then, even if none waits."""
+        """Start ``work`` with this task's context variables. The loop calls ``ended`` afterwards, in any case."""
         call = ThreadCall(work, contextvars.copy_context(), self.loop.create_future(), ended)
         self.submit(call)
         return call
@@ -238,7 +263,8 @@ class ThreadPool:
             self._is_posting = True
             try:
                 self.loop.call_soon_threadsafe(self._take_posted)
-            except RuntimeError:  # the loop has ended
+            except RuntimeError:
+                # The event loop is closed.
                 self._posted.clear()
 
     def close(self) -> None:
@@ -259,24 +285,25 @@ class ThreadPool:
 
     def _wake(self) -> None:
         with self._lock:
-            if self._is_waking or not self._calls or not (self._idle or self._count < self._limit):
+            if self._is_waking or not self._calls or not (self._idle or self._thread_count < self._limit):
                 return
             self._is_waking = True
             if self._idle:
                 self._idle.pop().release()
                 return
-            self._count += 1
+            self._thread_count += 1
         try:
             threading.Thread(target=self._work, name=f"zmesh {self._name}", daemon=True).start()
-        except RuntimeError as error:  # the system has no more threads
+        except RuntimeError as error:
+            # The system cannot start another thread.
             self._handle_start_failure(error)
 
     def _handle_start_failure(self, error: RuntimeError) -> None:
         """Leave the calls to the existing threads. If there is none, the calls fail."""
         with self._lock:
-            self._count = self._count - 1
+            self._thread_count -= 1
             self._is_waking = False
-            while self._calls and not self._count:
+            while self._calls and not self._thread_count:
                 call = self._calls.popleft()
                 call.outcome = None, error
                 self.post(call)
@@ -295,7 +322,8 @@ class ThreadPool:
         while calls:
             try:
                 call = calls.popleft()
-            except IndexError:  # another thread was faster
+            except IndexError:
+                # Another thread has taken the last call.
                 return
             if calls and not self._is_waking:
                 self._wake()
@@ -309,16 +337,17 @@ class ThreadPool:
             if self._calls:
                 return True
             if self._is_closed:
-                self._count -= 1
+                self._thread_count -= 1
                 return False
             self._idle.append(wakeup)
         if wakeup.acquire(timeout=IDLE_S):
             return True
         with self._lock:
-            if wakeup not in self._idle:  # it was released just now
+            # The thread may have been woken just after the timeout.
+            if wakeup not in self._idle:
                 return wakeup.acquire()
             self._idle.remove(wakeup)
-            self._count -= 1
+            self._thread_count -= 1
             return False
 
 

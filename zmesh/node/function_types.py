@@ -1,4 +1,8 @@
-"""The types of ``zmesh.functions`` in the annotations of the core. At run time, they are only forward references."""
+"""The types of ``zmesh.functions`` that appear in the annotations of the core.
+
+The core must run without importing that package. So type checkers see the real types, whereas at run time each name is
+only a forward reference.
+"""
 
 from typing import TYPE_CHECKING
 
@@ -11,9 +15,13 @@ if TYPE_CHECKING:
     from zmesh.functions.remote import NamedRemote, Remote, RemoteStream
     from zmesh.functions.signatures import FunctionInfo
 else:
-    CallInfo, CallOptions, FunctionInfo = map(forward_reference, ["CallInfo", "CallOptions", "FunctionInfo"])
-    Jobs, NamedRemote = map(forward_reference, ["Jobs", "NamedRemote"])
-    Remote, RemoteStream = map(GenericReference, ["Remote", "RemoteStream"])
+    CallInfo = forward_reference("CallInfo")
+    CallOptions = forward_reference("CallOptions")
+    FunctionInfo = forward_reference("FunctionInfo")
+    Jobs = forward_reference("Jobs")
+    NamedRemote = forward_reference("NamedRemote")
+    Remote = GenericReference("Remote")
+    RemoteStream = GenericReference("RemoteStream")
     ContextT = forward_reference("ContextT", "zmesh.functions.callee")
     Target = forward_reference("Target", "zmesh.functions.callee")
     TakesAnything = GenericReference("TakesAnything", "zmesh.functions.callee")

@@ -25,19 +25,21 @@ from zmesh.security.crypto.certificates import is_ephemeral
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 
 
-MAX_REMEMBERED: Final = 32  # one answer is enough, and most members keep their addresses
+# A few addresses suffice: one answer is enough to rejoin, and most members keep their addresses.
+MAX_REMEMBERED: Final = 32
 DIALLED_AT_ONCE: Final = 8
-# the addresses are also saved when the node leaves, so only a killed node loses the last changes
+# The addresses are also saved when the node leaves, so only a killed node loses the last changes.
 SAVE_INTERVAL_S: Final = 10.0
-# for an answer; it grows to allow for DNS, slow links, and machines that start together
+# How long to wait for an answer. The wait grows to allow for DNS, slow links, and machines that start together.
 DIAL_WAIT: Final = Backoff(2.0, 60.0)
 # A starting node checks at this interval whether to keep waiting for its seed. It waits up to ``SEED_ANSWER_S`` for a
 # seed that has accepted its connection, and up to ``SEED_ADMISSION_S`` for one that has answered.
 SEED_CHECK_S: Final = 1.0
 SEED_ANSWER_S: Final = 3.0
-SEED_ADMISSION_S: Final = 36.0  # longer than a node holds a request to join back
-SCAN_INTERVAL_S: Final = 2.0  # between two searches for nodes on this machine, while this node is alone
-# how long a node that knows members may be alone before this is reported; mDNS takes a second or two
+SEED_ADMISSION_S: Final = 36.0  # A seed never holds back a request to join for this long.
+# How often a node that is alone searches for other nodes on its machine.
+SCAN_INTERVAL_S: Final = 2.0
+# A node that has stored addresses reports after this time that it is still alone. mDNS takes a second or two.
 REPORT_AFTER_S: Final = 6.0
 
 
@@ -84,10 +86,13 @@ class PeerCache:
         self._has_met_anybody = has_met_anybody
         self._has_bootstrap = has_bootstrap
         self._has_reported = has_bootstrap
-        self._members: dict[str, str] = {}  # by node: the stored addresses of present members
+        # The stored addresses that belong to present members, by node.
+        self._members: dict[str, str] = {}
         self._remembered: tuple[str, ...] = ()
-        self._next = 0  # the index of the next address to dial
-        self._saving = asyncio.Lock()  # one write at a time, so that the latest addresses stay
+        # This index rotates through the addresses.
+        self._next_to_dial = 0
+        # Writes are serialized, so that an older one cannot overwrite the latest addresses.
+        self._saving = asyncio.Lock()
         self._running: asyncio.Task[None] | None = None
 
     def start(self) -> None:
@@ -107,7 +112,8 @@ class PeerCache:
             await self._save()
 
     async def _run(self) -> None:
-        if not self._remembered and self._home.addresses:  # after a crash, nobody has the join string any more
+        # Store the addresses of the join string at once. After a crash, nobody would have that string any more.
+        if not self._remembered and self._home.addresses:
             await finished(self._save())
         knows_only_seeds = self._remembered == self._home.addresses
         if self._has_bootstrap and (len(self._remembered) > DIALLED_AT_ONCE or knows_only_seeds):
@@ -115,7 +121,7 @@ class PeerCache:
         while True:
             for _ in range(int(SAVE_INTERVAL_S / SCAN_INTERVAL_S)):
                 if self._registry.is_alone:
-                    await self._find()
+                    await self._search_for_peers()
                 await asyncio.sleep(SCAN_INTERVAL_S)
             self._wakeup.clear()
             has_absent = self._dial_absent()
@@ -136,7 +142,8 @@ class PeerCache:
             if not self._awaited() or waited_s >= (SEED_ADMISSION_S if self._has_met_anybody() else SEED_ANSWER_S):
                 return
 
-    async def _find(self) -> None:
+    async def _search_for_peers(self) -> None:
+        """Dial the stored addresses with exponential backoff, until this node has a peer."""
         wait_s = DIAL_WAIT.first_s
         waited_s = 0.0
         while True:
@@ -159,11 +166,13 @@ class PeerCache:
     def _dial_some(self) -> None:
         """Dial a few of the addresses, and the next ones in the next call."""
         count = len(self._remembered)
-        chosen = [self._remembered[(self._next + n) % count] for n in range(min(count, DIALLED_AT_ONCE))]
-        self._next = (self._next + len(chosen)) % count if count else 0
-        if chosen:
-            logger.debug("trying cached peer addresses: %s", ", ".join(chosen))
-            self._dial([parse_peer_address(address) for address in chosen], False)
+        if not count:
+            self._next_to_dial = 0
+            return
+        chosen = [self._remembered[(self._next_to_dial + n) % count] for n in range(min(count, DIALLED_AT_ONCE))]
+        self._next_to_dial = (self._next_to_dial + len(chosen)) % count
+        logger.debug("trying cached peer addresses: %s", ", ".join(chosen))
+        self._dial([parse_peer_address(address) for address in chosen], False)
 
     def _report_alone(self, waited_s: float) -> None:
         addresses = f"{len(self._remembered)} address{'es' if len(self._remembered) > 1 else ''}"
@@ -178,14 +187,14 @@ class PeerCache:
     def _dial_absent(self) -> bool:
         """Dial one absent member, and return whether there is one.
 
-        After ``forget_after_s``, the sides of a partition would not search for each other.
+        Without this, the sides of a partition would stop searching for each other after ``forget_after_s``.
         """
         absent = self._absent_among(self._members)
         if absent:  # Other members may have these addresses now. Only then is it worth going through them all.
             absent = self._absent_among(self._registry.names())
         if absent:
-            self._next += 1
-            self._dial([parse_peer_address(absent[self._next % len(absent)])], False)
+            self._next_to_dial += 1
+            self._dial([parse_peer_address(absent[self._next_to_dial % len(absent)])], False)
         return bool(absent)
 
     def _absent_among(self, names: Iterable[str]) -> list[str]:
@@ -195,7 +204,7 @@ class PeerCache:
 
     async def _save(self) -> None:
         async with self._saving:
-            current = self._current()
+            current = self._addresses_to_store()
             if current == self._remembered:
                 return
             self._remembered = current
@@ -204,13 +213,14 @@ class PeerCache:
             except KeystoreError as error:
                 self._report(IncidentKind.ADDRESSES_NOT_STORED, f"could not cache the peer addresses: {error}")
 
-    def _current(self) -> tuple[str, ...]:
+    def _addresses_to_store(self) -> tuple[str, ...]:
         """The addresses to store: first those of members, preferably stored ones, and then those of earlier members."""
         address_of = self._registry.table.direct_address_of
         kept = {name: address for name in self._members if (address := address_of(name))}
         if len(kept) < MAX_REMEMBERED:
             names = self._registry.names()
-            first = zlib.crc32(self._node_id.encode()) % len(names)  # so that not all nodes store the same members
+            # Each node starts at another position, so that not all nodes store the same members.
+            first = zlib.crc32(self._node_id.encode()) % len(names)
             # The addresses of ephemeral machines would soon be useless, and displace those of machines that are off.
             staying = (name for name in (*names[first:], *names[:first]) if not self._is_ephemeral(name))
             more = ((name, address_of(name)) for name in staying if name not in kept)

@@ -48,7 +48,7 @@ class InitialSync:
         awaited: Callable[[], set[str]],
         clock: Callable[[], float],
         least_wait_s: float = 0.0,
-        stalled: Callable[[], set[str]] = set,
+        stalled: Callable[[], set[str]] | None = None,
     ) -> None:
         """Start the timeouts of both stages.
 
@@ -125,6 +125,8 @@ class InitialSync:
 
     def undiscovered(self) -> set[str]:
         """The names or addresses of nodes that are known to run, but whose agents are not in the registry."""
+        if self._stalled is None:
+            return set(self._awaited())
         return self._awaited() | self._stalled()
 
     def is_connecting(self, node_id: str) -> bool:

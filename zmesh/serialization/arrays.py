@@ -1,4 +1,4 @@
-"""numpy's arrays. numpy is used only if the program has imported it.
+"""Serializes numpy arrays. numpy is used only if the program has imported it.
 
 In MessagePack an array is the map ``{dtype, shape, data}``, and is read without a copy. In JSON it is nested lists.
 """
@@ -19,18 +19,23 @@ import msgspec
 
 from zmesh.serialization.mismatch import Mismatch
 
-ARRAY_BYTES: Final = 1  # the MessagePack extension type of an array's bytes
-MAX_EMPTY_ROWS: Final = 100_000  # in the JSON of one value: they take no room in MessagePack, but a list each in JSON
-MAX_PADDING: Final = 64  # an array of strings pads each to the longest; it may be this many times larger than they are
-MAX_DIMENSIONS: Final = 64  # as in numpy
-EXACT_FLOAT_LIMIT: Final = 2**53  # from here on, a float cannot hold every integer
+# The MessagePack extension type of an array's bytes.
+ARRAY_BYTES: Final = 1
+# The limit on empty rows in one value. They take no room in MessagePack, but each becomes a list in JSON.
+MAX_EMPTY_ROWS: Final = 100_000
+# An array of strings pads each string to the longest. That may increase their size by at most this factor.
+MAX_PADDING: Final = 64
+# numpy has the same limit.
+MAX_DIMENSIONS: Final = 64
+# From this value on, a float cannot represent every integer.
+EXACT_FLOAT_LIMIT: Final = 2**53
 
-# Booleans, numbers, times and strings of fixed size. Never objects: their bytes are pointers.
+# The allowed dtypes are booleans, numbers, times and strings of fixed size. The bytes of objects would be pointers.
 _DTYPE: Final = re.compile(r"[<>|][biufcmMSU][0-9]{1,9}(\[\w{1,12}\])?")
 _FIELDS: Final = frozenset({"dtype", "shape", "data"})
 # What lists may hold, by the kind of the dtype. JSON has null for NaN.
 _NUMBERS: Final[set[type]] = {int, float, type(None)}
-_ITEMS: Final[dict[str, set[type]]] = {
+_ITEM_TYPES: Final[dict[str, set[type]]] = {
     "b": {bool},
     "i": {int},
     "u": {int},
@@ -38,7 +43,21 @@ _ITEMS: Final[dict[str, set[type]]] = {
     "S": {bytes},
     "M": {str, type(None)},
 }
-_STRUCT_CODES: Final = dict(zip("b1 i1 i2 i4 i8 u1 u2 u4 u8 f2 f4 f8".split(), "?bhiqBHIQefd", strict=True))  # noqa: SIM905  # one line
+# The format character of the ``struct`` module for each numeric dtype.
+_STRUCT_CODES: Final = {
+    "b1": "?",
+    "i1": "b",
+    "i2": "h",
+    "i4": "i",
+    "i8": "q",
+    "u1": "B",
+    "u2": "H",
+    "u4": "I",
+    "u8": "Q",
+    "f2": "e",
+    "f4": "f",
+    "f8": "d",
+}
 
 
 class ArrayBytes:
@@ -55,7 +74,7 @@ def is_array_type(cls: object) -> bool:
 
 
 def scalar_type_of(annotation: object) -> Any:
-    """``float32`` for ``NDArray[float32]``; None if any will do."""
+    """Return the item type of an annotation, such as ``float32`` for ``NDArray[float32]``, or None if it has none."""
     for dtype in typing.get_args(annotation)[1:]:
         for scalar in typing.get_args(dtype):
             scalar = typing.get_origin(scalar) or scalar
@@ -69,7 +88,7 @@ def is_packed_array(value: object) -> bool:
 
 
 def check_sendable(array: Any) -> None:
-    """Raises ``TypeError``."""
+    """Raise ``TypeError`` if the array cannot be serialized without loss."""
     if not _DTYPE.fullmatch(array.dtype.str):
         raise TypeError(
             f"an array with the dtype {array.dtype} cannot be serialized: use numbers, datetimes or strings"
@@ -81,7 +100,7 @@ def check_sendable(array: Any) -> None:
 
 
 def packed(array: Any) -> dict[str, Any]:
-    """``{dtype, shape, data}``. Raises ``TypeError``."""
+    """Return the MessagePack form of an array, ``{dtype, shape, data}``. Raises ``TypeError``."""
     check_sendable(array)
     flat = sys.modules["numpy"].ascontiguousarray(array).reshape(-1).view("u1")
     return {"dtype": array.dtype.str, "shape": array.shape, "data": msgspec.msgpack.Ext(ARRAY_BYTES, flat.data)}
@@ -93,13 +112,13 @@ def empty_rows(shape: Sequence[int]) -> int:
 
 
 def surplus_rows(shape: Sequence[int]) -> int:
-    """The lists in the JSON of an array beyond four per item. Axes of length 1 can turn 1 MiB into gigabytes."""
+    """Count the lists in an array's JSON that exceed four per item. Axes of length 1 can turn 1 MiB into gigabytes."""
     *rows, items = accumulate(shape, mul, initial=1)
     return max(0, sum(rows) - 4 * items) if items else 0
 
 
 def read_array(value: Any, scalar_type: Any = None) -> Any:
-    """The array of a packed one or of nested lists, with the demanded type of items. Raises ``Mismatch``."""
+    """Convert a packed array or nested lists to an array of ``scalar_type``. Raises ``Mismatch``."""
     if isinstance(value, list):
         return _from_lists(value, scalar_type)
     if not is_packed_array(value):
@@ -107,7 +126,8 @@ def read_array(value: Any, scalar_type: Any = None) -> Any:
     numpy = sys.modules["numpy"]
     dtype, shape = layout_of(value)
     try:
-        array = numpy.frombuffer(value["data"].view.toreadonly(), dtype).reshape(shape)  # no copy
+        # The array is a view of the payload, and not a copy.
+        array = numpy.frombuffer(value["data"].view.toreadonly(), dtype).reshape(shape)
     except (ValueError, TypeError, OverflowError) as error:
         raise Mismatch("", str(error)) from None
     if scalar_type is None or numpy.issubdtype(array.dtype, scalar_type):
@@ -117,7 +137,8 @@ def read_array(value: Any, scalar_type: Any = None) -> Any:
     if not (is_number and numpy.can_cast(array.dtype, scalar_type)):
         raise Mismatch("", refusal)
     converted = array.astype(scalar_type)
-    if array.dtype.kind in "iu" and converted.dtype.kind in "fc":  # numpy calls int64 to float64 safe
+    # numpy considers the cast from int64 to float64 safe, although large integers lose digits.
+    if array.dtype.kind in "iu" and converted.dtype.kind in "fc":
         large = abs(converted) >= numpy.float64(EXACT_FLOAT_LIMIT)
         if array[large].tolist() != list(map(int, converted[large].real)):
             raise Mismatch("", f"{refusal} with numbers that would lose digits")
@@ -136,7 +157,8 @@ def layout_of(value: dict[str, Any]) -> tuple[str, list[int]]:
 
 
 def as_lists(dtype: str, shape: list[int], data: memoryview) -> Any:
-    """``tolist()`` of a packed array, for a program without numpy. None unless it has numbers or strings."""
+    """Convert a packed array to nested lists without numpy. Return None unless it has numbers or strings."""
+    # A dtype such as "<f4" consists of the byte order, the kind, and the size of an item.
     order = dtype[0].replace("|", "<")
     items: list[Any]
     try:
@@ -157,7 +179,10 @@ def as_lists(dtype: str, shape: list[int], data: memoryview) -> Any:
 
 
 def is_exact_as_float(number: int, *, is_json: bool) -> bool:
-    """JavaScript writes a large float with its shortest digits and then zeros. That integer stands for the float."""
+    """Whether an integer can be read as a float without loss.
+
+    JavaScript writes a large float as its shortest digits, followed by zeros. In JSON, such an integer is accepted too.
+    """
     try:
         rounded = float(number)
     except OverflowError:
@@ -173,22 +198,23 @@ def _from_lists(lists: list[Any], scalar_type: Any) -> Any:
     numpy = sys.modules["numpy"]
     expected = f"expected an array of {'numbers' if scalar_type is None else scalar_type.__name__}"
     try:
-        found = numpy.array(lists, dtype=object)  # in its own dtype, one long string would give its size to all items
+        # The items stay objects for now. With a string dtype, one long string would give its size to all items.
+        found = numpy.array(lists, dtype=object)
     except ValueError:
         raise Mismatch("", f"{expected}, got rows of different shapes") from None
     items = found.reshape(-1).tolist()
-    came = set(map(type, items))
-    if list in came:
+    item_types = set(map(type, items))
+    if list in item_types:
         raise Mismatch("", f"{expected}, got rows of different shapes")
-    dtype = _dtype_for(came, scalar_type)
-    if wrong := sorted(each.__name__ for each in came - _ITEMS.get(dtype.kind, _NUMBERS)):
+    dtype = _dtype_for(item_types, scalar_type)
+    if wrong := sorted(cls.__name__ for cls in item_types - _ITEM_TYPES.get(dtype.kind, _NUMBERS)):
         raise Mismatch("", f"{expected}, got one with a `{wrong[0]}`")
     try:
         _check_items(items, dtype)
         with numpy.errstate(over="ignore"):
             array = numpy.array(items, dtype=dtype)
         if dtype.kind in "fc":
-            _check_floats(items, array, has_integers=int in came)
+            _check_floats(items, array, has_integers=int in item_types)
     except OverflowError as error:
         raise Mismatch("", f"{expected}, got a number that is out of range: {error}") from None
     except ValueError as error:
@@ -196,19 +222,31 @@ def _from_lists(lists: list[Any], scalar_type: Any) -> Any:
     return array.reshape(found.shape)
 
 
-def _dtype_for(came: set[type], scalar_type: Any) -> Any:
+def _dtype_for(item_types: set[type], scalar_type: Any) -> Any:
+    """Choose the dtype for items of these Python types, within the declared ``scalar_type``."""
     numpy = sys.modules["numpy"]
     if scalar_type in numpy.sctypeDict.values():
         return numpy.dtype(scalar_type)
-    natural = "?" if came == {bool} else "i8" if came == {int} else "U" if came == {str} else "f8"
+    if item_types == {bool}:
+        natural = "?"
+    elif item_types == {int}:
+        natural = "i8"
+    elif item_types == {str}:
+        natural = "U"
+    else:
+        natural = "f8"
     if scalar_type is None:
         return numpy.dtype(natural)
-    choices = (natural, "f8", "i8", "u8", "c16", "U")  # for a family such as numpy.floating
-    return numpy.dtype(next((each for each in choices if numpy.issubdtype(each, scalar_type)), natural))
+    # The declared type is a family, such as numpy.floating. Take the first choice that belongs to it.
+    choices = (natural, "f8", "i8", "u8", "c16", "U")
+    return numpy.dtype(next((choice for choice in choices if numpy.issubdtype(choice, scalar_type)), natural))
 
 
 def _check_items(items: list[Any], dtype: Any) -> None:
-    """numpy 1 wraps an integer that is out of range, and every version drops the null characters at a string's end."""
+    """Reject items that numpy would change silently, or pad excessively.
+
+    numpy 1 wraps an integer that is out of range, and every version drops the null characters at a string's end.
+    """
     if not items:
         return
     if dtype.kind in "iu":
@@ -225,17 +263,19 @@ def _check_items(items: list[Any], dtype: Any) -> None:
 
 
 def _check_floats(items: list[Any], array: Any, *, has_integers: bool) -> None:
+    """Reject items that have overflowed to infinity in the array, and integers that have lost digits."""
     numpy = sys.modules["numpy"]
-    for at in numpy.flatnonzero(numpy.isinf(array)).tolist():
-        if abs(items[at]) != math.inf:
-            raise OverflowError(f"{items[at]:.3e}")
+    for index in numpy.flatnonzero(numpy.isinf(array)).tolist():
+        if abs(items[index]) != math.inf:
+            raise OverflowError(f"{items[index]:.3e}")
     if not has_integers:
         return
     digits = numpy.finfo(array.dtype).nmant + 1
-    for at in numpy.flatnonzero(abs(array) >= 2.0**digits).tolist():
-        number = items[at]
-        if type(number) is int and number != int(array[at].real):
+    for index in numpy.flatnonzero(abs(array) >= 2.0**digits).tolist():
+        number = items[index]
+        if type(number) is int and number != int(array[index].real):
             import decimal
 
-            if number != decimal.Decimal(str(array[at].real)):  # as JavaScript writes a large float
+            # JavaScript's way to write a large float is accepted: see ``is_exact_as_float``.
+            if number != decimal.Decimal(str(array[index].real)):
                 raise ValueError(f"the integer {number} would lose digits")

@@ -52,28 +52,41 @@ MAGIC: Final = b"zmesh unix 1\n"
 WELCOME: Final = b"welcome"
 CAUGHT_UP: Final = b"caught up"
 
-HANDSHAKE_S: Final = 5.0  # ZAP may hold a request for two seconds, and the other side's event loop may be busy
+# ZAP may hold a request for two seconds, and the other side's event loop may be busy.
+HANDSHAKE_TIMEOUT_S: Final = 5.0
 BACKLOG: Final = 1024
 LISTEN_AGAIN_S: Final = 5.0
-ACCEPT_AGAIN_S: Final = 1.0  # after an accept failed for want of file descriptors
+# How long accepting pauses when the process has run out of file descriptors.
+ACCEPT_AGAIN_S: Final = 1.0
 
 # Frames up to this size are sent as one packet. Larger ones are cheaper in shared memory, and would fill the socket's
 # buffer, which has 208 KiB on most systems.
 PACKET_BYTES: Final = 8 * 1024
-CHUNK_BYTES: Final = 32 * 1024  # for frames that do not fit into the shared memory
-SEND_BUFFER_BYTES: Final = 1024 * 1024  # the system may allow less
-READ_ALL_PACKETS: Final = 4096  # before a frame from ZeroMQ; more than a socket's buffer can hold
+# A frame that does not fit into the shared memory is sent in packets of this size.
+CHUNK_BYTES: Final = 32 * 1024
+# A packet above this size is probably part of a stream, so the reader looks for the next one at once.
+STREAMING_PACKET_BYTES: Final = 1024
+# The requested size of the socket's buffer. The system may allow less.
+SEND_BUFFER_BYTES: Final = 1024 * 1024
+# ``read_all`` stops after this many packets, which is more than a socket's buffer can hold.
+READ_ALL_PACKETS: Final = 4096
 
 # Frames are MessagePack arrays, so none begins with a zero byte. A packet that does has this header: zero, its kind,
 # the lengths of the frame and its attachment, and a slot or a marker.
 _HEADER: Final = struct.Struct("<BBIIQ")
-IN_MEMORY: Final = 1  # the frame is in this slot of the shared memory, behind its attachment
-IN_CHUNKS: Final = 2  # the frame follows in packets of ``CHUNK_BYTES``
-WAIT: Final = 3  # later frames come after all frames that the dialler has sent over ZeroMQ before this marker
-SUBSCRIBE: Final = 4  # to the topic after the header; such a connection is used only for subscriptions
+# The frame is in this slot of the shared memory, behind its attachment.
+IN_MEMORY: Final = 1
+# The frame follows in packets of ``CHUNK_BYTES``.
+IN_CHUNKS: Final = 2
+# Later frames must wait for all frames that the dialler has sent over ZeroMQ before this marker.
+WAIT: Final = 3
+# The topic follows the header. A connection that subscribes is used for nothing else.
+SUBSCRIBE: Final = 4
 UNSUBSCRIBE: Final = 5
-MEMORY: Final = 6  # the first packet to a subscriber, with the descriptor of the shared memory
-MAX_WAITING: Final = 1024  # packets for a subscriber that does not read: it misses further ones
+# The first packet to a subscriber, which carries the descriptor of the shared memory.
+MEMORY: Final = 6
+# A subscriber misses new messages while more than this many packets wait for it.
+MAX_WAITING: Final = 1024
 
 
 def abstract_name(curve_public: bytes) -> str:
@@ -103,7 +116,7 @@ class PacketReader:
         "_chunks",
         "_ended",
         "_is_paused",
-        "_left",
+        "_missing_bytes",
         "_memory",
         "_recv",
         "_refuse",
@@ -131,10 +144,12 @@ class PacketReader:
         self._take_control = take_control
         self._refuse = refuse
         self._ended = ended
+        # The next three fields describe the frame that is arriving in chunks.
         self._chunks: list[bytes] = []
-        self._left = 0  # missing bytes of a frame in chunks
-        self._attachment_bytes = 0  # the size of its attachment
-        self._is_paused = False  # also true after ``close``
+        self._missing_bytes = 0
+        self._attachment_bytes = 0
+        # A closed reader is paused too.
+        self._is_paused = False
 
     def share_memory(self, memory: SharedMemoryReader) -> None:
         """Set the memory that holds large frames."""
@@ -166,9 +181,9 @@ class PacketReader:
                 return
 
     def _read_packet(self, *, to_the_end: bool = False) -> bool:
-        """Returns whether to try to read another packet at once."""
+        """Read and handle one packet. Return whether to try another one at once."""
         try:
-            data = self._recv(CHUNK_BYTES if self._left else PACKET_BYTES)
+            data = self._recv(CHUNK_BYTES if self._missing_bytes else PACKET_BYTES)
         except BlockingIOError:
             return False
         except OSError:
@@ -177,17 +192,18 @@ class PacketReader:
             self._ended()
             return False
         try:
-            if data[0] and not self._left:
+            # A packet that is no chunk, and does not begin with a zero byte, is a whole frame.
+            if data[0] and not self._missing_bytes:
                 expects_more = self._take_frame(data, None)
                 # A small packet is usually alone, and looking for the next one would delay the answer.
-                return (expects_more or to_the_end or len(data) > MANY_BYTES) and not self._is_paused
+                return (expects_more or to_the_end or len(data) > STREAMING_PACKET_BYTES) and not self._is_paused
             self._take_large(data)
         except ProtocolViolation as violation:
             self._refuse(violation)
         return not self._is_paused
 
     def _take_large(self, packet: bytes) -> None:
-        if self._left:
+        if self._missing_bytes:
             self._take_chunk(packet)
             return
         if len(packet) < _HEADER.size:
@@ -202,7 +218,7 @@ class PacketReader:
                 f"invalid frame size ({data_bytes} bytes of data, {attachment_bytes} bytes of attachment)",
             )
         if kind == IN_CHUNKS:
-            self._left = data_bytes + attachment_bytes
+            self._missing_bytes = data_bytes + attachment_bytes
             self._attachment_bytes = attachment_bytes
         elif self._memory is not None:
             self._take_from_memory(self._memory, number, data_bytes, attachment_bytes)
@@ -220,19 +236,16 @@ class PacketReader:
             self._take_frame(data, None)
 
     def _take_chunk(self, packet: bytes) -> None:
-        self._left -= len(packet)
+        self._missing_bytes -= len(packet)
         self._chunks.append(packet)
-        if self._left > 0:
+        if self._missing_bytes > 0:
             return
         whole = b"".join(self._chunks)
         self._chunks = []
-        if self._left:
+        if self._missing_bytes:
             raise ProtocolViolation("malformed_frame", "invalid packet: a chunk is longer than the rest of its frame")
         border = len(whole) - self._attachment_bytes
         self._take_frame(whole[:border], whole[border:] if self._attachment_bytes else None)
-
-
-MANY_BYTES: Final = 1024  # a packet of this size is probably part of a stream
 
 
 class PacketWriter:
@@ -250,7 +263,8 @@ class PacketWriter:
         self._broken = broken
         self._is_broken = False
         self._memory: SharedMemoryWriter | None = None
-        self._waiting: deque[bytes | memoryview] = deque()  # packets for which the socket had no room
+        # The packets for which the socket had no room.
+        self._waiting: deque[bytes | memoryview] = deque()
 
     @property
     def waiting(self) -> int:
@@ -263,7 +277,8 @@ class PacketWriter:
         If there is no memory, they are sent in chunks.
         """
         memory: SharedMemoryWriter | None = None
-        with contextlib.suppress(OSError):  # there are no free file descriptors
+        # The process may have run out of file descriptors.
+        with contextlib.suppress(OSError):
             memory = SharedMemoryWriter()
         try:
             descriptors = [memory.descriptor] if memory is not None else []
@@ -350,14 +365,16 @@ class UnixListener:
         self._loop = connections.loop
         self._keys = keys
         self._listener: socket.socket | None = None
-        self._again: asyncio.TimerHandle | None = None  # for the next attempt to listen or accept
+        # Schedules the next attempt to listen or accept.
+        self._retry_timer: asyncio.TimerHandle | None = None
 
     def start(self) -> None:
         """Start listening. If that fails, other nodes use ZeroMQ, and this is retried."""
         listener: socket.socket | None = None
+        public_key, _ = self._keys
         try:
             listener = packet_socket()
-            listener.bind(abstract_name(self._keys[0]))
+            listener.bind(abstract_name(public_key))
             listener.listen(BACKLOG)
         except OSError as error:
             if listener is not None:
@@ -368,7 +385,7 @@ class UnixListener:
                 f"this node cannot open its Unix socket, so other nodes on this machine connect to it over TCP: {why}"
             )
             self._connections.incidents.begin(IncidentKind.NO_UNIX_SOCKET, source="this node", reason=reason)
-            self._again = self._loop.call_later(LISTEN_AGAIN_S, self.start)
+            self._retry_timer = self._loop.call_later(LISTEN_AGAIN_S, self.start)
             return
         self._connections.incidents.end(IncidentKind.NO_UNIX_SOCKET, source="this node")
         self._listener = listener
@@ -377,8 +394,8 @@ class UnixListener:
 
     def close(self) -> None:
         """Stop accepting connections. Existing ones stay open."""
-        if self._again is not None:
-            self._again.cancel()
+        if self._retry_timer is not None:
+            self._retry_timer.cancel()
         if self._listener is not None:
             self._loop.remove_reader(self._listener.fileno())
             close_direct(self._listener)
@@ -395,9 +412,10 @@ class UnixListener:
             accepted, _ = self._listener.accept()
         except BlockingIOError:
             return
-        except OSError:  # too many open files: the connection keeps waiting, so the loop would call back endlessly
+        except OSError:
+            # Too many files are open. The connection stays pending, so without a pause the loop would spin.
             self._loop.remove_reader(self._listener.fileno())
-            self._again = self._loop.call_later(ACCEPT_AGAIN_S, self._resume_accepting)
+            self._retry_timer = self._loop.call_later(ACCEPT_AGAIN_S, self._resume_accepting)
             return
         accepted.setblocking(False)
         credentials = PeerProcess.of(accepted)
@@ -408,6 +426,7 @@ class UnixListener:
                 self._connections.refuse("unix", source, "a process of another user has connected")
             return
         direct_descriptors.add(accepted.fileno())
+        # The new object registers itself with the event loop, which keeps it alive.
         _IncomingUnix(self._connections, self._subscribers, self._keys, accepted, credentials.pid)
 
 
@@ -443,19 +462,21 @@ class _IncomingUnix(IncomingConnection):
         self._connection = connection
         self._subscribers = subscribers
         self._reader = PacketReader(connection, None, self._take_frame, self._take_control, self._refuse, self.end)
-        self._writer: PacketWriter | None = None  # for published messages, if the peer subscribes
+        # The writer is created when the first published message is sent to this peer.
+        self._writer: PacketWriter | None = None
         self._has_subscribed = False
         self._proof: ListenerProof | None = None
         self._loop.add_reader(connection.fileno(), self._read_hello)
-        self._timer = self._loop.call_later(HANDSHAKE_S, self.end)
+        self._timer = self._loop.call_later(HANDSHAKE_TIMEOUT_S, self.end)
 
     # -- the handshake -------------------------------------------------------------------------------------------------
 
     def _read_hello(self) -> None:
         """Read the first packet, which names the dialler's protocol and keys."""
-        hello = self._packet(hello_bytes(MAGIC) + 1)
+        hello = self._receive_packet(hello_bytes(MAGIC) + 1)
         if not hello.startswith(MAGIC):
-            self.end()  # a later protocol version, or a process that only tested the socket
+            # The peer speaks a later version of the protocol, or has only probed the socket.
+            self.end()
             return
         try:
             self._proof = ListenerProof(MAGIC, self._keys, hello, _binding(self._pid, os.getpid()))
@@ -463,9 +484,9 @@ class _IncomingUnix(IncomingConnection):
             self._refuse_process(str(error))
             return
         if self._send_packet(self._proof.answer):
-            self._loop.add_reader(self._connection.fileno(), self._check)
+            self._loop.add_reader(self._connection.fileno(), self._read_proof)
 
-    def _check(self) -> None:
+    def _read_proof(self) -> None:
         """Read the second packet, with the proof and the shared memory."""
         descriptors: list[int] = []
         expected = self._proof
@@ -491,9 +512,9 @@ class _IncomingUnix(IncomingConnection):
             for descriptor in descriptors:
                 os.close(descriptor)
         self._loop.remove_reader(self._connection.fileno())
-        self._connections.zap.ask(self._public_key, self._address, self._answered)
+        self._connections.zap.ask(self._public_key, self._address, self._handle_admission)
 
-    def _answered(self, node_id: str) -> None:
+    def _handle_admission(self, node_id: str) -> None:
         """Handle the answer of the ZAP handler."""
         if not self.is_open:
             return
@@ -508,7 +529,7 @@ class _IncomingUnix(IncomingConnection):
         self._connections.refuse("unix", f"process {self._pid}", what)
         self.end()
 
-    def _packet(self, size: int) -> bytes:
+    def _receive_packet(self, size: int) -> bytes:
         try:
             return self._connection.recv(size)
         except OSError:
@@ -620,12 +641,12 @@ class UnixConnection:
         self._writer = PacketWriter(loop, connection, self._notify_ended)
         self.send = self._writer.send
         direct_descriptors.add(connection.fileno())
-        loop.add_reader(connection.fileno(), self._answer)
+        loop.add_reader(connection.fileno(), self._send_proof)
 
-    def _answer(self) -> None:
+    def _send_proof(self) -> None:
         """Check that the listener is the expected node, and send this node's proof."""
         try:
-            proof = self._proof.answer(self._packet(), self._binding)
+            proof = self._proof.answer(self._receive_packet(), self._binding)
         except ValueError:
             self._writer.give_up()
             return
@@ -633,11 +654,11 @@ class UnixConnection:
             self._writer.share_memory(proof)
         else:
             self._writer.send_packet(proof)
-        self._loop.add_reader(self._connection.fileno(), self._listen)
+        self._loop.add_reader(self._connection.fileno(), self._read_control)
 
-    def _listen(self) -> None:
+    def _read_control(self) -> None:
         """Read the listener's control messages, and detect the end of the connection."""
-        packet = self._packet()
+        packet = self._receive_packet()
         if packet == WELCOME:
             self._welcomed()
         elif packet == CAUGHT_UP:
@@ -645,7 +666,7 @@ class UnixConnection:
         else:
             self._writer.give_up()
 
-    def _packet(self) -> bytes:
+    def _receive_packet(self) -> bytes:
         try:
             return self._connection.recv(PROOF_BYTES + 1)
         except OSError:
@@ -739,7 +760,8 @@ class UnixSubscribers:
         if not wants:
             self._by_topic.get(topic, {}).pop(connection, None)
         elif self._receiver is None:
-            connection.end()  # this node does not publish now; the subscriber will ask again
+            # This node is not publishing now. The subscriber will ask again.
+            connection.end()
         elif topic[-1:] == b"\0" and self._receiver.subscribed(connection.node_id, topic):
             self._by_topic.setdefault(topic, {})[connection] = None
 
@@ -750,12 +772,13 @@ class UnixSubscribers:
 
     def cut(self, node_id: str) -> None:
         """End all subscriptions of a node."""
-        for connection in [each for them in self._by_topic.values() for each in them if each.node_id == node_id]:
+        subscribed = [connection for connections in self._by_topic.values() for connection in connections]
+        for connection in [connection for connection in subscribed if connection.node_id == node_id]:
             connection.end()
 
     def ended(self, connection: _IncomingUnix) -> None:
         """Remove the subscriptions of a closed connection."""
-        for topic in [topic for topic, them in self._by_topic.items() if connection in them]:
+        for topic in [topic for topic, connections in self._by_topic.items() if connection in connections]:
             del self._by_topic[topic][connection]
             if not self._by_topic[topic]:
                 del self._by_topic[topic]

@@ -32,48 +32,75 @@ from zmesh.state.strong.store import unexpected
 
 # A job counts as 2**size_class bytes of the backlog.
 MIN_SIZE_CLASS: Final = 10
-ENDED_JOB_BYTES: Final = 1024  # the memory that the keys of an ended job take on each replica, beside their values
-MAX_SIZE_CLASS: Final = 20  # Earlier versions take a record with a larger class for no job at all.
+# The keys of an ended job take this much memory on each replica, in addition to their values.
+ENDED_JOB_BYTES: Final = 1024
+# Earlier versions ignore a record with a larger size class.
+MAX_SIZE_CLASS: Final = 20
 MAX_EXTRA_MIB: Final = MAX_JSON_VALUE_BYTES >> MAX_SIZE_CLASS
-JOB_FORMAT: Final = 6  # the latest storage format of a history that this version can replay
-FORMAT_5: Final = 5  # the first with ordered histories, attempts, time limits and cleanup steps
-JOB_CHILD: Final = "child "  # below a job's data, followed by "FUNCTION/ID": a link to a job that it has spawned
+# The latest storage format of a history that this version can replay.
+JOB_FORMAT: Final = 6
+# The first format with ordered histories, attempts, time limits and cleanup steps.
+FORMAT_5: Final = 5
+# A job links to each job that it has spawned with a key below its data: this prefix, followed by "FUNCTION/ID".
+JOB_CHILD: Final = "child "
 MAX_OBSTACLE_CHARS: Final = 4096
-DEPARTURE_KEYS: Final = 256  # are shared by all workers. After a collision, an attempt that has moved is listed as lost
+# All workers share this many departure keys. After a hash collision, an attempt that has moved is listed as lost.
+DEPARTURE_KEYS: Final = 256
 T = TypeVar("T")
 
 
 class JobRecord(JobStatus, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """A status as it is stored, with the fields that only workers need."""
+    """A job's status as it is stored, with the fields that only workers need.
+
+    Every job has its record under a *status key*, which callers read. An unfinished job has a second copy under an
+    *open key*, which the dispatcher watches, and which a worker rewrites to claim the job.
+    """
 
     # Names the job's data. An id may be used again after the job was deleted; a uid never is.
     uid: Annotated[str, Meta(pattern="^[0-9a-f]{32}\\Z")] = field(name="token")
     size_class: Annotated[int, Meta(ge=MIN_SIZE_CLASS, le=MAX_SIZE_CLASS)] = field(name="weight")
-    worker: str = ""  # the worker that has claimed the job
+    # The worker that has claimed the job.
+    worker: str = ""
     # The job only waits, so a crash of its node is not its fault.
     is_suspended: bool = field(default=False, name="is_parked")
     # How often its node has died since its last new step.
     crashes: int = field(default=0, name="losses")
-    failures: int = 0  # exceptions, since it was spawned or retried by hand
-    data_bytes: int = 0  # the approximate size of its arguments and steps
-    details: bytes | None = None  # of an error that the function lists in ``raises``
-    trace: dict[str, str] = field(default_factory=dict)  # the headers that continue its trace
-    format: int = 0  # the storage format that a worker must know to run the job, if that is 5 or later
-    # A blocked job is stored as queued, since earlier versions take a record with an unknown state for no job at all.
+    # The attempts that have raised an exception since the job was spawned or retried by hand.
+    failures: int = 0
+    # The approximate size of the job's arguments and steps.
+    data_bytes: int = 0
+    # The encoded details of the error, if the function lists its class in ``raises``.
+    details: bytes | None = None
+    # The headers that continue the job's trace.
+    trace: dict[str, str] = field(default_factory=dict)
+    # The storage format that a worker must know to run the job, if that is 5 or later.
+    format: int = 0
+    # A blocked job is stored as queued, because earlier versions ignore a record with an unknown state.
     is_blocked: bool = False
-    is_unblocked: bool = False  # an operator has accepted that the code diverges from the history
-    declined_by: tuple[str, ...] = ()  # the workers whose code cannot run the job
-    earlier_retries: int = 0  # the ``generation`` at its last retry by hand
+    # Whether an operator has accepted that the code diverges from the history.
+    is_unblocked: bool = False
+    # The workers whose code cannot run the job.
+    declined_by: tuple[str, ...] = ()
+    # The job's ``generation`` when it was last retried by hand.
+    earlier_retries: int = 0
     parent_uid: str = ""
-    parent_generation: int = 0  # that of its parent, when the parent spawned it or last retried it
-    worker_format: int = 0  # ``JOB_FORMAT`` of the worker that claimed it last; earlier versions drop this field
+    # The parent's ``generation`` when it spawned or last retried this job.
+    parent_generation: int = 0
+    # The ``JOB_FORMAT`` of the worker that last claimed the job. Earlier versions drop this field.
+    worker_format: int = 0
     is_cancelled_with_parent: bool = False
-    concurrency_key: str = ""  # the hash of the key that the job holds, from its first claim until it ends
-    computed_key: str = ""  # the same hash, from a worker that has computed it for the dispatcher, until the next claim
-    missing_function: str = ""  # the next attempt calls the job's function only once this one has a worker
-    began_ms: int = 0  # when the latest attempt began, until that attempt has a key of its own
-    cancelled_ms: int = 0  # when that attempt was cancelled
-    extra_mib: Annotated[int, Meta(ge=0, le=MAX_EXTRA_MIB)] = 0  # of its arguments, beyond ``MAX_SIZE_CLASS``
+    # The hash of the concurrency key that the job holds, from its first claim until it ends.
+    concurrency_key: str = ""
+    # The same hash, as a worker has computed it for the dispatcher. The next claim clears it.
+    computed_key: str = ""
+    # The next attempt waits until the function of this name has a worker.
+    missing_function: str = ""
+    # When the latest attempt began. The time is kept here until that attempt has a key of its own.
+    began_ms: int = 0
+    # When the latest attempt was cancelled.
+    cancelled_ms: int = 0
+    # By how many MiB the job's arguments exceed the size of ``MAX_SIZE_CLASS``.
+    extra_mib: Annotated[int, Meta(ge=0, le=MAX_EXTRA_MIB)] = 0
 
     @property
     def backlog_class(self) -> int:
@@ -109,13 +136,18 @@ class StepRecord(Struct, array_like=True, frozen=True):
 class EndedJob(Struct, array_like=True, frozen=True):
     """An entry in the list of ended jobs, from which ``JobRetention`` deletes the oldest."""
 
-    job_id: str  # "" once its status is deleted
-    size: int  # in bytes
-    has_data: bool  # keys below its data are left
+    # The id is empty once the job's status is deleted.
+    job_id: str
+    # The approximate size of what is stored for the job, in bytes.
+    size: int
+    # Whether any keys remain below the job's data prefix.
+    has_data: bool
     # Earlier versions neither write nor read the rest.
     is_done: bool | None = None
-    parent_key: str = ""  # exists for as long as the job's parent may still run
-    has_only_log: bool = False  # its data is just the log of its first attempt, which is deleted without a read
+    # A key that exists for as long as the job's parent may still run.
+    parent_key: str = ""
+    # Whether the job's only data is the log of its first attempt, which can be deleted without a read.
+    has_only_log: bool = False
 
 
 _encode: Final = msgspec.msgpack.Encoder().encode
@@ -123,11 +155,12 @@ _decode_record: Final = msgspec.msgpack.Decoder(JobRecord).decode
 TAG_BY_STATE: Final[dict[JobState, bytes]] = {
     state: state.value[0].encode() for state in JobState if state is not JobState.BLOCKED
 }
-_FORMAT_6_TAG: Final = b"6"  # of an open key, in any state
+# The tag of an open key that workers before format 6 must ignore, whatever the job's state.
+_FORMAT_6_TAG: Final = b"6"
 
 
 def write_record(record: JobRecord) -> bytes:
-    """Encode a record. Its tag, the state's first letter, leads, so the policy and counts need not decode the rest."""
+    """Encode a record behind a tag, the first letter of its state. The policy and the counts read only the tag."""
     return TAG_BY_STATE[record.state] + _encode(record)
 
 
@@ -139,7 +172,9 @@ def write_open_record(record: JobRecord) -> bytes:
     value = write_record(record)
     if record.format > FORMAT_5 and not record.concurrency_key:
         return _FORMAT_6_TAG + value[1:]
-    return value[:1].upper() + value[1:] if record.is_hidden else value
+    if record.is_hidden:
+        return value[:1].upper() + value[1:]
+    return value
 
 
 def decode_or_none(value: bytes, kind: type[T]) -> T | None:
@@ -185,7 +220,8 @@ def declined(record: JobRecord, reason: str, *, is_blocked: bool) -> JobRecord:
         wakes_ms=0,
         obstacle=reason[:MAX_OBSTACLE_CHARS],
         is_blocked=is_blocked,
-        format=max(record.format, FORMAT_5) if is_blocked else record.format,  # format 4 detects no divergence
+        # Workers of format 4 detect no divergence, so a blocked job is hidden from them.
+        format=max(record.format, FORMAT_5) if is_blocked else record.format,
         declined_by=(*record.declined_by, record.worker),
     )
 
@@ -231,26 +267,43 @@ class JobKeys:
         root = f"{JOBS}{function}/"
         self.root = root
         self.directory_entry = DIRECTORY + function
-        self.live = f"{root}live/"  # what the dispatcher watches: the following keys, up to ``status``
-        self.open = f"{self.live}job/"  # by id: an unfinished job. Its revision fences all writes of its worker
-        self.worker = f"{self.live}worker/"  # by name, under its lease: see ``write_worker``
-        self.dispatcher = f"{self.live}worker-dispatcher/"  # by ``JobSettings.fingerprint``: the name of a worker
-        self.registrations = f"{self.live}worker"  # the common prefix of those two, which every worker watches
-        self.answered = f"{self.live}bell"  # its value is the id of the job that was answered last
-        self.interval = f"{self.live}interval"  # how long healthy jobs have gone without showing progress
-        self.schedule = f"{self.live}schedule"  # a ``ScheduleState``
-        self.scheduler = f"{self.schedule}/"  # by name, under its lease: a worker that has a schedule
-        self.permit = f"{self.live}permit/"  # by number: see ``RateLimiter``
+        # The dispatcher watches this prefix, which covers the following keys up to ``computing``.
+        self.live = f"{root}live/"
+        # The record of each unfinished job, by id. The key's revision fences all writes of the job's worker.
+        self.open = f"{self.live}job/"
+        # Each worker's registration, by name, attached to its lease. See ``write_worker``.
+        self.worker = f"{self.live}worker/"
+        # The name of the worker that dispatches, by ``JobSettings.fingerprint``.
+        self.dispatcher = f"{self.live}worker-dispatcher/"
+        # Every worker watches this common prefix of ``worker`` and ``dispatcher``.
+        self.registrations = f"{self.live}worker"
+        # The id of the job whose question was answered last.
+        self.answered = f"{self.live}bell"
+        # How long healthy jobs have gone without showing progress.
+        self.interval = f"{self.live}interval"
+        # The function's ``ScheduleState``.
+        self.schedule = f"{self.live}schedule"
+        # Each worker that has a schedule, by name, attached to its lease.
+        self.scheduler = f"{self.schedule}/"
+        # The numbered permits of ``RateLimiter``.
+        self.permit = f"{self.live}permit/"
         # See ``KeyLimiter``. Gates sort before holds and jobs, so a read in pages sees no gate without its claims.
         self.gate = f"{self.live}gate/"
         self.hold = f"{self.live}hold/"
-        self.computing = f"{self.live}computing"  # the uids of the jobs whose keys a new dispatcher is computing
-        self.status = f"{root}status/"  # by id
-        self.result = f"{root}result/"  # by id, so that one read gets it with the status
-        self.timeline = f"{root}timeline/"  # by uid, once the steps are deleted
-        self.ended = f"{root}ended/"  # by time and uid
-        self.pruned = f"{root}pruned"  # a sentence that says when and why finished jobs were last deleted early
-        self.counts = f"{root}count/"  # the versions of these keys are the counters of ``JobBacklog``
+        # The uids of the jobs whose concurrency keys a new dispatcher is computing.
+        self.computing = f"{self.live}computing"
+        # The record of each job, by id.
+        self.status = f"{root}status/"
+        # Results are also stored by id, so that one read gets both the status and the result.
+        self.result = f"{root}result/"
+        # The timeline of each job whose steps were deleted, by uid.
+        self.timeline = f"{root}timeline/"
+        # An ``EndedJob`` for each job that has ended, by time and uid.
+        self.ended = f"{root}ended/"
+        # A sentence that says when and why finished jobs were last deleted early.
+        self.pruned = f"{root}pruned"
+        # The versions of these keys are the counters of ``JobBacklog``.
+        self.counts = f"{root}count/"
         self._data = f"{root}data/"
         self._departures = f"{root}left/"
 
@@ -270,8 +323,9 @@ class JobKeys:
         return f"{self.counts}{direction}/{size_class}"
 
     def count_writes(self, direction: str, record: JobRecord) -> list[Put]:
-        """A job above 1 MiB has a second counter, beside the one that earlier versions know."""
-        return [Put(self.count(direction, each), b"") for each in sorted({record.size_class, record.backlog_class})]
+        """The writes that count a job. One above 1 MiB has a second counter, which earlier versions do not know."""
+        size_classes = sorted({record.size_class, record.backlog_class})
+        return [Put(self.count(direction, size_class), b"") for size_class in size_classes]
 
     def end_key(self, record: JobRecord) -> str:
         """The job's key in the list of ended jobs, which sorts by time."""
@@ -313,8 +367,11 @@ class JobKeys:
 def children_in(data: Iterable[KeyValue], prefix: str) -> dict[tuple[str, str], int]:
     """The children whose links begin with this prefix, the oldest first, as ``{(function, id): link's revision}``."""
     links = sorted((entry for entry in data if entry.key.startswith(prefix)), key=lambda link: link.create_revision)
-    names = ((link.key.removeprefix(prefix).partition("/"), link.mod_revision) for link in links)
-    return {(function, job_id): revision for (function, _, job_id), revision in names}
+    children = {}
+    for link in links:
+        function, _, job_id = link.key.removeprefix(prefix).partition("/")
+        children[function, job_id] = link.mod_revision
+    return children
 
 
 def parent_key_of(record: JobRecord) -> str:

@@ -43,11 +43,16 @@ from zmesh.security.protocol.rulings import Ruling, Standing
 
 logger = logging.getLogger("zmesh.audit")
 
-SUMMARY_INTERVAL_S: Final = 5.0  # between two summaries of the counters and of the authority's rulings
-SUMMARY_IDLE_INTERVALS: Final = 5  # the same on an idle node: other threads and processes change them
-FIRST_CHECKPOINT_S: Final = 60.0  # from the first new entry to its checkpoint
-CHECKPOINT_S: Final = 600.0  # between two checkpoints; entries since the last one could be cut off unnoticed
-CHECK_S: Final = 3600.0  # between two checks of the whole log, which take seconds if it is full
+# How often the counters and the authority's new rulings are turned into entries.
+SUMMARY_INTERVAL_S: Final = 5.0
+# An idle node does so after this many idle intervals. It has to poll, because other threads and processes change them.
+SUMMARY_IDLE_INTERVALS: Final = 5
+# A checkpoint is the end of the log, countersigned by other nodes. It follows this long after the first new entry.
+FIRST_CHECKPOINT_S: Final = 60.0
+# The minimum interval between checkpoints. Entries after the last one could be cut off unnoticed.
+CHECKPOINT_S: Final = 600.0
+# How often the whole log is verified. That takes seconds if the log is full.
+CHECK_S: Final = 3600.0
 
 # Incidents that are refused connections, besides those whose kind begins with "refused_".
 _REFUSED_CONNECTIONS: Final = {
@@ -106,28 +111,35 @@ class Auditor:
         files = home.audit if not is_client else None
         self._log = AuditLog(files, self._on_write_error) if files is not None else None
         self._rulings = home.open_rulings() if files is not None else None
-        self._known: dict[bytes, Ruling] = {}
-        self._is_reading_rulings = False  # whether the rulings are being read
-        self._written: Counter[str] = Counter()  # by kind: the incidents that the entries cover
-        self._counts: Mapping[str, int] = {}  # the result of ``counted`` at the last summary
-        # by node and request: the refusals of the policy that the entries cover
-        self._refused: Counter[tuple[str, str, str]] = Counter()
-        self._impostors: Counter[tuple[str, int]] = Counter()
+        self._known_rulings: dict[bytes, Ruling] = {}
+        self._is_reading_rulings = False
+        # How many incidents of each kind the entries cover.
+        self._logged_incidents: Counter[str] = Counter()
+        # The result of ``counted`` at the last summary.
+        self._counts: Mapping[str, int] = {}
+        # How many of the policy's refusals the entries cover, by the ``node``, ``what`` and ``observed`` of a
+        # ``Refusal``.
+        self._logged_refusals: Counter[tuple[str, str, str]] = Counter()
+        self._logged_impostors: Counter[tuple[str, int]] = Counter()
         self.refusals = RefusalCounter()
         self._summary_at = 0.0
-        self._checkpoint_at: float | None = None  # None if nothing was written since the last one
+        # When the next checkpoint is due, or None if nothing was written since the last one.
+        self._checkpoint_at: float | None = None
         self._checkpointed_at = -CHECKPOINT_S
         self.witness = Witness(plane, registry, home, files, rpc, self.record, self._reset_log)
         self._recorded_at = 0.0
-        self._check_at = self._runtime.clock() + FIRST_CHECKPOINT_S  # when the whole log is checked next
-        self._damaged_log: str | None = None  # the log's id, while an alarm about it stands
-        self._unsigned_since: float | None = None  # the time of the first entry that no other node has signed
+        # When the whole log is verified next.
+        self._check_at = self._runtime.clock() + FIRST_CHECKPOINT_S
+        # The id of the log, while it is reported as corrupt.
+        self._damaged_log: str | None = None
+        # The time of the first entry that no other node has countersigned.
+        self._unsigned_since: float | None = None
 
     def start(self) -> None:
         """Start to write the log."""
         if self._log is None or self._rulings is None:
             return
-        self._known = {ruling.subject: ruling for ruling in self._rulings.in_force()}
+        self._known_rulings = {ruling.subject: ruling for ruling in self._rulings.in_force()}
         self._log.start()
         self.record(AuditEvent.NODE_STARTED, self._runtime.node_id)
         self._runtime.timers.add(self._tick)
@@ -135,7 +147,8 @@ class Auditor:
     async def close(self) -> None:
         """Write the last entries, and close the log."""
         if self._log is not None:
-            await self._record_new_rulings()  # the next start takes those of the last seconds for old ones
+            # The next start would take the rulings of the last few seconds for old ones, and would not log them.
+            await self._record_new_rulings()
             self.summarize()
             self._summarize_frontend_refusals(is_last=True)
             self.record(AuditEvent.NODE_STOPPED, self._runtime.node_id)
@@ -169,7 +182,7 @@ class Auditor:
         if self._log is None:
             return
         if isinstance(notice, PeerNotice):
-            self._peer(notice)
+            self._record_member_event(notice)
         elif isinstance(notice, ExpelledNotice):
             reason = notice.reason
             self.record(AuditEvent.CONNECTION_REFUSED, notice.node_id, outcome="refused", rule="revoked", detail=reason)
@@ -183,7 +196,7 @@ class Auditor:
             target = f"policy {order.number}"
             self.record(AuditEvent.POLICY_APPLIED, who, target, outcome="allowed", rule=key, detail=detail)
 
-    def _peer(self, notice: PeerNotice) -> None:
+    def _record_member_event(self, notice: PeerNotice) -> None:
         kind = notice.event.kind
         record = notice.event.record
         name = record.node_id
@@ -218,8 +231,9 @@ class Auditor:
         """Handle an incident that this node reports to its operator."""
         kind = incident.kind
         source = incident.source
-        self._written[kind] += 1
-        if kind == IncidentKind.REVOKED:  # the ``ExpelledNotice`` has an entry already
+        self._logged_incidents[kind] += 1
+        if kind == IncidentKind.REVOKED:
+            # The ``ExpelledNotice`` has already caused an entry.
             return
         event = AuditEvent.INCIDENT
         outcome = ""
@@ -240,7 +254,8 @@ class Auditor:
         self._summary_at = min(now + SUMMARY_INTERVAL_S, idle_at)
         self.summarize()
         self._summarize_frontend_refusals()
-        if not self._is_reading_rulings:  # on a busy machine, reading them can take longer than the interval
+        # On a busy machine, reading the rulings can take longer than the interval.
+        if not self._is_reading_rulings:
             self._is_reading_rulings = True
             self._runtime.tasks.spawn(self._record_new_rulings())
             if self._has_alarm:
@@ -255,7 +270,7 @@ class Auditor:
         return idle_at
 
     def refused_connections(self) -> int:
-        """See ``Statistics``."""
+        """Count the connections that this node has refused, on both planes."""
         counts = (*self._counted().items(), *self._runtime.incidents.counts().items())
         return sum(count for kind, count in counts if _is_refused_connection(kind))
 
@@ -265,25 +280,38 @@ class Auditor:
         counts = self._counts
         self._counts = self._counted()
         for kind, total in counts.items():
-            more = total - self._written[kind]
-            if more > 0 and _is_refused_connection(kind):
-                self._written[kind] = total
+            unlogged = total - self._logged_incidents[kind]
+            if unlogged > 0 and _is_refused_connection(kind):
+                self._logged_incidents[kind] = total
                 detail = "further refusals, from sources listed in earlier entries or too numerous to list"
-                self.record(AuditEvent.CONNECTION_REFUSED, count=more, outcome="refused", rule=kind, detail=detail)
-        refused = Counter({(one.node, one.what, one.observed): one.count for one in self._runtime.access.refusals()})
-        refused -= self._runtime.access.logged_elsewhere
-        for key, total in refused.items():
-            before = self._refused[key]
-            if total != before:  # it is lower if a new policy has reset the counter
-                more = total - before if total > before else total
-                is_observing = self._runtime.access.is_observing or key[2] == REFUSES
-                outcome = "allowed" if is_observing else "refused"
-                rule = "no line of the policy allows it" + (", which is only observed" if is_observing else "")
-                self.record(AuditEvent.REQUEST_REFUSED, key[0], key[1], count=more, outcome=outcome, rule=rule)
-        self._refused = refused
+                self.record(AuditEvent.CONNECTION_REFUSED, count=unlogged, outcome="refused", rule=kind, detail=detail)
+        self._summarize_policy_refusals()
+        self._summarize_impostors()
+
+    def _summarize_policy_refusals(self) -> None:
+        access = self._runtime.access
+        refused = Counter(
+            {(refusal.node, refusal.what, refusal.observed): refusal.count for refusal in access.refusals()}
+        )
+        refused -= access.logged_elsewhere
+        for (node, what, observed), total in refused.items():
+            before = self._logged_refusals[node, what, observed]
+            if total == before:
+                continue
+            # The total is lower than before if a new policy has reset the counter.
+            unlogged = total - before if total > before else total
+            outcome = "refused"
+            rule = "no line of the policy allows it"
+            if access.is_observing or observed == REFUSES:
+                outcome = "allowed"
+                rule += ", which is only observed"
+            self.record(AuditEvent.REQUEST_REFUSED, node, what, count=unlogged, outcome=outcome, rule=rule)
+        self._logged_refusals = refused
+
+    def _summarize_impostors(self) -> None:
         for (name, agent_id), total in self._runtime.access.impostors.items():
-            if more := total - self._impostors[name, agent_id]:
-                self._impostors[name, agent_id] = total
+            if more := total - self._logged_impostors[name, agent_id]:
+                self._logged_impostors[name, agent_id] = total
                 rule = "an agent belongs to one node, and no other node may send as that agent"
                 target = f"speak for agent {agent_id}"
                 self.record(AuditEvent.REQUEST_REFUSED, name, target, count=more, outcome="refused", rule=rule)
@@ -300,15 +328,16 @@ class Auditor:
         try:
             await in_thread(self._rulings.refresh)
         except KeystoreError as error:
-            logger.debug("cannot read the CA's records: %s", error)  # the control plane reports it
+            # The control plane reports this error to the operator.
+            logger.debug("cannot read the CA's records: %s", error)
             return
         finally:
             self._is_reading_rulings = False
-        signers = {each.ruling: each.signer for each in self._rulings.signed()}
+        signers = {signed.ruling: signed.signer for signed in self._rulings.signed()}
         for ruling in self._rulings.in_force():
-            before = self._known.get(ruling.subject)
+            before = self._known_rulings.get(ruling.subject)
             if before is None or before.number < ruling.number:
-                self._known[ruling.subject] = ruling
+                self._known_rulings[ruling.subject] = ruling
                 signer = signers.get(ruling)
                 by = ruling.by if signer is None else self._rulings.name_of(signer)
                 self._record_ruling(replace(ruling, by=by), before)
@@ -347,11 +376,12 @@ class Auditor:
     # -- when the log cannot be written --------------------------------------------------------------------------------
 
     def _on_write_error(self, reason: str) -> None:
-        """Called on the log's thread."""
+        """Pass a write error from the log's thread to the event loop. An empty reason means that writing works again."""
         try:
             self._runtime.loop.call_soon_threadsafe(self._handle_write_error, reason)
         except RuntimeError:
-            logger.warning("audit log: %s", reason or "writable again")  # the loop is closed
+            # The event loop is closed.
+            logger.warning("audit log: %s", reason or "writable again")
 
     def _handle_write_error(self, reason: str) -> None:
         access = self._runtime.access
@@ -359,11 +389,10 @@ class Auditor:
         own = self._runtime.node_id
         access.set_audit_state(is_written=not reason)
         if reason:
-            what = (
-                "until then the policy denies all incoming messages"
-                if access.is_suspended
-                else "the node keeps running"
-            )
+            if access.is_suspended:
+                what = "until then the policy denies all incoming messages"
+            else:
+                what = "the node keeps running"
             reason = f"cannot write the audit log, retrying every second; {what}: {reason}"
             incidents.begin(IncidentKind.AUDIT_FAILED, source=own, reason=reason)
         else:
@@ -385,9 +414,10 @@ class Auditor:
             raise KeystoreError("this node has no key directory, so it has no audit log")
         return files
 
-    async def _remembered(
+    async def _witnessed_checkpoints(
         self, among: Sequence[str] | None = None, log: str | None = None
     ) -> tuple[list[Checkpoint], list[str]]:
+        """Return the checkpoints that other nodes keep of this machine's log, and the nodes that have answered."""
         names = {machine_of(self._runtime.node_id), *(node.node_id for node in self._home.local_nodes())}
         found = [await self.witness.remembered(name, among, log) for name in sorted(names)]
         asked = sorted({name for _, answered in found for name in answered})
@@ -398,7 +428,7 @@ class Auditor:
         files = self._files
         identity = self._home.identity
         log = await in_thread(files.log_id)
-        remembered, asked = await self._remembered(among, log)
+        remembered, asked = await self._witnessed_checkpoints(among, log)
         verdict = await in_thread(check_log, files, identity.mesh_id, identity.authority_public, remembered)
         if verdict.problem is not None and self._log is not None:
             reason = (
@@ -412,18 +442,20 @@ class Auditor:
         return replace(verdict, asked=tuple(asked))
 
     async def _check_for_damage(self) -> None:
-        with suppress(KeystoreError):  # writing fails too, and is reported
+        # If the log cannot be read, writing it fails too, and that is reported.
+        with suppress(KeystoreError):
             await self.check(self.witness.choose())
 
     async def _have_countersigned(self) -> None:
-        if not await self.checkpoint():  # no other node was up
+        # If no other node has countersigned, try again soon.
+        if not await self.checkpoint():
             self._checkpoint_at = self._runtime.clock() + FIRST_CHECKPOINT_S
 
     # -- resets --------------------------------------------------------------------------------------------------------
 
     @property
     def _has_alarm(self) -> bool:
-        return any(each.kind == IncidentKind.AUDIT_CHANGED for each in self._runtime.incidents.problems())
+        return any(problem.kind == IncidentKind.AUDIT_CHANGED for problem in self._runtime.incidents.problems())
 
     async def _end_alarm_if_reset(self) -> None:
         """End the alarm if the log was reset. Any process of the machine may have done that."""
@@ -440,9 +472,10 @@ class Auditor:
 
     async def _reset_log(self, signed: SignedLogReset) -> None:
         problem = (await self.check()).problem
-        for each in self._runtime.incidents.problems():  # the witness that has shown the damage may be away now
-            if problem is None and each.kind == IncidentKind.AUDIT_CHANGED:
-                problem = AuditProblem(0, "", f"a node that countersigns this log reported: {each.reason}")
+        # The witness that revealed the damage may be offline now, so fall back on the alarm that it raised.
+        for alarm in self._runtime.incidents.problems():
+            if problem is None and alarm.kind == IncidentKind.AUDIT_CHANGED:
+                problem = AuditProblem(0, "", f"a node that countersigns this log reported: {alarm.reason}")
         await in_thread(end_log, self._files, signed, problem, self._runtime.wall_ms())
         self._end_alarm()
 
@@ -456,7 +489,8 @@ class Auditor:
         if machine == machine_of(identity.node_id):
             ended = await in_thread(logs_so_far, self._files, identity.mesh_id, identity.authority_public)
             ended += await self.witness.own_logs_of(machine)
-            ended += [each.log for each in (await self._remembered())[0]]
+            checkpoints, _ = await self._witnessed_checkpoints()
+            ended += [checkpoint.log for checkpoint in checkpoints]
             signed = sign_log_reset(identity, machine, ended, reason, self._runtime.wall_ms())
             await self._reset_log(signed)
         else:
@@ -468,32 +502,32 @@ class Auditor:
             ANSWER_S,
             lambda name: Unreached(name, "not_asked", NOT_ASKED),
         )
-        away = [each for each in self._registry.nodes(NodeStatus.DISCONNECTED) if not (each.is_client or each.has_left)]
+        away = [node for node in self._registry.nodes(NodeStatus.DISCONNECTED) if not (node.is_client or node.has_left)]
         later = [
             Unreached(
-                each.node_id,
+                node.node_id,
                 "off",
                 "offline: it will learn of the new audit log the next time it is asked to countersign it",
             )
-            for each in away
+            for node in away
         ]
         accepted = tuple(name for name, answer in zip(others, answers, strict=True) if answer is None)
         return Reach(accepted, (*filter(None, answers), *later))
 
     async def _order_reset(self, machine: str, reason: str, timeout_s: float) -> SignedLogReset:
+        """Sign a reset of another machine's log, and have a node of that machine carry it out."""
         nodes = [name for name in self.witness.others() if machine_of(name) == machine]
         if not nodes:
             raise UsageError(f"no node is running on a machine named {machine!r:.80}: start one (see 'zmesh members')")
         ended = await self.witness.own_logs_of(machine)
         for name in dict.fromkeys((machine, *nodes)):
-            ended += [each.log for each in (await self.witness.remembered(name))[0]]
+            checkpoints, _ = await self.witness.remembered(name)
+            ended += [checkpoint.log for checkpoint in checkpoints]
         signed = sign_log_reset(self._home.identity, machine, ended, reason, self._runtime.wall_ms())
         if refusal := await self.witness.send_reset(nodes[0], signed, timeout_s):
-            why = (
-                "it runs an older version of zmesh: upgrade it"
-                if refusal.cause == "earlier_version"
-                else refusal.detail
-            )
+            why = refusal.detail
+            if refusal.cause == "earlier_version":
+                why = "it runs an older version of zmesh: upgrade it"
             raise Refused(f"{nodes[0]} did not confirm the new audit log: {why}")
         return signed
 
@@ -508,7 +542,8 @@ class Auditor:
                 ended.set_result(end)
 
         def pass_to_loop(end: LogEnd) -> None:
-            with suppress(RuntimeError):  # the loop is closed, and the log's thread must continue
+            # The log's thread must continue even if the event loop is closed.
+            with suppress(RuntimeError):
                 self._runtime.loop.call_soon_threadsafe(take, end)
 
         self._log.call_with_end(pass_to_loop)

@@ -31,16 +31,26 @@ from zmesh.security.policy.enforcer import explain_refusal, machine_of
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Reach, Unreached
 
-BATCH_S: Final = 2.0  # changes within this time are stored together
-PER_NODE_S: Final = 0.25  # and this for each node, because the file grows with the mesh
-SLACK_MS: Final = 60_000  # programs that end within this time of each other do not all write the file
-MAX_AT_THE_END: Final = 64  # in a larger mesh, a node that leaves stores nothing: enough others have seen it go
-CONTACT_S: Final = 600.0  # how often the contact with nodes that stay is stored
-DEPARTED_MS: Final = 600_000  # how long an ephemeral machine that has gone can be revoked by its name
-STALE_MS: Final = 86_400_000  # the same for a node that has just started, and may not have met it yet
-ANSWER_S: Final = 10.0  # for the pages that are fetched in the background
-MAX_PAGES: Final = 2048  # enough for the largest inventory
-MAX_ANSWERING: Final = 32  # requests that wait for the disk
+# Changes within this time are stored together.
+BATCH_S: Final = 2.0
+# The interval between two writes grows with the mesh, because the file does.
+STORE_INTERVAL_PER_NODE_S: Final = 0.25
+# Programs that end within this time of each other do not all write the file.
+SLACK_MS: Final = 60_000
+# In a larger mesh, a leaving node stores nothing, because enough other nodes record its departure.
+MAX_NODES_TO_STORE_ON_LEAVE: Final = 64
+# How often the last contact with all running nodes is stored.
+CONTACT_S: Final = 600.0
+# How long an ephemeral machine stays listed after it has gone, so that it can be revoked by name.
+DEPARTED_MS: Final = 600_000
+# A node that has just started uses this longer limit, because it may not have met the machine yet.
+STALE_MS: Final = 86_400_000
+# How long a background fetch of another issuer's entries may take.
+FETCH_TIMEOUT_S: Final = 10.0
+# This many pages are enough for the largest inventory.
+MAX_PAGES: Final = 2048
+# At most this many requests wait for the disk.
+MAX_ANSWERING: Final = 32
 
 
 class MeshInventory:
@@ -56,10 +66,14 @@ class MeshInventory:
         self._registry = registry
         self._home = home
         self._rpc = rpc
-        self._heard: dict[str, tuple[NodeRecord, int]] = {}  # by machine: contacts that are not stored yet
-        self._certificates: dict[str, bytes] = {}  # by node that is up: the one that was recorded
-        self._to_ask: set[str] = set()  # issuers whose entries have changed
-        self._issuers: dict[str, None] = {}  # other nodes that have announced that they hold the authority
+        # Each machine's latest contact, as a node's record and the time in milliseconds.
+        self._unstored_contacts: dict[str, tuple[NodeRecord, int]] = {}
+        # The certificate that was last recorded for each running node.
+        self._certificates: dict[str, bytes] = {}
+        # The issuers whose entries may have changed.
+        self._to_ask: set[str] = set()
+        # The other nodes that have announced that they hold the authority, as an ordered set.
+        self._issuers: dict[str, None] = {}
         self._answering = 0
         self._began_ms = plane.runtime.wall_ms()
         self._wakeup = plane.runtime.timers.wake_event()
@@ -71,50 +85,52 @@ class MeshInventory:
     async def listing(self, timeout_s: float) -> InventoryListing:
         """See ``AgentNetwork.inventory``."""
         asked = self._other_issuers()
-        verdicts = await asyncio.gather(*(self._fetch(record, timeout_s) for record in asked))
+        failures = await asyncio.gather(*(self._fetch(record, timeout_s) for record in asked))
         self._record_all_contacts()
         await self.store()
         inventory = await self._open()
         now_ms = self._runtime.wall_ms()
         listing = await in_thread(inventory.listing, now_ms)
-        up = {machine_of(record.node_id): record for record in self._registry.records_up() if not record.client}
-        machines = tuple(
-            replace(each, is_there=True, has_authority=each.has_authority or bool(up[each.name].authority))
-            if each.name in up and not each.is_revoked and self._is_shown_by(up[each.name], each.fingerprint)
-            else each
-            for each in listing.machines
-        )
-        machines = tuple(each for each in machines if not _has_departed(each, inventory))
-        met = {
-            *inventory.own,
-            *(
-                machine_of(each.node_id)
-                for each in self._registry.table.present_records()
-                if each.authority and not each.client
-            ),
-        }
-        off = {
-            each.name
-            for each in listing.expected(now_ms)
-            if each.has_authority and met.isdisjoint((each.name, each.home))
-        }
-        if not (off or asked or self._is_issuer()):
-            off = {FOUNDER}
-        unreached = (
-            *filter(None, verdicts),
-            *(Unreached(name, "off", "offline or unreachable") for name in sorted(off)),
-        )
-        reached = tuple(record.node_id for record, verdict in zip(asked, verdicts, strict=True) if verdict is None)
-        return InventoryListing(machines, listing.invitations, Reach(reached, unreached))
+        machines = tuple(machine for machine in self._mark_running(listing) if not _has_departed(machine, inventory))
+        offline = self._offline_issuers(inventory, listing, now_ms)
+        if not (offline or asked or self._is_issuer()):
+            # No issuer is known at all, but every mesh has a founder.
+            offline = {FOUNDER}
+        unreached = [failure for failure in failures if failure is not None]
+        unreached += [Unreached(name, "off", "offline or unreachable") for name in sorted(offline)]
+        reached = tuple(record.node_id for record, failure in zip(asked, failures, strict=True) if failure is None)
+        return InventoryListing(machines, listing.invitations, Reach(reached, tuple(unreached)))
+
+    def _mark_running(self, listing: InventoryListing) -> list[Machine]:
+        """Return the stored machines, updated with what the registry knows of those that are running."""
+        running = {machine_of(record.node_id): record for record in self._registry.records_up() if not record.client}
+        machines = []
+        for machine in listing.machines:
+            record = running.get(machine.name)
+            if record is not None and not machine.is_revoked and self._has_fingerprint(record, machine.fingerprint):
+                has_authority = machine.has_authority or bool(record.authority)
+                machines.append(replace(machine, is_there=True, has_authority=has_authority))
+            else:
+                machines.append(machine)
+        return machines
+
+    def _offline_issuers(self, inventory: Inventory, listing: InventoryListing, now_ms: int) -> set[str]:
+        online = set(inventory.own)
+        for record in self._registry.table.present_records():
+            if record.authority and not record.client:
+                online.add(machine_of(record.node_id))
+        issuers = [machine for machine in listing.expected(now_ms) if machine.has_authority]
+        return {machine.name for machine in issuers if online.isdisjoint((machine.name, machine.home))}
 
     async def warnings(self) -> tuple[str, ...]:
         """A sentence for each role that machines have, and that the policy does not name."""
-        with suppress(KeystoreError):  # reported where the inventory is written
+        # ``store`` reports an inventory that cannot be accessed.
+        with suppress(KeystoreError):
             if (inventory := await in_thread(self._home.inventory)) is not None:
                 return tuple(warnings_about((await in_thread(inventory.listing, self._runtime.wall_ms())).machines))
         return ()
 
-    def _is_shown_by(self, record: NodeRecord, fingerprint: str) -> bool:
+    def _has_fingerprint(self, record: NodeRecord, fingerprint: str) -> bool:
         """Whether a running node has this key: an earlier machine of its name is listed too."""
         return "/" in record.node_id or self._registry.table.fingerprint_of(record.node_id) == fingerprint
 
@@ -154,22 +170,23 @@ class MeshInventory:
 
     def _record_contact(self, record: NodeRecord, at_ms: int) -> None:
         machine = machine_of(record.node_id)
-        _, last_ms = self._heard.get(machine, (record, 1))
+        # The default of 1 ignores a time of 0, which means that there was no contact.
+        _, last_ms = self._unstored_contacts.get(machine, (record, 1))
         if at_ms >= last_ms:
-            self._heard[machine] = record, at_ms
+            self._unstored_contacts[machine] = record, at_ms
 
     def _record_all_contacts(self) -> None:
         for record in self._registry.table.present_records():
-            is_own = record.node_id == self._runtime.node_id
-            self._record_contact(
-                record, self._runtime.wall_ms() if is_own else self._registry.table.last_heartbeat_of(record.node_id)
-            )
+            if record.node_id == self._runtime.node_id:
+                self._record_contact(record, self._runtime.wall_ms())
+            else:
+                self._record_contact(record, self._registry.table.last_heartbeat_of(record.node_id))
 
     async def store(self, slack_ms: int = 0) -> None:
         """Store the contacts that were recorded."""
-        heard = self._heard
-        self._heard = {}
-        contacts = [(each.node_id, each.certificate, each.software, at_ms) for each, at_ms in heard.values()]
+        heard = self._unstored_contacts
+        self._unstored_contacts = {}
+        contacts = [(record.node_id, record.certificate, record.software, at_ms) for record, at_ms in heard.values()]
         if not any(certificate for _, certificate, _, _ in contacts):
             return
         own = self._runtime.node_id
@@ -195,45 +212,52 @@ class MeshInventory:
 
     async def leave(self) -> None:
         """Store the last contacts."""
-        if len(self._registry.names()) <= MAX_AT_THE_END:
+        if len(self._registry.names()) <= MAX_NODES_TO_STORE_ON_LEAVE:
             self._record_all_contacts()
             await self.store(SLACK_MS)
 
     async def run(self) -> None:
         """Store contacts, and exchange changes with the other issuers. Runs until cancelled."""
-        all_at = 0.0
+        record_all_at = 0.0
         store_at = 0.0
         stored_at = -inf
         announced = None
         others: list[NodeRecord] = []
         while True:
-            if not others:  # else other processes may change the ledger, and nobody announces that
-                wake_at = min(all_at, store_at) if self._heard else all_at
+            # While there are other issuers, the loop polls: other processes may change the ledger unannounced.
+            if not others:
+                wake_at = min(record_all_at, store_at) if self._unstored_contacts else record_all_at
                 with suppress(TimeoutError):
                     async with asyncio.timeout(wake_at - self._runtime.clock()):
                         await self._wakeup.wait()
             await asyncio.sleep(BATCH_S)
             self._wakeup.clear()
-            if self._runtime.clock() >= all_at:
-                all_at = self._runtime.clock() + CONTACT_S
+            if self._runtime.clock() >= record_all_at:
+                record_all_at = self._runtime.clock() + CONTACT_S
                 self._record_all_contacts()
-            store_at = stored_at + PER_NODE_S * self._registry.table.count()  # by the present size: joins come first
-            if self._heard and self._runtime.clock() >= store_at:
+            # The interval follows the current size of the mesh, so that a wave of joins postpones the write.
+            store_at = stored_at + STORE_INTERVAL_PER_NODE_S * self._registry.table.count()
+            if self._unstored_contacts and self._runtime.clock() >= store_at:
                 stored_at = self._runtime.clock()
                 await self.store()
             others = self._other_issuers() if self._is_issuer() else []
             if not others:
                 continue
-            with suppress(KeystoreError):  # reported by those who use the ledger
+            # The code that uses the ledger reports its errors.
+            with suppress(KeystoreError):
                 issued = await in_thread(lambda: self._home.authority().stamp())
-                version = issued, [(each.node_id, each.incarnation) for each in others]
+                version = issued, [(issuer.node_id, issuer.incarnation) for issuer in others]
                 if version != announced:
                     announced = version
                     self._notify(others)
             asked = self._to_ask
             self._to_ask = set()
-            verdicts = await asyncio.gather(*(self._fetch(each, ANSWER_S) for each in others if each.node_id in asked))
-            self._to_ask.update(each.node_id for each in verdicts if each is not None and each.cause == "silent")
+            failures = await asyncio.gather(
+                *(self._fetch(issuer, FETCH_TIMEOUT_S) for issuer in others if issuer.node_id in asked)
+            )
+            self._to_ask.update(
+                failure.node_id for failure in failures if failure is not None and failure.cause == "silent"
+            )
 
     # -- the other issuers ---------------------------------------------------------------------------------------------
 
@@ -245,25 +269,27 @@ class MeshInventory:
         """One node of each other machine that says that it holds the authority. Its signature proves it."""
         nodes = self._registry.table.nodes
         records = (nodes[name].record for name in (self._runtime.node_id, *self._issuers) if name in nodes)
-        here = [each for each in records if each.authority]
-        own = {_directory_of(each) for each in here if each.node_id == self._runtime.node_id}
+        here = [record for record in records if record.authority]
+        own = {_directory_of(record) for record in here if record.node_id == self._runtime.node_id}
         found = {
-            _directory_of(each): each
-            for each in sorted(here, key=lambda each: each.supports_rulings)
-            if not each.client
+            _directory_of(record): record
+            for record in sorted(here, key=lambda record: record.supports_rulings)
+            if not record.client
         }
         return [record for directory, record in found.items() if directory not in own]
 
     def _notify(self, others: list[NodeRecord]) -> None:
         for record in others:
             if record.supports_rulings:
-                with suppress(NetworkError):  # it asks when it is back
+                # An issuer that misses the notification asks when it is back.
+                with suppress(NetworkError):
                     self._rpc.notify(record.node_id, InventoryChanged())
 
     async def _fetch(self, record: NodeRecord, timeout_s: float) -> Unreached | None:
-        """Store the entries of an issuer."""
+        """Fetch and store the entries of an issuer. Return None on success, and otherwise the reason for the failure."""
         name = record.node_id
-        pages = list[bytes]()
+        pages: list[bytes] = []
+        # Where the next page starts. The last page sets this to 0.
         first = 0
         if not record.supports_rulings:
             return Unreached(
@@ -299,7 +325,7 @@ class MeshInventory:
         asker = reply_to.origin.node_id
         try:
             inventory = await self._open()
-            is_issuer = any(each.name == machine_of(asker) for each in holders(inventory.rulings))
+            is_issuer = any(holder.name == machine_of(asker) for holder in holders(inventory.rulings))
             if is_issuer or self._runtime.access.may(asker, Act.ADMINISTER):
                 now_ms = self._runtime.wall_ms()
                 page = await in_thread(lambda: inventory.page(self._home.authority(), request.first, now_ms))

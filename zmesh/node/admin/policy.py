@@ -45,28 +45,34 @@ from zmesh.security.propagation import some_of
 from zmesh.security.rulings_file import Rulings
 
 logger = logging.getLogger("zmesh.policy")
-ANSWER_S: Final = 2.0  # for the report of one node
-MAX_INHERITED: Final = 2**32  # refusals of one kind from one node, so that the sum fits into a report
-POLL_S: Final = 0.05  # between two checks how many nodes have a new policy
-READ_AT_ONCE_BYTES: Final = 8192  # a few milliseconds; larger policies are read on another thread
-KINDS: Final = ("", REFUSES, ALLOWS)  # of refusals, in the order of their lists in reports
+# How long one node may take to report its policy.
+REPORT_TIMEOUT_S: Final = 2.0
+# The limit on the refusals of one kind that a leaving node passes on, so that their sum fits into a report.
+MAX_INHERITED: Final = 2**32
+# How often to check which nodes have a new policy.
+POLL_INTERVAL_S: Final = 0.05
+# A policy of this size is parsed within a few milliseconds. Larger ones are parsed on another thread.
+READ_AT_ONCE_BYTES: Final = 8192
+# A report has three lists, in this order: actual refusals, what the observed policy would refuse, and what it would
+# allow.
+REFUSAL_KINDS: Final = ("", REFUSES, ALLOWS)
 
 
-class _ReadOrder(NamedTuple):
+class _ParsedOrder(NamedTuple):
     """The policies of an order, as far as this version understands them."""
 
     enforced: Policy | PolicyError | None
     observed: Policy | PolicyError | None
 
 
-def _read(texts: tuple[bytes, bytes]) -> _ReadOrder:
+def _parse(texts: tuple[bytes, bytes]) -> _ParsedOrder:
     def read(text: bytes) -> Policy | PolicyError | None:
         try:
             return read_policy(text, is_signed=True) if text else None
         except PolicyError as error:
             return error
 
-    return _ReadOrder(*map(read, texts))
+    return _ParsedOrder(*map(read, texts))
 
 
 class MeshPolicy:
@@ -92,9 +98,12 @@ class MeshPolicy:
         self._rpc = rpc
         self._rulings = rulings
         self._order: PolicyOrder | None = None
-        self._texts = b"", b""  # of the policy in force, and of the observed one
-        self._digest = 0  # of the order's text
-        self._to_read: PolicyOrder | None = None  # the newest order, while one is being read
+        # The texts of the enforced policy and of the observed one.
+        self._texts = b"", b""
+        # A checksum of the order's text.
+        self._digest = 0
+        # While a large order is being parsed, this field holds the newest order that has arrived.
+        self._to_parse: PolicyOrder | None = None
         plane.dispatcher.register_control(AskPolicy, self._handle_request)
         plane.dispatcher.register_control(RefusalsLeft, self._inherit)
         self._access.on_policy.append(agent_manager.policy_changed)
@@ -102,38 +111,38 @@ class MeshPolicy:
     async def start(self, order: PolicyOrder | None) -> None:
         """Put the policy in force that this machine has stored, before the node accepts anything."""
         if order is not None and _is_large(order):
-            self._to_read = order
-            await self._read_newest()
+            self._to_parse = order
+            await self._parse_newest()
         elif order is not None:
             self.take(order)
 
     def take(self, order: PolicyOrder) -> None:
-        """Put a policy in force: a large one as soon as it is read."""
-        if self._to_read is not None:
-            self._to_read = order
+        """Put a policy in force. A large one takes effect later, when it has been parsed."""
+        if self._to_parse is not None:
+            self._to_parse = order
         elif _is_large(order):
-            self._to_read = order
+            self._to_parse = order
             self._access.await_policy({record.node_id for record in self._registry.records_up()})
-            self._runtime.tasks.spawn(self._read_newest(), "reading the policy")
+            self._runtime.tasks.spawn(self._parse_newest(), "reading the policy")
         else:
             texts = texts_of(order)
-            self._install(order, texts, _read(texts))
+            self._install(order, texts, _parse(texts))
 
-    async def _read_newest(self) -> None:
+    async def _parse_newest(self) -> None:
         try:
-            while (order := self._to_read) is not None:
+            while (order := self._to_parse) is not None:
                 texts = await in_thread(texts_of, order)
-                read = await in_thread(_read, texts)
-                if order is self._to_read:
-                    self._to_read = None
-                    self._install(order, texts, read)
+                parsed = await in_thread(_parse, texts)
+                if order is self._to_parse:
+                    self._to_parse = None
+                    self._install(order, texts, parsed)
         finally:
-            self._to_read = None
+            self._to_parse = None
 
-    def _install(self, order: PolicyOrder, texts: tuple[bytes, bytes], read: _ReadOrder) -> None:
-        """If this version cannot read the policy, the previous one stays in force."""
+    def _install(self, order: PolicyOrder, texts: tuple[bytes, bytes], parsed: _ParsedOrder) -> None:
+        """Install the policies of an order. If this version cannot parse the enforced one, the previous one stays."""
         incidents = self._runtime.incidents
-        (enforced, observed) = read
+        enforced, observed = parsed
         for author in incidents.sources(IncidentKind.POLICY_NOT_UNDERSTOOD):
             incidents.end(IncidentKind.POLICY_NOT_UNDERSTOOD, source=author)
         if isinstance(enforced, PolicyError):
@@ -177,7 +186,9 @@ class MeshPolicy:
     def version_warnings(self) -> list[str]:
         """A sentence about the nodes that enforce the policy without its ``may.watch`` rules, if there are any."""
         policies = filter(None, (self._access.enforced, self._access.observed))
-        older = [each.node_id for each in self._registry.records_up() if each.has_policies and not each.is_revision_7]
+        older = [
+            record.node_id for record in self._registry.records_up() if record.has_policies and not record.is_revision_7
+        ]
         if not older or not any(policy.has_watchers for policy in policies):
             return []
         effect = f"watchers can neither run on nor get events from {some_of(older)}"
@@ -199,9 +210,10 @@ class MeshPolicy:
         own = self._runtime.node_id
         records = [record for record in self._registry.table.present_records() if not record.client]
         asked = [record.node_id for record in records if record.has_policies and record.node_id != own]
-        nodes = await query_each(self._ask, asked, self._runtime.with_min_wait(ANSWER_S), NodePolicy)
+        nodes = await query_each(self._ask, asked, self._runtime.with_min_wait(REPORT_TIMEOUT_S), NodePolicy)
         if any(record.node_id == own for record in records):
-            nodes.append(self._own_status())  # as it is after the wait
+            # This node's status is read last, because its policy may have changed during the wait.
+            nodes.append(self._own_status())
         nodes += [NodePolicy(record.node_id, enforces=False) for record in records if not record.has_policies]
         nodes.sort(key=lambda node: node.node_id)
         order = self._order
@@ -221,10 +233,10 @@ class MeshPolicy:
         until = self._runtime.clock() + timeout_s
         while True:
             status = await self.status()
-            is_late = self._runtime.clock() >= until and self._to_read is None
+            is_late = self._runtime.clock() >= until and self._to_parse is None
             if (status.number >= number and not status.missing) or is_late:
                 return status
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
 
     def _own_status(self) -> NodePolicy:
         refusals = self._access.refusals()
@@ -234,14 +246,14 @@ class MeshPolicy:
         report = await self._report_of(node_id, AskPolicy)
         if report is None:
             return NodePolicy(node_id)
-        lists = zip(KINDS, (report.refusals, report.would_refuse, report.would_allow), strict=True)
+        lists = zip(REFUSAL_KINDS, (report.refusals, report.would_refuse, report.would_allow), strict=True)
         refusals = (Refusal(*refusal, observed=kind) for kind, listed in lists for refusal in listed)
         differs = report.number != self.number or report.digest not in (0, self._digest)
         return NodePolicy(node_id, report.number, refusals=tuple(refusals), differs=differs)
 
     async def _report_of(self, node_id: str, question: Callable[[int], AskPolicy]) -> PolicyReport | None:
         try:
-            async with asyncio.timeout(self._runtime.with_min_wait(ANSWER_S)):
+            async with asyncio.timeout(self._runtime.with_min_wait(REPORT_TIMEOUT_S)):
                 return await self._rpc.call(node_id, question, PolicyReport)
         except (TimeoutError, NetworkError):
             return None
@@ -250,16 +262,18 @@ class MeshPolicy:
         order = self._order
         asker = reply_to.origin.node_id
         is_administrator = order is not None and self._administers(asker, order)
-        if (request.wants_history or request.wanted) and (
-            is_administrator or self._access.may_some(asker, Act.ADMINISTER)
-        ):
+        asks_for_history = request.wants_history or request.wanted
+        if asks_for_history and (is_administrator or self._access.may_some(asker, Act.ADMINISTER)):
             self._runtime.tasks.spawn(self._send_history(reply_to, request))
             return
-        shown = _by_kind(self._access.refusals() if is_administrator else [])
-        refused, refuses, allows = ([(one.node, _short(one), one.count) for one in each] for each in shown)
+        refusals = self._access.refusals() if is_administrator else []
+        refused, would_refuse, would_allow = (
+            [(refusal.node, _short_description(refusal), refusal.count) for refusal in of_kind]
+            for of_kind in _by_kind(refusals)
+        )
         if reply_to.closed is None:
             reply_to.append_control(
-                PolicyReport(request.ticket, self.number, refused, refuses, allows, digest=self._digest)
+                PolicyReport(request.ticket, self.number, refused, would_refuse, would_allow, digest=self._digest)
             )
 
     def _administers(self, node_id: str, order: PolicyOrder) -> bool:
@@ -273,17 +287,20 @@ class MeshPolicy:
         rulings = await in_thread(self._refreshed)
         own = self._runtime.node_id
         orders = await in_thread(own_history, rulings)
-        records = [each for each in self._registry.records_up() if each.has_policies and not each.client]
-        nodes = {machine_of(each.node_id): each.node_id for each in records}  # one of each machine
+        records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
+        # The nodes of a machine share their history, so only one of them is asked.
+        nodes = {machine_of(record.node_id): record.node_id for record in records}
         asked = [node_id for machine, node_id in nodes.items() if machine != machine_of(own)]
         reports = await query_each(
             lambda name: self._report_of(name, partial(AskPolicy, wants_history=True)),
             asked,
-            self._runtime.with_min_wait(ANSWER_S),
+            self._runtime.with_min_wait(REPORT_TIMEOUT_S),
             lambda _name: None,
         )
         for node_id, report in zip(asked, reports, strict=True):
-            for number in report.history[-MAX_VERSIONS:] if report is not None else ():
+            if report is None:
+                continue
+            for number in report.history[-MAX_VERSIONS:]:
                 if number not in orders:
                     fetched = await self._report_of(node_id, partial(AskPolicy, wanted=number))
                     if fetched is None:
@@ -301,7 +318,8 @@ class MeshPolicy:
             history = self._refreshed().history
             return history.numbers(), history.signed(request.wanted)
 
-        with suppress(NetworkError):  # the files cannot be read: other machines are asked too
+        # If the files cannot be read, the asker still gets the history from other machines.
+        with suppress(NetworkError):
             numbers, wanted = await in_thread(read)
             if reply_to.closed is None:
                 reply_to.append_control(PolicyReport(request.ticket, self.number, history=numbers, wanted=wanted))
@@ -309,17 +327,19 @@ class MeshPolicy:
     # -- refusals of programs that end ---------------------------------------------------------------------------------
 
     def leave(self) -> None:
-        """Pass what was refused to this machine on to a node that stays, so that short programs are listed too.
+        """Hand this machine's refusals to a node that stays, so that those of short-lived programs are listed too.
 
-        That is the oldest node of this machine, or else of those that may see refusals.
+        The successor is the oldest node of this machine, or else the oldest node that may see refusals.
         """
         own = self._runtime.node_id
         order = self._order
         machine = machine_of(own)
-        refusals = [each for each in self._access.refusals() if each.node == machine]
+        refusals = [refusal for refusal in self._access.refusals() if refusal.node == machine]
         if order is None or not refusals:
             return
-        lists = ([(_short(one), one.count) for one in each] for each in _by_kind(refusals))
+        lists = (
+            [(_short_description(refusal), refusal.count) for refusal in of_kind] for of_kind in _by_kind(refusals)
+        )
         successors = []
         for record in self._registry.records_up():
             if not record.has_policies or record.client or record.node_id == own:
@@ -329,44 +349,51 @@ class MeshPolicy:
                 successors.append((is_remote, record.incarnation, record.node_id))
         if successors:
             _, _, successor = min(successors)
-            with suppress(NetworkError):  # that node is leaving too
+            # The successor may be leaving too.
+            with suppress(NetworkError):
                 self._rpc.notify(successor, RefusalsLeft(order.number, *lists))
 
     def _inherit(self, reply_to: Outbox, request: RefusalsLeft) -> None:
+        """Take over the refusals of a node that is leaving."""
         if self._order is None or self._order.number != request.number:
             return
         sender = reply_to.origin.node_id
         has_log = not any(record.node_id == sender and record.client for record in self._registry.records_up())
-        for kind, listed in zip(KINDS, (request.refusals, request.would_refuse, request.would_allow), strict=True):
+        for kind, listed in zip(
+            REFUSAL_KINDS, (request.refusals, request.would_refuse, request.would_allow), strict=True
+        ):
             for what, count in listed:
                 self._access.count_refusal(sender, what, min(count, MAX_INHERITED), is_logged=has_log, observed=kind)
 
 
 def _is_large(order: PolicyOrder) -> bool:
-    """A short text can have a long observed policy, which is compressed."""
-    return len(order.text) > READ_AT_ONCE_BYTES or len(texts_of(order)[1]) > READ_AT_ONCE_BYTES
+    """Whether an order must be parsed on a thread. A short order can hold a long observed policy, compressed."""
+    if len(order.text) > READ_AT_ONCE_BYTES:
+        return True
+    _, observed = texts_of(order)
+    return len(observed) > READ_AT_ONCE_BYTES
 
 
 def _by_kind(refusals: list[Refusal]) -> list[list[Refusal]]:
-    """The most frequent refusals of each of the ``KINDS``. If there are too many, the last sums up the rest."""
-    lists = [[each for each in refusals if each.observed == kind] for kind in KINDS]
-    for kind, listed in zip(KINDS, lists, strict=True):
+    """Split refusals into one list per kind. In a list that is too long, the last entry sums up the rarest ones."""
+    lists = [[refusal for refusal in refusals if refusal.observed == kind] for kind in REFUSAL_KINDS]
+    for kind, listed in zip(REFUSAL_KINDS, lists, strict=True):
         if len(listed) > MAX_REFUSALS:
-            listed[MAX_REFUSALS - 1 :] = [
-                Refusal(OTHERS, "", sum(one.count for one in listed[MAX_REFUSALS - 1 :]), kind)
-            ]
+            last = MAX_REFUSALS - 1
+            others = sum(refusal.count for refusal in listed[last:])
+            listed[last:] = [Refusal(OTHERS, "", others, kind)]
     return lists
 
 
-def _short(refusal: Refusal) -> str:
+def _short_description(refusal: Refusal) -> str:
     return refusal.what[:MAX_DETAIL_CHARS]
 
 
 def own_history(rulings: Rulings) -> dict[int, PolicyOrder]:
     """The orders of this machine's history by number, without discarded ones that are no longer in force. Blocks."""
     book = rulings.book()
-    kept = (each for each in rulings.past_policies() if each == rulings.policy or not is_discarded(each, book))
-    return {each.order.number: each.order for each in kept}
+    kept = (policy for policy in rulings.past_policies() if policy == rulings.policy or not is_discarded(policy, book))
+    return {policy.order.number: policy.order for policy in kept}
 
 
 def _valid_order_in(rulings: Rulings, signed: bytes) -> dict[int, PolicyOrder]:

@@ -25,11 +25,15 @@ VERSION: Final = 7
 MIN_VERSION: Final = 3
 # A node of an earlier version ignores ``Capability.node``, and would choose an agent on any machine.
 NAMED_NODES_VERSION: Final = 7
-SOCKET_NAME: Final = "clients"  # in the directory of a node
-MAX_OPEN_REQUESTS: Final = 16_384  # of one connection
-MAX_WINDOW_ITEMS: Final = 256  # of one stream, that the client has not acknowledged
-WINDOW_BYTES: Final = 1024 * 1024  # the same in bytes; one item may exceed it
-HEARTBEAT_S: Final = 1.0  # while a request is open; an idle connection is silent
+# The name of the socket in a node's directory.
+SOCKET_NAME: Final = "clients"
+# The limit on the open requests of one connection.
+MAX_OPEN_REQUESTS: Final = 16_384
+# The limits on the unacknowledged items of one stream. A single item may exceed ``WINDOW_BYTES``.
+MAX_WINDOW_ITEMS: Final = 256
+WINDOW_BYTES: Final = 1024 * 1024
+# The node sends heartbeats at this interval while a request is open. An idle connection is silent.
+HEARTBEAT_S: Final = 1.0
 _LENGTH: Final = struct.Struct(">I")
 _PLAIN: Final = (str, bytes, int, float, type(None))
 
@@ -192,17 +196,21 @@ class Request(Struct, tag="request", omit_defaults=True):
     function: str = ""
     payload: bytes = b""
     options: Options = Options()
-    is_stream: bool = False  # in ``map`` and ``all``: the function yields items
+    # For ``Op.MAP`` and ``Op.ALL``, this field says whether the function yields items.
+    is_stream: bool = False
     job_id: str | None = None
-    arguments: dict[str, Any] = {}  # further arguments of the operation, by name
+    # Further arguments of the operation, by name.
+    arguments: dict[str, Any] = {}
     is_on_demand: bool = False  # The client holds back each credit until its reader asks for the next item.
     min_version: int = 0  # The client does not send the request to an older node.
     # The rest is set when the request is sent over a socket.
-    id: int = 0  # greater than that of each earlier request of the connection
+    id: int = 0  # Ids increase within a connection.
     wants_progress: bool = False
-    deadline_s: float | None = None  # what is left of the deadline of the handler that makes the call
+    # The time until the deadline of the handler that makes the call.
+    deadline_s: float | None = None
     trace: dict[str, str] | None = None
-    is_job_work: bool = False  # a job is waiting for the code that makes the call
+    # Whether a job is waiting for the code that makes the call.
+    is_job_work: bool = False
 
 
 class ClientCredit(Struct, tag="credit", omit_defaults=True):
@@ -223,14 +231,14 @@ class Cancel(Struct, tag="cancel"):
 class ReplyKind(enum.IntEnum):
     """What a message of the node means."""
 
-    WELCOME = 1  # the data is the node's name, and the id is the agreed version
-    REFUSED = 2  # the data is the reason
-    RESULT = 3  # ends a request, or a stream
-    FAILURE = 4  # ends a request with a ``Failure``
+    WELCOME = 1  # The data is the node's name, and the id is the agreed version.
+    REFUSED = 2  # The data is the reason.
+    RESULT = 3  # A request or a stream has ended.
+    FAILURE = 4  # A request has failed. The data is a ``Failure``.
     ITEM = 5
     PROGRESS = 6
-    RESEND = 7  # ends a request that the client should send to another node
-    CLOSING = 8  # the node starts no request after the one with this id
+    RESEND = 7  # The client should send the request to another node.
+    CLOSING = 8  # The node starts no request after the one with this id.
     HEARTBEAT = 9
 
 
@@ -245,27 +253,34 @@ class NodeReply(Struct, array_like=True, gc=False):
 class Failure(Struct):
     """One of the exceptions in ``zmesh.errors``."""
 
-    classes: list[str]  # from its own class up
+    # The names of the exception's class and of its base classes, the most specific first.
+    classes: list[str]
     args: list[Any]
     attributes: dict[str, Any]
 
     @classmethod
     def of(cls, error: NetworkError) -> Failure:
-        attributes = {name: _plain(value) for name, value in vars(error).items() if isinstance(value, _PLAIN)}
-        if hasattr(error, "__notes__"):  # the traceback of a job
-            attributes["__notes__"] = [_plain(note) for note in error.__notes__]
-        return cls(
-            [kind.__name__ for kind in type(error).__mro__ if issubclass(kind, NetworkError)],
-            [_plain(each if isinstance(each, _PLAIN) else str(each)) for each in error.args],
-            attributes,
-        )
+        attributes = {
+            name: _without_surrogates(value) for name, value in vars(error).items() if isinstance(value, _PLAIN)
+        }
+        # The notes carry the traceback of a job.
+        if hasattr(error, "__notes__"):
+            attributes["__notes__"] = [_without_surrogates(note) for note in error.__notes__]
+        classes = [kind.__name__ for kind in type(error).__mro__ if issubclass(kind, NetworkError)]
+        args = [arg if isinstance(arg, _PLAIN) else str(arg) for arg in error.args]
+        return cls(classes, [_without_surrogates(arg) for arg in args], attributes)
+
+    def _nearest_known_class(self) -> type[NetworkError]:
+        errors = sys.modules[NetworkError.__module__]
+        for name in self.classes:
+            kind = getattr(errors, name, None)
+            if isinstance(kind, type) and issubclass(kind, NetworkError):
+                return kind
+        return InternalError
 
     def to_error(self) -> NetworkError:
         """The exception, of the nearest class that this version has. No constructor runs."""
-        known = (getattr(sys.modules[NetworkError.__module__], name, None) for name in self.classes)
-        kind = next(
-            (each for each in known if isinstance(each, type) and issubclass(each, NetworkError)), InternalError
-        )
+        kind = self._nearest_known_class()
         error = kind.__new__(kind)
         error.args = tuple(self.args)
         vars(error).update(self.attributes)
@@ -274,7 +289,7 @@ class Failure(Struct):
         return error
 
 
-def _plain(value: object) -> object:
+def _without_surrogates(value: object) -> object:
     return value.encode("utf-8", "replace").decode() if isinstance(value, str) else value
 
 
@@ -301,12 +316,13 @@ class FrameReader:
         """The messages that are complete now. Raises ``ProtocolViolation``, perhaps only while they are iterated."""
         size = len(data) - _LENGTH.size
         if not self._buffer and 0 < size <= self.max_bytes and _LENGTH.unpack_from(data)[0] == size:
-            return (self._decode(data[_LENGTH.size :]),)  # the usual read, one whole message, needs no buffer
+            # A read usually brings exactly one message, which needs no buffer.
+            return (self._decode(data[_LENGTH.size :]),)
         self._buffer += data
         return self._buffered_messages()
 
     def _buffered_messages(self) -> Iterator[Any]:
-        """One at a time, because a message may make its receiver replace the decoder."""
+        """Decode the buffered messages one at a time, because a message may make its receiver replace the decoder."""
         buffer = self._buffer
         while len(buffer) >= _LENGTH.size:
             (size,) = _LENGTH.unpack_from(buffer)

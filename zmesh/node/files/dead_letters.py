@@ -34,10 +34,18 @@ from zmesh.security.propagation import Cause, Unreached
 
 MAX_LISTED: Final = 10_000  # Each node gets an equal share of a list, so its size does not grow with the mesh.
 PART_BYTES: Final = INLINE_BYTES - 64  # Each part of an answer is one record.
-EARLIER: Final = "runs an older version: run the command on that machine, without --everywhere"
-MORE: Final = f"only its oldest dead letters are listed: up to {MAX_LETTERS:,} with --node, and all on its machine"
-LEFT: Final = "some of these dead letters do not exist, or the policy still withholds them from their receivers"
-EVENTS: Final = {"replay": AuditEvent.DEAD_LETTERS_REPLAYED, "purge": AuditEvent.DEAD_LETTERS_PURGED}
+EARLIER_VERSION_DETAIL: Final = "runs an older version: run the command on that machine, without --everywhere"
+TRUNCATED_DETAIL: Final = (
+    f"only its oldest dead letters are listed: up to {MAX_LETTERS:,} with --node, and all on its machine"
+)
+INCOMPLETE_DETAIL: Final = (
+    "some of these dead letters do not exist, or the policy still withholds them from their receivers"
+)
+AUDIT_EVENTS: Final = {"replay": AuditEvent.DEAD_LETTERS_REPLAYED, "purge": AuditEvent.DEAD_LETTERS_PURGED}
+
+# One part of the answer to ``AskDeadLetters``. It has the same wire message as a part of the audit log. The ``entries``
+# of all parts, when joined, are a list of ``JournalResult`` in MessagePack.
+DeadLettersPart = AuditReport
 
 
 class JournalResult(Struct, array_like=True, frozen=True):
@@ -82,10 +90,14 @@ class MeshDeadLetters:
     ) -> tuple[list[JournalResult], list[Unreached]]:
         """Send an ``AskDeadLetters``. Returns the results, and the nodes whose results are missing or incomplete."""
         own = self._runtime.node_id
-        records = [each for each in self._registry.table.present_records() if not each.client or each.node_id == own]
-        records = [each for each in records if each.node_id == node_id] or records
+        records = [
+            record for record in self._registry.table.present_records() if not record.client or record.node_id == own
+        ]
+        # A running node answers for itself. Any other name may be that of a stopped node, so all nodes are asked.
+        records = [record for record in records if record.node_id == node_id] or records
         share = MAX_LETTERS if node_id else min(MAX_LETTERS, MAX_LISTED // len(records))
         try:
+            # Unlike the constructor, ``convert`` checks the limits of the fields. ``_ask`` fills in the ticket.
             request = convert(
                 [AskDeadLetters.__struct_config__.tag, 0, action, node_id, letters, share], AskDeadLetters
             )
@@ -97,27 +109,34 @@ class MeshDeadLetters:
             timeout_s,
             lambda record: [JournalResult(record.node_id, cause="not_asked", detail=NOT_ASKED)],
         )
-        results = [each for answer in answers for each in answer]
-        named = [each for each in results if each.node_id == node_id]
-        failed = [Unreached(each.node_id, each.cause, each.detail) for each in named or results if each.detail]
-        asked = [each.node_id for each in records] + [each.node_id for each in results]
-        return results, failed if named else await self._propagation.unreached(asked, failed)
+        results = [result for answer in answers for result in answer]
+        named = [result for result in results if result.node_id == node_id]
+        failed = [
+            Unreached(result.node_id, result.cause, result.detail) for result in named or results if result.detail
+        ]
+        if named:
+            return results, failed
+        asked = [record.node_id for record in records] + [result.node_id for result in results]
+        return results, await self._propagation.unreached(asked, failed)
 
     async def _ask(self, request: AskDeadLetters, timeout_s: float, record: NodeRecord) -> list[JournalResult]:
         name = record.node_id
         if name == self._runtime.node_id:
             return await self._act(name, request)
         if not record.is_revision_8:
-            return [JournalResult(name, cause="earlier_version", detail=EARLIER)]
+            return [JournalResult(name, cause="earlier_version", detail=EARLIER_VERSION_DETAIL)]
         parts: list[bytes] = []
 
-        def add_part(report: AuditReport) -> bool:
-            parts.extend(report.entries)
-            return report.is_last
+        def make_request(ticket: int) -> AskDeadLetters:
+            return replace(request, ticket=ticket)
+
+        def add_part(part: DeadLettersPart) -> bool:
+            parts.extend(part.entries)
+            return part.is_last
 
         with suppress(TimeoutError, NetworkError, MsgspecError):
             async with asyncio.timeout(timeout_s):
-                await self._rpc.call_multipart(name, lambda n: replace(request, ticket=n), AuditReport, add_part)
+                await self._rpc.call_multipart(name, make_request, DeadLettersPart, add_part)
             return msgpack.decode(b"".join(parts), type=list[JournalResult])
         return [JournalResult(name, cause="silent", detail=f"no answer within {timeout_s:g} s, but it may still act")]
 
@@ -129,9 +148,10 @@ class MeshDeadLetters:
         for at in range(0, len(data), PART_BYTES):
             end = at + PART_BYTES
             if reply_to.closed is None:
-                reply_to.append_control(AuditReport(request.ticket, [data[at:end]], is_last=end >= len(data)))
+                reply_to.append_control(DeadLettersPart(request.ticket, [data[at:end]], is_last=end >= len(data)))
 
     async def _act(self, asker: str, request: AskDeadLetters) -> list[JournalResult]:
+        """Carry out a request on each journal for which this node answers."""
         if not self._runtime.access.may(asker, Act.ADMINISTER):
             return [JournalResult(self._runtime.node_id, detail=explain_refusal(asker, Act.ADMINISTER, ""))]
         results = []
@@ -139,39 +159,47 @@ class MeshDeadLetters:
         async with self._acting:
             for name, path in (await in_thread(self._journals, request.node_id)).items():
                 try:
-                    letters, count = await (in_thread(_act_on_file, path, request) if path else self._act_here(request))
+                    if path is None:
+                        letters, count = await self._act_here(request)
+                    else:
+                        letters, count = await in_thread(_act_on_file, path, request)
                 except NetworkError as error:
                     results.append(JournalResult(name, detail=str(error)))
                     continue
                 if request.action == "list":
-                    listed = [each._replace(error=each.error[:MAX_DETAIL_CHARS]) for each in letters[:room]]
+                    listed = [letter._replace(error=letter.error[:MAX_DETAIL_CHARS]) for letter in letters[:room]]
                     room -= len(listed)
-                    results.append(JournalResult(name, count, listed, "not_asked", MORE if len(listed) < count else ""))
+                    detail = TRUNCATED_DETAIL if len(listed) < count else ""
+                    results.append(JournalResult(name, count, listed, "not_asked", detail))
                     continue
                 if count:
-                    self._auditor.record(EVENTS[request.action], asker, name, count=count, outcome="done")
-                results.append(
-                    JournalResult(name, count, detail=LEFT if count < len(request.letters or letters) else "")
-                )
+                    self._auditor.record(AUDIT_EVENTS[request.action], asker, name, count=count, outcome="done")
+                detail = INCOMPLETE_DETAIL if count < len(request.letters or letters) else ""
+                results.append(JournalResult(name, count, detail=detail))
         return results
 
     def _journals(self, wanted: str) -> dict[str, Path | None]:
         """The nodes for which this one answers, each with its file if it is stopped. Blocks."""
         own = self._runtime.node_id
-        is_first = min((each.node_id for each in self._home.local_nodes()), default=own) == own
-        journals = {own: None, **(self._home.idle_journals() if is_first else {})}
+        is_first = min((node.node_id for node in self._home.local_nodes()), default=own) == own
+        journals: dict[str, Path | None] = {own: None}
+        if is_first:
+            journals.update(self._home.idle_journals())
         return {name: path for name, path in journals.items() if wanted in ("", name)}
 
     async def _act_here(self, request: AskDeadLetters) -> tuple[list[DeadLetter], int]:
-        """Returns the dead letters that were there before, and how many of them the action has covered."""
-        letters = await self._durable.dead_letters() if self._home.journal and self._home.journal.exists() else []
+        """Act on this node's journal. Return the dead letters that it had, and how many the action has covered."""
+        if not self._home.journal or not self._home.journal.exists():
+            return [], 0
+        letters = await self._durable.dead_letters()
         if request.action == "list" or not letters:
             return letters, len(letters)
         act = self._durable.purge if request.action == "purge" else partial(self._durable.replay, to=None)
-        return letters, await act(request.letters or [each.letter for each in letters])
+        return letters, await act(request.letters or [dead_letter.letter for dead_letter in letters])
 
 
 def _act_on_file(path: Path, request: AskDeadLetters) -> tuple[list[DeadLetter], int]:
+    """Act on the journal of a stopped node, with a result like that of ``_act_here``. Blocks."""
     # Opening a journal locks it and upgrades its format, so one without dead letters is left alone.
     if not may_have_rows(path, "dead_letters"):
         return [], 0
@@ -180,4 +208,4 @@ def _act_on_file(path: Path, request: AskDeadLetters) -> tuple[list[DeadLetter],
         if request.action == "list":
             return letters, len(letters)
         act = stored.purge if request.action == "purge" else stored.replay
-        return letters, act(request.letters or [each.letter for each in letters])
+        return letters, act(request.letters or [dead_letter.letter for dead_letter in letters])

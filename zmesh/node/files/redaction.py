@@ -1,8 +1,8 @@
 """Removes shared values that the policy forbids from the files of this machine's stopped nodes.
 
-A running node cleans its own files (``state/weak/redaction.py``, ``state/strong/members.py``). This applies the same
-two rules for a node that has ended. A value goes when a node that may store everything has reported it. The strong
-store goes when a leader has committed a group without the node. What must stay is reported.
+A running node cleans its own files (``state/weak/redaction.py``, ``state/strong/members.py``). This module applies the
+same two rules to a stopped node. A value is removed once a full replica has reported that it has the value. A replica
+of the Raft store is erased once a leader has committed a group without the node. Data that must stay is reported.
 """
 
 from __future__ import annotations
@@ -35,30 +35,37 @@ from zmesh.state.strong.service import StrongService
 from zmesh.state.weak.disk import changes_of, read_context
 from zmesh.state.weak.tables import SHARDS_FILE, Shards
 
-SCAN_INTERVAL_S: Final = 5.0  # between two scans for nodes that have ended, while a policy is in force
-ANSWER_S: Final = 0.5  # between two checks whether other nodes have what is to be removed
-ANSWER_ROUNDS: Final = 5  # so many take longer than the time between two digests of a replica
-STATUS_S: Final = 3.0  # for the leader of the Raft store to answer
-# Programs that start wait while smaller files are cleaned. Larger ones could take longer than they wait.
-BRIEF_BYTES: Final = 32 * 1024 * 1024
+# How often to look for stopped nodes while a policy is in force.
+SCAN_INTERVAL_S: Final = 5.0
+# How often to check whether other nodes have the data that is to be removed.
+POLL_INTERVAL_S: Final = 0.5
+# Together, these checks take longer than the interval between two digests of a replica.
+MAX_POLLS: Final = 5
+RAFT_STATUS_TIMEOUT_S: Final = 3.0
+# A starting program waits while a file of up to this size is cleaned. A larger file could outlast its timeout.
+MAX_GUARDED_BYTES: Final = 32 * 1024 * 1024
 
 MayRead = Callable[[str], bool]
 
 
 class StoppedNode(NamedTuple):
-    """A node that has files of shared state, and does not run. It compares equal until it runs, or a file goes."""
+    """A stopped node that has files of shared state. The tuple changes when the node runs, or a file is deleted."""
 
     name: str
-    certificate: bytes  # of its machine
+    # The certificate of the node's machine.
+    certificate: bytes
     incarnation: bytes | None
-    inodes: tuple[int, int]  # of its ``StateFiles``; 0 if there is no such file
+    # The inodes of its ``StateFiles``, with 0 for a missing file.
+    inodes: tuple[int, int]
 
 
 class Forbidden(Struct):
-    """What is in the files of a stopped node, and may not be read."""
+    """The data in the files of a stopped node that its machine may not read."""
 
-    dots: dict[int, list[Dot]] = field(default_factory=dict)  # by shard
+    # The forbidden writes to the weak store, by shard, and the number of their keys.
+    dots: dict[int, list[Dot]] = field(default_factory=dict)
     keys: int = 0
+    # Whether the node has a replica of the Raft store.
     has_strong: bool = False
 
 
@@ -70,7 +77,7 @@ class StoppedFiles:
         self._on_loss = on_loss
 
     def stopped(self, own: str) -> list[StoppedNode]:
-        """A node that is just starting may be among them."""
+        """List the stopped nodes other than ``own``. A node that is just starting may be among them."""
         names = [name for name in self._nodes.names() if name != own and any(self._inodes(name))]
         running = {node.node_id for node in self._nodes.running_at_once()} if names else ()
         return [self._describe(name) for name in names if name not in running]
@@ -90,21 +97,26 @@ class StoppedFiles:
                 return None
             if erases_strong:
                 _erase_unless_running(ReplicaFileStorage(files.strong))
-            left = Forbidden(has_strong=files.strong.exists())
+            remaining = Forbidden(has_strong=files.strong.exists())
             if files.weak.exists():
                 with closing(Journal(files.weak, SHARDS_FILE, on_loss=partial(self._on_loss, files.weak))) as journal:
                     shards = Shards(journal)
                     for number in range(SHARDS):
-                        _clean_shard(shards, number, may_read, elsewhere.get(number, CausalContext()), left)
-                    wait_for(partial(journal.scrub, rewrites=True))  # free pages may have older values too
-            return left
+                        _clean_shard(shards, number, may_read, elsewhere.get(number, CausalContext()), remaining)
+                    # The file is rewritten, because its free pages may still contain older values.
+                    wait_for(partial(journal.scrub, rewrites=True))
+            return remaining
 
     @contextmanager
     def _locked(self, name: str) -> Iterator[bool]:
-        """Under the guard, a program that starts waits. Without it, it would find its name taken."""
+        """Try to lock a node's files, and yield whether that succeeded.
+
+        The directory's guard is held too, unless the file is large. A program that starts meanwhile waits for the
+        guard, instead of finding its name taken.
+        """
         weak = self._files(name).weak
         with ExitStack() as guard, explained("clean", self._nodes.path(name)):
-            is_large = weak.exists() and weak.stat().st_size > BRIEF_BYTES
+            is_large = weak.exists() and weak.stat().st_size > MAX_GUARDED_BYTES
             guard.enter_context(self._nodes.guard())
             lock = self._nodes.try_lock(name) if name in self._nodes.names() else None
             if is_large:
@@ -129,7 +141,7 @@ class StoppedFiles:
 
 
 def _erase_unless_running(storage: ReplicaFileStorage) -> None:
-    """A replica that another node runs is erased by that node."""
+    """Erase a replica, unless another node runs it. That node erases it itself."""
     if storage.try_lock():
         try:
             storage.erase()
@@ -143,8 +155,13 @@ def _inode(path: Path) -> int:
     return 0
 
 
-def _clean_shard(shards: Shards, number: int, may_read: MayRead, elsewhere: CausalContext, left: Forbidden) -> None:
-    """The dots go with their items: a context that covered a missing item would remove it on all other nodes."""
+def _clean_shard(
+    shards: Shards, number: int, may_read: MayRead, elsewhere: CausalContext, remaining: Forbidden
+) -> None:
+    """Remove the forbidden items of a shard that are stored ``elsewhere``, and add the others to ``remaining``.
+
+    The dots are removed with their items. A context that covered a missing item would delete it on all other nodes.
+    """
     stored = shards.load_now(number)
     rows: dict[str, bytes | None] = {}
     removed: list[Dot] = []
@@ -156,11 +173,11 @@ def _clean_shard(shards: Shards, number: int, may_read: MayRead, elsewhere: Caus
         staying = tuple(item for item in items if not elsewhere.covers(item.dot))
         if staying:
             keys.add(key_of_row(row_key))
-            left.dots.setdefault(number, []).extend(item.dot for item in staying)
+            remaining.dots.setdefault(number, []).extend(item.dot for item in staying)
         if len(staying) < len(items):
             removed += (item.dot for item in items if elsewhere.covers(item.dot))
             rows[row_key] = encode_items(staying) if staying else None
-    left.keys += len(keys)
+    remaining.keys += len(keys)
     if rows:
         context, last_counter, is_split = read_context(stored.context, stored.items)
         writers = {dot.replica_id: None for dot in removed} if is_split else None
@@ -170,7 +187,8 @@ def _clean_shard(shards: Shards, number: int, may_read: MayRead, elsewhere: Caus
 
 def _right_to_read(policy: Policy, machine: str, roles: tuple[str, ...]) -> MayRead | None:
     """What a machine may read with all capabilities that it may offer; None if that is everything. Blocks."""
-    policy = copy(policy)  # its caches belong to one thread
+    # This thread needs a copy, because a policy's caches are not thread-safe.
+    policy = copy(policy)
     named = dict.fromkeys(name for party in policy.parties.values() for name in party.capabilities)
     actor = policy.actor(machine, roles, named)
 
@@ -197,7 +215,7 @@ class StoppedNodeCleaner:
         roles_of: Callable[[str, bytes], tuple[str, ...]],
         incidents: IncidentLog,
     ) -> None:
-        """``directory`` is this node's own."""
+        """``own`` is the name of this node, and ``directory`` is its directory."""
         self._own = own
         self._state_host = state_host
         self._access = access
@@ -205,12 +223,13 @@ class StoppedNodeCleaner:
         self._incidents = incidents
         self._directory = directory.parent
         self._loop = asyncio.get_running_loop()
-        self._files = StoppedFiles(self._directory, self._lost)
+        self._files = StoppedFiles(self._directory, self._report_loss)
         self._rights_changed = asyncio.Event()
-        # until the rights change:
-        self._rights: dict[tuple[str, tuple[str, ...]], MayRead | None] = {}  # by machine and roles
+        # The next three caches are cleared when the rights change. The first is keyed by machine and roles.
+        self._rights: dict[tuple[str, tuple[str, ...]], MayRead | None] = {}
         self._found: dict[StoppedNode, Forbidden] = {}
-        self._elsewhere: dict[int, CausalContext] = {}  # by shard in question: the writes that other nodes have stored
+        # The writes that full replicas have stored, for each shard that has forbidden values.
+        self._elsewhere: dict[int, CausalContext] = {}
         self._reported: dict[str, str] = {}
         access.on_policy.append(self._rights_changed.set)
         state_host.weak.on_full_replica_digest.append(self._merge_digest)
@@ -235,54 +254,55 @@ class StoppedNodeCleaner:
                         await self._rights_changed.wait()
 
     async def _scan(self, policy: Policy) -> dict[str, str]:
-        """Returns the reasons of the problems, by source."""
+        """Clean all stopped nodes. Return a description of each remaining problem, by node."""
         stopped = await in_thread(self._files.stopped, self._own)
         self._found = {node: found for node, found in self._found.items() if node in stopped}
         reasons = {}
         for node in stopped:
             may_read = await self._right_of(node, policy)
             try:
-                left = await self._clean(node, may_read) if may_read is not None else None
+                remaining = await self._clean(node, may_read) if may_read is not None else None
             except (JournalError, KeystoreError) as error:
                 reasons[node.name] = (
                     f"the files of the stopped node {node.name} may contain shared values that its machine is not "
                     f"allowed to read, and cannot be cleaned: {error}"
                 )
             else:
-                if left is not None and (left.keys or left.has_strong):
-                    reasons[node.name] = _explain(node.name, left)
+                if remaining is not None and (remaining.keys or remaining.has_strong):
+                    reasons[node.name] = _explain(node.name, remaining)
         return reasons
 
     async def _right_of(self, node: StoppedNode, policy: Policy) -> MayRead | None:
         machine = machine_of(node.name)
-        is_own = machine == machine_of(self._own)  # the founding machine can have several names
+        # The founding machine can have several names.
+        is_own = machine == machine_of(self._own)
         roles = self._access.actor_of(self._own).roles if is_own else self._roles_of(machine, node.certificate)
         if (machine, roles) not in self._rights:
             self._rights[machine, roles] = await in_thread(_right_to_read, policy, machine, roles)
         return self._rights[machine, roles]
 
     async def _clean(self, node: StoppedNode, may_read: MayRead) -> Forbidden | None:
-        """Returns what is left, or None if the node has started. Its files are only opened if there is work."""
-        left = self._found.get(node) or await in_thread(self._files.clean, node, may_read, {})
-        if left is None:
+        """Clean a node's files if there is work. Return what remains, or None if the node has started."""
+        remaining = self._found.get(node) or await in_thread(self._files.clean, node, may_read, {})
+        if remaining is None:
             return None
-        elsewhere = await self._query_full_replicas(left.dots) if left.dots else {}
-        is_removed = left.has_strong and await self._is_out_of_group(node.name)
-        is_stored = any(elsewhere[number].covers(dot) for number, dots in left.dots.items() for dot in dots)
+        elsewhere = await self._query_full_replicas(remaining.dots) if remaining.dots else {}
+        is_removed = remaining.has_strong and await self._is_out_of_group(node.name)
+        is_stored = any(elsewhere[number].covers(dot) for number, dots in remaining.dots.items() for dot in dots)
         if (is_stored or is_removed) and not self._rights_changed.is_set():
-            left = await in_thread(self._files.clean, node, may_read, elsewhere, erases_strong=is_removed)
-        if left is not None:
-            self._found[node] = left
-        return left
+            remaining = await in_thread(self._files.clean, node, may_read, elsewhere, erases_strong=is_removed)
+        if remaining is not None:
+            self._found[node] = remaining
+        return remaining
 
     async def _query_full_replicas(self, dots: Mapping[int, list[Dot]]) -> dict[int, CausalContext]:
-        """What nodes that may store everything have of these shards."""
+        """Ask the full replicas which writes to these shards they have stored."""
         known = {number: self._elsewhere.setdefault(number, CausalContext()) for number in dots}
         await self._state_host.weak.query_full_replicas(dots)
-        for _ in range(ANSWER_ROUNDS):
+        for _ in range(MAX_POLLS):
             if all(known[number].covers(dot) for number in dots for dot in dots[number]):
                 break
-            await asyncio.sleep(ANSWER_S)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return {number: context.copy() for number, context in known.items()}
 
     def _merge_digest(self, digest: Digest) -> None:
@@ -293,19 +313,22 @@ class StoppedNodeCleaner:
     async def _is_out_of_group(self, name: str) -> bool:
         """Whether a leader has committed a group without the node. Until then, its vote or its log may be needed."""
         strong = self._state_host.strong
-        removed_at = None
         if not isinstance(strong, StrongService):
-            return False  # an etcd does not have what the file has
+            # The mesh now uses etcd, which does not have the data of this file.
+            return False
+        # A change of the group shows before it is committed. So the log of the first status must become committed.
+        first = None
         with suppress(NetworkError):
             for _ in range(2):
-                status = await strong.client.status(STATUS_S)
-                members = [each.node_id for each in (*status.voters, *status.learners)]
+                status = await strong.client.status(RAFT_STATUS_TIMEOUT_S)
+                members = [member.node_id for member in (*status.voters, *status.learners)]
                 if status.role != "leader" or name in (status.node_id, *members):
                     return False
-                removed_at = removed_at or (status.term, status.last_index)
-                if status.term == removed_at[0] and status.commit_index >= removed_at[1]:
+                if first is None:
+                    first = status
+                if status.term == first.term and status.commit_index >= first.last_index:
                     return True
-                await asyncio.sleep(ANSWER_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
         return False
 
     def _report(self, reasons: dict[str, str]) -> None:
@@ -315,18 +338,19 @@ class StoppedNodeCleaner:
             self._incidents.begin(IncidentKind.FORBIDDEN_STATE_KEPT, source=source, reason=reason)
         self._reported = reasons
 
-    def _lost(self, path: Path, loss: JournalLoss) -> None:
-        """Called in another thread. Opening a file repairs it, so its own node will not see the damage."""
+    def _report_loss(self, path: Path, loss: JournalLoss) -> None:
+        """Report a damaged file, from another thread. Opening repairs it, so its own node will not see the damage."""
         report = partial(self._incidents.report, IncidentKind(loss.cause), source=str(path), reason=loss.detail)
-        with suppress(RuntimeError):  # the loop has ended
+        # The event loop may be closed already.
+        with suppress(RuntimeError):
             self._loop.call_soon_threadsafe(report)
 
 
-def _explain(name: str, left: Forbidden) -> str:
+def _explain(name: str, remaining: Forbidden) -> str:
     kept = []
-    if left.keys:
-        kept.append(f"shared keys that no other node is known to have ({left.keys:,})")
-    if left.has_strong:
+    if remaining.keys:
+        kept.append(f"shared keys that no other node is known to have ({remaining.keys:,})")
+    if remaining.has_strong:
         kept.append("a replica of the Raft store, of which it may still be a member")
     return (
         f"the files of the stopped node {name} contain data that the policy does not allow its machine to read: "

@@ -25,14 +25,20 @@ from zmesh.errors import PeerError
 from zmesh.registry.discovery.addresses import DiscoveredNode
 
 SERVICE: Final = "_zmesh._tcp."
-ANSWER_S: Final = 5.0  # for each query, with all its attempts
-SERVICE_ANSWER_S: Final = 2.0  # for SRV records, since some servers that do not support them never answer
-HEAD_START_S: Final = 1.0  # of a name server over the next one, which may know fewer names
-RETRY: Final = Backoff(1.0, 30.0)  # after a failure
-REFRESH_S: Final = 5.0  # at least between two successful lookups ...
-REFRESH_MAX_S: Final = 30.0  # ... and at most, whatever lifetime the records have
+# The timeout of one query, including all its attempts.
+ANSWER_S: Final = 5.0
+# Queries for SRV records time out sooner, because some servers that do not support them never answer.
+SERVICE_ANSWER_S: Final = 2.0
+# Each name server is asked this long before the next one, which may know fewer names.
+HEAD_START_S: Final = 1.0
+# The backoff after a failed lookup.
+RETRY: Final = Backoff(1.0, 30.0)
+# A successful lookup is repeated when its records expire, but within these bounds.
+REFRESH_S: Final = 5.0
+REFRESH_MAX_S: Final = 30.0
 
-Records = tuple[frozenset[DiscoveredNode], float]  # the nodes' addresses, and for how many seconds they are valid
+# The nodes' addresses, and for how many seconds they are valid.
+Records = tuple[frozenset[DiscoveredNode], float]
 
 
 class NoSuchName(PeerError):
@@ -107,11 +113,11 @@ class DnsDiscovery:
             else:
                 self._error = ""
                 retry_s = 0.0
-                self._compare(nodes)
+                self._report_changes(nodes)
             self._has_answered.set()
             await asyncio.sleep(pause_s)
 
-    def _compare(self, nodes: frozenset[DiscoveredNode]) -> None:
+    def _report_changes(self, nodes: frozenset[DiscoveredNode]) -> None:
         before = self._known
         self._known = nodes
         for node in before - nodes:
@@ -138,14 +144,16 @@ class DnsDiscovery:
             self._addresses(resolver, name),
             return_exceptions=True,
         )
+        outcome = services
         if isinstance(services, PeerError) and not isinstance(addresses, NoSuchName):
-            services = addresses
-        if isinstance(services, BaseException):
-            raise services
-        return services
+            # There are no usable SRV records, so fall back on the plain addresses.
+            outcome = addresses
+        if isinstance(outcome, BaseException):
+            raise outcome
+        return outcome
 
     async def _resolver(self) -> dns.asyncresolver.Resolver:
-        """Created for each lookup, because the system's settings change with the network."""
+        """Create a resolver. Each lookup needs a new one, because the system's settings change with the network."""
         if self._address.server is None:
             try:
                 return dns.asyncresolver.Resolver()
@@ -157,7 +165,8 @@ class DnsDiscovery:
             found = await look_up(host, resolver.port, type=socket.SOCK_DGRAM)
         except OSError as error:
             raise PeerError(f"cannot resolve the DNS server {host} ({error.strerror})") from None
-        resolver.nameservers = [str(found[0][4][0])]
+        *_, socket_address = found[0]
+        resolver.nameservers = [str(socket_address[0])]
         return resolver
 
     async def _services(self, resolver: dns.asyncresolver.Resolver, name: str, timeout_s: float) -> Records:
@@ -165,9 +174,10 @@ class DnsDiscovery:
         lookups = [self._node_of(resolver, answer, str(record.target), record.port) for record in answer]
         found = await asyncio.gather(*lookups, return_exceptions=True)
         nodes = frozenset(node for node in found if isinstance(node, DiscoveredNode))
-        if not nodes:  # otherwise, some records are just out of date
+        # The lookup fails only if no target resolves, because single records may be out of date.
+        if not nodes:
             raise next(error for error in found if isinstance(error, BaseException))
-        return nodes, _seconds(answer)
+        return nodes, _lifetime_s(answer)
 
     async def _node_of(
         self, resolver: dns.asyncresolver.Resolver, answer: dns.resolver.Answer, target: str, port: int
@@ -175,13 +185,15 @@ class DnsDiscovery:
         """The address of the node in an SRV record. Most servers include it in their answer."""
         hosts = [str(record) for added in answer.response.additional if str(added.name) == target for record in added]
         if not hosts:
-            hosts = [host for each in await _addresses(resolver, target) for host in map(str, each)]
+            hosts = [str(record) for records in await _addresses(resolver, target) for record in records]
         return DiscoveredNode(tuple(sorted(hosts)), port or self._address.port, self._name)
 
     async def _addresses(self, resolver: dns.asyncresolver.Resolver, name: str) -> Records:
         answers = await _addresses(resolver, name)
-        nodes = {DiscoveredNode((str(each),), self._address.port, self._name) for answer in answers for each in answer}
-        return frozenset(nodes), min(map(_seconds, answers))
+        nodes = {
+            DiscoveredNode((str(record),), self._address.port, self._name) for answer in answers for record in answer
+        }
+        return frozenset(nodes), min(map(_lifetime_s, answers))
 
 
 async def _addresses(resolver: dns.asyncresolver.Resolver, name: str) -> list[dns.resolver.Answer]:
@@ -238,7 +250,7 @@ async def _ask_one(
         raise PeerError(f"the DNS lookup failed ({error})") from None
 
 
-def _seconds(answer: dns.resolver.Answer) -> float:
+def _lifetime_s(answer: dns.resolver.Answer) -> float:
     """How long the answer is valid, within the limits for the time between lookups."""
     lifetime = answer.rrset.ttl if answer.rrset is not None else 0
     return min(max(lifetime, REFRESH_S), REFRESH_MAX_S)

@@ -28,16 +28,24 @@ from zmesh.transport.relay.pipes import Pipes, dial, receive_exactly, released_o
 from zmesh.transport.relay.server import RelayRefused
 from zmesh.transport.zeromq import CurveKeys
 
-CONNECT_S: Final = 2.5  # then a new attempt begins: TCP's own pauses grow, and the network may be back by now
-REQUEST_S: Final = 12.0  # a call includes the relayed node's connection and handshake
+# A connection attempt is restarted after this time. TCP's own backoff would be slow to notice that the network is back.
+CONNECT_S: Final = 2.5
+# The timeout of a call, which includes the relayed node's connection and handshake.
+REQUEST_S: Final = 12.0
 REDIAL_S: Final = 0.25
-PINGS: Final = 4  # at least, without an answer, after which a tunnel is given up
+# A tunnel's timeout covers at least this many pings.
+MIN_PINGS: Final = 4
 MAX_PING_S: Final = 0.5
-GRACE_SHARE: Final = 1 / 16  # of the timeout: for an answer on a suspect tunnel, once a new connection has worked
-DOUBT_AFTER: Final = 3  # times that grace, of silence
-FINAL_READ_S: Final = 0.02  # after the grace: this thread may have been stalled, and not read the answer
-SLEPT_S: Final = 5.0  # by the wall clock between two pings: the machine has slept, or the process was stopped
-MAX_ANSWERS: Final = 1024  # concurrent calls to this node through one relay
+# Once a new connection to the relay has worked, a suspect tunnel has this share of the timeout as a grace period.
+GRACE_SHARE: Final = 1 / 16
+# A tunnel becomes suspect when it has been silent for this many grace periods.
+DOUBT_AFTER: Final = 3
+# A short wait follows the grace period, in case this thread was stalled and has not read the answer yet.
+FINAL_READ_S: Final = 0.02
+# If the wall clock advances this much between two pings, the machine has slept, or the process was stopped.
+SLEPT_S: Final = 5.0
+# The limit on concurrent calls to this node through one relay.
+MAX_ANSWERS: Final = 1024
 
 
 async def ask_relay(keys: CurveKeys, relay: ControlAddress, request: RelayRequest) -> socket.socket:
@@ -66,7 +74,7 @@ class TunnelOwner(Protocol):
         """The address of a member's relay. Raises ``OSError``."""
 
     async def take_call(self, connection: socket.socket, port: int, tunnel: Tunnel) -> None:
-        """Lead a call to one of this node's own ports, and release it in the end."""
+        """Forward a call to one of this node's own ports, and close the connection in the end."""
 
     def tunnel_changed(self, tunnel: Tunnel) -> None:
         """``is_up``, ``is_busy`` or ``failure`` has changed."""
@@ -93,20 +101,28 @@ class Tunnel:
         """``offset`` counts from the relay's first port. A relay that is silent for ``timeout_s`` is dialled again."""
         self.relay = relay
         self.offset = offset
-        self.is_up = self.is_busy = False
-        self.failure = ""  # of the last attempt
+        self.is_up = False
+        # Whether the relay is forwarding any call to this node.
+        self.is_busy = False
+        # Why the last attempt to open the tunnel has failed.
+        self.failure = ""
         self._incarnation = incarnation
         self._keys = keys
         self._owner = owner
         self._pipes = pipes
         self._tasks = tasks
-        self._ping_s = min(timeout_s / PINGS, MAX_PING_S)
-        self._pings = round(timeout_s / self._ping_s)
+        self._ping_s = min(timeout_s / MIN_PINGS, MAX_PING_S)
+        self._max_unanswered_pings = round(timeout_s / self._ping_s)
         self._grace_s = max(self._ping_s, timeout_s * GRACE_SHARE)
-        self._unanswered = self._answering = self._signals = 0
+        # The number of pings since the relay's last signal.
+        self._unanswered = 0
+        # The number of calls whose connections are being opened.
+        self._answering = 0
+        # The total number of signals received. Any increase shows that the tunnel works.
+        self._signals = 0
 
     async def run(self) -> None:
-        """Runs until it is cancelled."""
+        """Keep the tunnel open, until this task is cancelled."""
         while True:
             failure = ""
             signals = self._signals
@@ -117,11 +133,12 @@ class Tunnel:
                 failure = _explained(error)
             else:
                 await self.use(tunnel, relay)
-            self._change(is_up=False, failure=failure)
-            if self._signals - signals < PINGS:  # a tunnel that has worked for a while is replaced at once
+            self._set_state(is_up=False, failure=failure)
+            # Only a tunnel that has worked for a while is replaced at once.
+            if self._signals - signals < MIN_PINGS:
                 await asyncio.sleep(REDIAL_S)
 
-    def _change(self, *, is_up: bool, is_busy: bool = False, failure: str = "") -> None:
+    def _set_state(self, *, is_up: bool, is_busy: bool = False, failure: str = "") -> None:
         if (is_up, is_busy, failure) != (self.is_up, self.is_busy, self.failure):
             self.is_up = is_up
             self.is_busy = is_busy
@@ -131,7 +148,7 @@ class Tunnel:
     async def use(self, tunnel: socket.socket, relay: ControlAddress) -> None:
         """Send pings and answer calls until this connection ends. Then release it."""
         self._unanswered = 0
-        self._change(is_up=True)
+        self._set_state(is_up=True)
         pinging = self._tasks.spawn(self._ping(tunnel, relay), "relay keepalive")
         try:
             with suppress(OSError, ValueError):
@@ -140,7 +157,7 @@ class Tunnel:
                     self._unanswered = 0
                     self._signals += 1
                     if signal.kind is not SignalKind.INCOMING_CALL:
-                        self._change(is_up=True, is_busy=signal.kind is SignalKind.BUSY)
+                        self._set_state(is_up=True, is_busy=signal.kind is SignalKind.BUSY)
                     elif self._answering + self._pipes.of_owner[self] < MAX_ANSWERS:
                         self._answering += 1
                         self._tasks.spawn(
@@ -152,12 +169,15 @@ class Tunnel:
             self._pipes.close_of(self)
 
     async def _ping(self, tunnel: socket.socket, relay: ControlAddress) -> None:
-        """Pings are counted, and not the time, so that a pause of this process is not taken for one of the relay."""
+        """Ping the relay, and end the tunnel if too many pings stay unanswered.
+
+        The timeout counts pings instead of seconds, so that a pause of this process is not blamed on the relay.
+        """
         in_doubt = asyncio.Event()
         checking = self._tasks.spawn(self._check(tunnel, relay, in_doubt), "relay tunnel check")
         try:
             with suppress(OSError), closing(InterfaceChanges()) as changes:
-                while self._unanswered < self._pings:
+                while self._unanswered < self._max_unanswered_pings:
                     send_now(tunnel, PING)
                     self._unanswered += 1
                     sent_at = time.time()
@@ -176,10 +196,11 @@ class Tunnel:
         forgotten the tunnel, this machine is in another network, or the relay is frozen.
         """
         while True:
-            await in_doubt.wait()  # it is set just before a ping is sent
+            # The event is set just before a ping is sent.
+            await in_doubt.wait()
             signals = self._signals
             while self._signals == signals:
-                if await _answers(relay):
+                if await _is_reachable(relay):
                     break
                 await asyncio.sleep(REDIAL_S)
             await asyncio.sleep(self._grace_s)
@@ -190,7 +211,8 @@ class Tunnel:
 
     async def _answer(self, relay: ControlAddress, port: int, number: int) -> None:
         try:
-            with suppress(OSError):  # the caller tries again
+            # After a failure, the caller tries again.
+            with suppress(OSError):
                 connection = await ask_relay(self._keys, relay, RelayRequest(RelayPurpose.ANSWER, number))
                 await self._owner.take_call(connection, port, self)
         finally:
@@ -202,8 +224,8 @@ def _end(tunnel: socket.socket) -> None:
         tunnel.shutdown(socket.SHUT_RDWR)
 
 
-async def _answers(relay: ControlAddress) -> bool:
-    """Whether its machine accepts or refuses a connection."""
+async def _is_reachable(relay: ControlAddress) -> bool:
+    """Whether the relay's machine responds to a new connection, even if it refuses it."""
     try:
         async with asyncio.timeout(CONNECT_S):
             close_direct(await dial(relay.host, relay.port))
@@ -215,4 +237,6 @@ async def _answers(relay: ControlAddress) -> bool:
 def _explained(error: OSError) -> str:
     if isinstance(error, RelayRefused):
         return "it is at its connection limit" if error.reply is Reply.FULL else "it has not admitted this node"
-    return "it is not responding" if isinstance(error, TimeoutError) else (error.strerror or str(error)).lower()
+    if isinstance(error, TimeoutError):
+        return "it is not responding"
+    return (error.strerror or str(error)).lower()

@@ -13,31 +13,33 @@ _REQUEST: Final = struct.Struct(f">BBQ{NAME_BYTES}s")
 _SIGNAL: Final = struct.Struct(">BBQ")
 REQUEST_BYTES: Final = _REQUEST.size
 SIGNAL_BYTES: Final = _SIGNAL.size
-PING: Final = b"\x01"  # all that a relayed node sends through its tunnel
+# A relayed node sends nothing but pings through its tunnel.
+PING: Final = b"\x01"
 
 
 class RelayPurpose(enum.IntEnum):
     """What a connection to a relay is for."""
 
-    TUNNEL = 1  # be the tunnel of a relayed node
-    CALL = 2  # be joined with a relayed node
-    ANSWER = 3  # be joined with a caller
+    TUNNEL = 1  # A relayed node waits for calls on this connection.
+    CALL = 2  # A member wants to be connected to a relayed node.
+    ANSWER = 3  # A relayed node accepts a call.
 
 
 class Reply(enum.IntEnum):
     """The relay's last byte of the handshake."""
 
     GRANTED = 1
-    UNKNOWN = 2  # the key is not that of an admitted node
-    ABSENT = 3  # the relayed node or the caller is not connected
+    UNKNOWN = 2  # The key is not that of an admitted node.
+    ABSENT = 3  # The relayed node or the caller is not connected.
     FULL = 4
 
 
 class SignalKind(enum.IntEnum):
     """The kinds of signals that a relay sends through a tunnel."""
 
-    IDLE = 1  # answers a ping: no call is joined with this node
-    BUSY = 2  # answers a ping: some are
+    # The relay answers each ping with one of these two, depending on whether it forwards any call to the node.
+    IDLE = 1
+    BUSY = 2
     INCOMING_CALL = 3
 
 
@@ -45,9 +47,12 @@ class RelayRequest(NamedTuple):
     """What a member sends with its first packet. The proofs of both sides cover it."""
 
     purpose: RelayPurpose
-    number: int  # the incarnation of the relayed node; for an answer, the number of the call
-    port: int = 0  # of a call: counted from the relayed node's first port, which is 0
-    name: bytes = bytes(NAME_BYTES)  # of a call: see ``name_hash``
+    # The incarnation of the relayed node or, in an answer, the number of the call.
+    number: int
+    # The port that a call is for, as an offset from the relayed node's first port.
+    port: int = 0
+    # The ``name_hash`` of the node that a call is for.
+    name: bytes = bytes(NAME_BYTES)
 
 
 class RelaySignal(NamedTuple):
@@ -67,7 +72,7 @@ def encode_request(request: RelayRequest) -> bytes:
 
 
 def decode_request(data: bytes) -> RelayRequest:
-    """Raises ``ValueError``."""
+    """Decode a request. Raises ``ValueError`` if its purpose is unknown."""
     purpose, port, number, name = _REQUEST.unpack(data)
     return RelayRequest(RelayPurpose(purpose), number, port, name)
 
@@ -77,6 +82,6 @@ def encode_signal(signal: RelaySignal) -> bytes:
 
 
 def decode_signal(data: bytes) -> RelaySignal:
-    """Raises ``ValueError``."""
+    """Decode a signal. Raises ``ValueError`` if its kind is unknown."""
     kind, port, number = _SIGNAL.unpack(data)
     return RelaySignal(SignalKind(kind), port, number)

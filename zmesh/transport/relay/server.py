@@ -42,15 +42,20 @@ class RelayLimits(Struct, frozen=True):
     """Limits on the resources that others can make a relay use."""
 
     relayed_nodes: int = 512
-    tunnels_per_name: int = 2  # a restarted node, and its former process whose connection has not been closed
+    # A restarted node needs a second tunnel, while that of its former process has not been closed.
+    tunnels_per_name: int = 2
     pipes: int = 8192
-    pipes_of_member: int = 1024  # as the caller or as the relayed node, including pending calls
-    handshakes: int = 512  # at the same time
-    handshakes_from: int = 128  # the same, from one address: all nodes of an office may have one
-    handshakes_per_s: int = 1000  # each takes about 0.3 ms
+    # The pipes in which one member is the caller or the relayed node, including pending calls.
+    pipes_of_member: int = 1024
+    # The concurrent handshakes, in total and from one address. All nodes of an office may share an address.
+    handshakes: int = 512
+    handshakes_from: int = 128
+    # Each handshake takes about 0.3 ms.
+    handshakes_per_s: int = 1000
     handshake_s: float = 5.0
     answer_s: float = 5.0
-    silence_s: float = 30.0  # of a relayed node, which pings each second
+    # A tunnel is closed after this time without a ping.
+    silence_s: float = 30.0
 
 
 class RelayRefused(ConnectionRefusedError):
@@ -90,13 +95,16 @@ class RelayServer:
         self._tasks = tasks
         self._incidents = incidents
         self._limits = limits
-        self._relayed_nodes: dict[tuple[bytes, int], _RelayedNode] = {}  # by hash of the name, and incarnation
+        # The key is the hash of the node's name, and its incarnation.
+        self._relayed_nodes: dict[tuple[bytes, int], _RelayedNode] = {}
+        # The called node and the future for its answering connection, by the call's number.
         self._pending_calls: dict[int, tuple[_RelayedNode, asyncio.Future[socket.socket]]] = {}
-        self._pending_by_name: Counter[str] = Counter()  # by the names of callers and relayed nodes
+        # The number of pending calls from or to each node.
+        self._pending_by_name: Counter[str] = Counter()
         self._numbers = itertools.count(1)
         self._handshakes_from: Counter[str] = Counter()
-        self._second = 0.0
-        self._accepted = 0
+        self._second_began_at = 0.0
+        self._accepted_this_second = 0
 
     async def serve(self, listener: socket.socket) -> None:
         await accept_all(listener, self._accept)
@@ -118,9 +126,9 @@ class RelayServer:
         limits = self._limits
         if len(self._pipes) + len(self._pending_calls) >= limits.pipes:
             raise self._full(f"{limits.pipes} connections")
-        for each in names:
-            if self._pipes.of_owner[each] + self._pending_by_name[each] >= limits.pipes_of_member:
-                raise self._full(f"{limits.pipes_of_member} connections for {each}")
+        for member in names:
+            if self._pipes.of_owner[member] + self._pending_by_name[member] >= limits.pipes_of_member:
+                raise self._full(f"{limits.pipes_of_member} connections for {member}")
         number = next(self._numbers)
         answer = self._pipes.loop.create_future()
         self._pending_calls[number] = relayed, answer
@@ -129,7 +137,8 @@ class RelayServer:
             send_now(relayed.tunnel, encode_signal(RelaySignal(SignalKind.INCOMING_CALL, port, number)))
             async with asyncio.timeout(limits.answer_s):
                 connection = await answer
-            if self._relayed_nodes.get((name, incarnation)) is not relayed:  # its tunnel has closed since
+            # The node's tunnel may have closed in the meantime.
+            if self._relayed_nodes.get((name, incarnation)) is not relayed:
                 raise RelayRefused(Reply.ABSENT)
             return connection, relayed
         except BaseException:
@@ -151,6 +160,7 @@ class RelayServer:
     # -- handshakes ----------------------------------------------------------------------------------------------------
 
     def _accept(self, connection: socket.socket, address: str) -> Awaitable[None] | None:
+        """Start the handshake of a new connection. At the rate limit, return a pause for the accepting loop."""
         machine = machine_at(address)
         limits = self._limits
         now = self._pipes.loop.time()
@@ -162,16 +172,17 @@ class RelayServer:
         else:
             self._handshakes_from[machine] += 1
             self._tasks.spawn(self._serve_one(connection, address), "relayed connection")
-        if now >= self._second + 1:
-            self._second = now
-            self._accepted = 0
-        self._accepted += 1
-        if self._accepted >= limits.handshakes_per_s:
-            return asyncio.sleep(self._second + 1 - now)  # accept no more in this second
+        if now >= self._second_began_at + 1:
+            self._second_began_at = now
+            self._accepted_this_second = 0
+        self._accepted_this_second += 1
+        if self._accepted_this_second >= limits.handshakes_per_s:
+            return asyncio.sleep(self._second_began_at + 1 - now)
         return None
 
     async def _serve_one(self, connection: socket.socket, address: str) -> None:
-        with suppress(OSError), released_on_failure(connection):  # the other side has gone, or was too slow
+        # An ``OSError`` means that the other side has gone, was too slow, or was refused.
+        with suppress(OSError), released_on_failure(connection):
             key, request = await self._identify(connection, address)
             try:
                 await self._grant(connection, key, request)
@@ -180,17 +191,20 @@ class RelayServer:
                 raise
 
     async def _identify(self, connection: socket.socket, address: str) -> tuple[bytes, RelayRequest]:
+        """Perform the handshake. Return the key that the peer has proved, in Z85, and its request."""
         try:
             async with asyncio.timeout(self._limits.handshake_s):
                 hello = await receive_exactly(connection, hello_bytes(PROTOCOL))
                 data = await receive_exactly(connection, REQUEST_BYTES) if hello.startswith(PROTOCOL) else b""
                 proof = ListenerProof(PROTOCOL, self._keys, hello, data)
                 send_now(connection, proof.answer)
-                return z85_encode(proof.dialler(await receive_exactly(connection, PROOF_BYTES))), decode_request(data)
+                key = proof.dialler(await receive_exactly(connection, PROOF_BYTES))
+                return z85_encode(key), decode_request(data)
         except ValueError as error:
             self._report_refusal(address, str(error))
             raise ConnectionAbortedError from error
         finally:
+            # Subtracting a ``Counter`` also removes an entry that has reached zero.
             self._handshakes_from -= Counter([machine_at(address)])
 
     def _report_refusal(self, address: str, what: str) -> None:
@@ -209,12 +223,15 @@ class RelayServer:
         elif request.purpose is RelayPurpose.CALL:
             answer, relayed = await self.call_node(node_id, request.name, request.number, request.port)
             with released_on_failure(answer):
-                self._admitted(key)  # it may have been revoked meanwhile
+                # Check again, because the caller may have been revoked in the meantime.
+                self._admitted(key)
                 send_now(connection, bytes([Reply.GRANTED]))
             self._pipes.join(connection, answer, relayed, *{relayed.node_id, node_id})
         else:
-            callee, waiting = self._pending_calls.get(request.number, (None, None))
-            if callee is None or waiting is None or waiting.done() or callee.node_id != node_id:
+            if request.number not in self._pending_calls:
+                raise RelayRefused(Reply.ABSENT)
+            callee, waiting = self._pending_calls[request.number]
+            if waiting.done() or callee.node_id != node_id:
                 raise RelayRefused(Reply.ABSENT)
             send_now(connection, bytes([Reply.GRANTED]))
             waiting.set_result(connection)
@@ -233,19 +250,19 @@ class RelayServer:
                 async with asyncio.timeout(self._limits.silence_s):
                     if await receive_exactly(tunnel, len(PING)) != PING:
                         break
-                send_now(
-                    tunnel,
-                    encode_signal(RelaySignal(SignalKind.BUSY if relayed in self._pipes.of_owner else SignalKind.IDLE)),
-                )
+                kind = SignalKind.BUSY if relayed in self._pipes.of_owner else SignalKind.IDLE
+                send_now(tunnel, encode_signal(RelaySignal(kind)))
             raise ConnectionAbortedError
         finally:
             if self._relayed_nodes.get(node_key) is relayed:
                 self._close_tunnel(node_key)
 
     def _make_room(self, node_key: tuple[bytes, int]) -> None:
+        """Close the tunnel that a new one replaces. Raises ``RelayRefused`` if the relay is still full."""
         if node_key in self._relayed_nodes:
             self._close_tunnel(node_key)
-        of_name = [each for each in self._relayed_nodes if each[0] == node_key[0]]
+        new_name, _ = node_key
+        of_name = [(name, incarnation) for name, incarnation in self._relayed_nodes if name == new_name]
         if len(of_name) >= self._limits.tunnels_per_name:
             self._close_tunnel(of_name[0])
         if len(self._relayed_nodes) >= self._limits.relayed_nodes:

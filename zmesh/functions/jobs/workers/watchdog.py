@@ -16,12 +16,17 @@ from zmesh.functions.jobs.retry import STORE_TIMEOUT_S
 from zmesh.functions.jobs.store import JobStore
 from zmesh.state.protocol.kv_store import KeyValue, Put, Txn
 
-CHECK_INTERVAL_S: Final = 1.0  # while jobs run or wait for a slot
-MIN_STALL_S: Final = 25.0  # without progress, until a queue counts as stalled
-STALL_FACTOR: Final = 2  # times the longest interval after which a job of the function has continued
-MAX_INTERVAL_S: Final = 3600.0  # a job that has hung for a day and then continued must not hide the next stall
+# How often a worker is checked while jobs run or wait for a slot.
+CHECK_INTERVAL_S: Final = 1.0
+# A queue counts as stalled after at least this time without progress.
+MIN_STALL_S: Final = 25.0
+# The limit grows to this multiple of the ``LongestInterval`` of the function.
+STALL_FACTOR: Final = 2
+# That interval is capped, so that a job that has hung for a day and then continued does not hide the next stall.
+MAX_INTERVAL_S: Final = 3600.0
 INTERVAL_LIFETIME_MS: Final = 7 * 24 * 3600 * 1000
-SIGNIFICANT_GROWTH: Final = 1.25  # a longer interval is only stored if it is longer by this factor
+# A new interval is stored only if it raises the limit by this factor.
+SIGNIFICANT_GROWTH: Final = 1.25
 
 
 class LongestInterval(Struct, array_like=True, frozen=True):
@@ -40,14 +45,17 @@ class QueueStallDetector:
 
     def __init__(self) -> None:
         self.longest = LongestInterval()
-        self._silent_since: float | None = None  # None while no job is waiting
+        # Since when waiting jobs have seen no progress, or None while no job is waiting.
+        self._silent_since: float | None = None
 
     def limit_s(self, now_ms: int) -> float:
-        is_recent = now_ms - self.longest.at_ms < INTERVAL_LIFETIME_MS
-        return max(MIN_STALL_S, STALL_FACTOR * self.longest.seconds if is_recent else 0.0)
+        """How long the worker may show no progress before it counts as stalled."""
+        if now_ms - self.longest.at_ms >= INTERVAL_LIFETIME_MS:
+            return MIN_STALL_S
+        return max(MIN_STALL_S, STALL_FACTOR * self.longest.seconds)
 
     def learn(self, interval_s: float, now_ms: int) -> None:
-        """A job has continued, or has ended by itself, after so long without progress."""
+        """Record that a job has continued, or has ended by itself, after ``interval_s`` without progress."""
         interval_s = min(interval_s, MAX_INTERVAL_S)
         if STALL_FACTOR * interval_s > SIGNIFICANT_GROWTH * self.limit_s(now_ms):
             self.longest = LongestInterval(interval_s, now_ms)
@@ -57,12 +65,15 @@ class QueueStallDetector:
         self.longest = decode_or_none(stored, LongestInterval) or LongestInterval()
 
     def restart(self, now: float) -> None:
-        """A job was taken from the worker. The silence until now says nothing about healthy jobs."""
+        """Restart the measurement after a job was interrupted. Its silence says nothing about healthy jobs."""
         if self._silent_since is not None:
             self._silent_since = now
 
     def is_stalled(self, now: float, now_ms: int, progressed_at: float, *, has_waiting_jobs: bool) -> bool:
-        """Call this regularly. ``progressed_at`` is when any job last started, ended a step or reported progress."""
+        """Update the measurement, and return whether the worker is stalled. Call this regularly.
+
+        ``progressed_at`` is when any job last started, ended a step or reported progress.
+        """
         if not has_waiting_jobs:
             self._silent_since = None
             return False
@@ -77,10 +88,13 @@ class QueueStallDetector:
 class WorkerActivity(NamedTuple):
     """What a worker is doing at one moment."""
 
-    progressed_at: float  # when it last began a claim, or one of its jobs showed progress
-    has_waiting_jobs: bool  # for a concurrency slot, or for the end of their own earlier attempt
+    # When the worker last began a claim, or one of its jobs showed progress.
+    progressed_at: float
+    # Whether jobs wait for a concurrency slot, or for the end of their own earlier attempt.
+    has_waiting_jobs: bool
     is_healthy: bool
-    running_jobs: list[str]  # the ids of those that hold a concurrency slot
+    # The ids of the jobs that hold a concurrency slot.
+    running_jobs: list[str]
 
 
 class QueueWatchdog:
@@ -99,10 +113,13 @@ class QueueWatchdog:
         self._clock = asyncio.get_running_loop().time
         self._detector = QueueStallDetector()
         self._stored_interval = self._detector.longest
-        self._workers = workers  # the registrations, by name
-        self._declined: dict[str, JobRecord] = {}  # by id
-        self._is_outdated = False  # one of those two has changed since the last report
-        self._open: set[IncidentKind] = set()
+        # The registrations of the function's workers, by name.
+        self._workers = workers
+        # The jobs that workers have declined, by id.
+        self._declined: dict[str, JobRecord] = {}
+        # Whether the workers or the declined jobs have changed since the last report.
+        self._is_outdated = False
+        self._open_incidents: set[IncidentKind] = set()
         self._wakeup = asyncio.Event()
 
     def note_registrations(self) -> None:
@@ -110,7 +127,7 @@ class QueueWatchdog:
         self._wakeup.set()
 
     def update_declined(self, declined: dict[str, JobRecord]) -> None:
-        """Only a dispatcher knows the declined jobs."""
+        """Replace the declined jobs. Only the dispatcher knows them."""
         self._declined = declined
         self._is_outdated = True
         self._wakeup.set()
@@ -132,7 +149,7 @@ class QueueWatchdog:
         self._detector.learn(self._clock() - progressed_at, self._runtime.wall_ms())
 
     async def run(self, read_activity: Callable[[], WorkerActivity]) -> NoReturn:
-        """Only a worker with jobs can stall, so others have no timer. Raises ``Refused`` and ``PeerLost``."""
+        """Check the worker while it has jobs, and sleep otherwise. Raises ``Refused`` and ``PeerLost``."""
         while True:
             await self._wakeup.wait()
             await asyncio.sleep(CHECK_INTERVAL_S)
@@ -143,7 +160,8 @@ class QueueWatchdog:
                 self._report()
             try:
                 await self._publish(self._stall_reason(activity))
-            except (MinorityPartition, LeaseGone):  # these have incidents of their own
+            except (MinorityPartition, LeaseGone):
+                # These faults have incidents of their own. Try again at the next check.
                 self._wakeup.set()
 
     def _stall_reason(self, activity: WorkerActivity) -> str:
@@ -185,20 +203,25 @@ class QueueWatchdog:
     def _report(self) -> None:
         self._is_outdated = False
         stall_reasons = (stall_reason_of(entry.value) for entry in self._workers.values())
-        self._set(IncidentKind.QUEUE_STALLED, min(stall_reasons, default=""))
+        # The minimum is the empty string unless every worker is stalled.
+        self._set_incident(IncidentKind.QUEUE_STALLED, min(stall_reasons, default=""))
         stuck = [job_id for job_id, job in self._declined.items() if set(job.declined_by).issuperset(self._workers)]
         for kind, is_blocked in ((IncidentKind.JOBS_BLOCKED, True), (IncidentKind.JOBS_UNDECODABLE, False)):
             ids = [job_id for job_id in stuck if self._declined[job_id].is_blocked == is_blocked]
-            self._set(kind, describe_declined(ids[0], self._declined[ids[0]], len(ids)) if ids else "")
+            reason = ""
+            if ids:
+                example = ids[0]
+                reason = describe_declined(example, self._declined[example], len(ids))
+            self._set_incident(kind, reason)
 
     def close(self) -> None:
-        for kind in sorted(self._open):
-            self._set(kind, "")
+        for kind in sorted(self._open_incidents):
+            self._set_incident(kind, "")
 
-    def _set(self, kind: IncidentKind, reason: str) -> None:
+    def _set_incident(self, kind: IncidentKind, reason: str) -> None:
         if reason:
-            self._open.add(kind)
+            self._open_incidents.add(kind)
             self._incidents.begin(kind, source=self._function, reason=reason)
-        elif kind in self._open:
-            self._open.remove(kind)
+        elif kind in self._open_incidents:
+            self._open_incidents.remove(kind)
             self._incidents.end(kind, source=self._function)
