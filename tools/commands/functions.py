@@ -51,9 +51,15 @@ if TYPE_CHECKING:
 
 SHOWN_NODES: Final = 5
 SHOWN_CHOICES: Final = 8
-MAX_JOB_FILE_BYTES: Final = 32 * 1024 * 1024  # twice what a job stores, since whitespace does not count there
-NAMED_LEVELS: Final = 6  # of lists and dicts in the name of a type
-SHOWN_LEVELS: Final = 4  # of classes within classes, in the description of one function
+# This limit is twice what a job stores, because the whitespace of a JSON file is not stored.
+MAX_JOB_FILE_BYTES: Final = 32 * 1024 * 1024
+# The name of a type shows lists and dicts down to this depth.
+NAMED_LEVELS: Final = 6
+# The description of a function shows nested classes down to this depth.
+SHOWN_LEVELS: Final = 4
+# The prompt of a node prints only the size of a result that is this large.
+PROMPT_BYTES: Final = 64 * 1024
+_LIMITS: Final = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "minLength", "maxLength", "pattern")
 _TYPE_NAMES: Final = {"string": "str", "integer": "int", "number": "float", "boolean": "bool", "null": "None"}
 
 
@@ -65,8 +71,8 @@ _TYPE_NAMES: Final = {"string": "str", "integer": "int", "number": "float", "boo
 )
 async def functions(context: CommandContext, name: str | None = None) -> Reports:
     if name is not None:
-        info = await _described(context, name)
-        yield Report("function", list(_description(info)), _fields(info))
+        info = await _fetch_description(context, name)
+        yield Report("function", list(_description_lines(info)), _fields(info))
         return
     await context.wait_for_sync()
     found = await context.network.functions()
@@ -81,7 +87,7 @@ async def functions(context: CommandContext, name: str | None = None) -> Reports
 
 
 def _delay(text: str) -> float:
-    """Unlike a timeout, a delay can be zero."""
+    """Parse a delay. Unlike a timeout, it can be zero."""
     return 0.0 if re.fullmatch(r"0+(\.0*)? ?[smhd]?", text.strip()) else seconds(text)
 
 
@@ -118,7 +124,7 @@ def _delay(text: str) -> float:
         "with --spawn: low, normal, high or critical; queued jobs with a higher priority start first",
         "LEVEL",
         str.lower,
-        {"choices": [each.name.lower() for each in MessagePriority]},
+        {"choices": [level.name.lower() for level in MessagePriority]},
     ),
     (
         Argument("--delay", "with --spawn: start the job after this delay, such as 90s, 15m or 2d", "DURATION", _delay),
@@ -130,7 +136,7 @@ def _delay(text: str) -> float:
         ),
     ),
     Argument("--time-limit", "with --spawn: fail an attempt of the job that takes longer", "DURATION", seconds),
-    files=lambda arguments: [each.text for each in arguments["assignments"] if each.is_file],
+    files=lambda arguments: [word.text for word in arguments["assignments"] if word.is_file],
     listed_as="results",
 )
 async def call(
@@ -148,7 +154,8 @@ async def call(
     time_limit: float | None = None,
 ) -> Reports:
     if spawn or job_id is not None:
-        if idle_timeout is not None:  # not an error, since released versions accept it
+        # This option causes only a warning, because released versions accept it.
+        if idle_timeout is not None:
             line = "--idle-timeout does not apply to jobs: use --time-limit"
             yield Report("", [line], beside_output=True, is_for_logs=True)
         level = None if priority is None else MessagePriority[priority.upper()]
@@ -176,15 +183,16 @@ async def _call(
         await context.wait_for_sync()
     to = msgspec.structs.replace(context.capability_of(typed), choice=Choice.LEAST_OUTSTANDING)
     name = to.name
-    info = await _described(context, name)
+    info = await _fetch_description(context, name)
     if info.stream and not context.is_shell:
         raise UsageError(f"{name} returns a stream, which could block this prompt: run 'zmesh call {typed}' in a shell")
     arguments = arguments_of(name, info.arguments, assignments, files)
     if warnings := ignored_fields(info.arguments, arguments) + unread_arguments(info.arguments, assignments, arguments):
         yield Report("", warnings, beside_output=True, is_for_logs=True)
     payload = arguments_json(arguments)
-    is_idle_limit = info.stream or idle_timeout is not None
-    limit: dict[str, Any] = {"idle_timeout_s" if is_idle_limit else "timeout_s": idle_timeout or context.timeout_s}
+    limit: dict[str, Any] = {"timeout_s": context.timeout_s}
+    if info.stream or idle_timeout is not None:
+        limit = {"idle_timeout_s": idle_timeout or context.timeout_s}
     try:
         async with context.agent() as agent:
             if not info.stream:
@@ -220,14 +228,14 @@ async def _spawn(
     check_job_files(files)
     jobs = ClientJobs(context.rights)
     try:
-        schema: Schema = (await _described(context, name)).arguments
+        schema: Schema = (await _fetch_description(context, name)).arguments
     except UnknownFunction:
-        if name not in [each.function for each in await jobs.counts()]:
+        if name not in [counts.function for counts in await jobs.counts()]:
             to = context.capability_of(name)
             if to.node is not None and context.has_agent(Capability(to.name)):
                 raise UsageError(f"a job runs on any free worker: omit '@{to.node}', or omit --spawn") from None
             raise
-        schema = _without_worker(name, assignments)
+        schema = _untyped_schema(name, assignments)
         line = (
             f"no worker of {name!r} is running: the job is queued, and its arguments will be validated when a worker "
             "starts"
@@ -257,18 +265,18 @@ def check_job_files(files: Mapping[str, bytes]) -> None:
         )
 
 
-def _without_worker(name: str, assignments: Sequence[Assignment]) -> Schema:
+def _untyped_schema(name: str, assignments: Sequence[Assignment]) -> Schema:
     """A schema for a function without a worker: each word must name its parameter, which counts as untyped."""
-    if not all(each.name for each in assignments):
+    if not all(word.name for word in assignments):
         raise UsageError(
             f"no worker of {name!r} is running, so its parameter names are unknown: start one, or write each argument "
             "as NAME=VALUE"
         )
-    names = (each.name.partition(".")[0].replace("-", "_") for each in assignments)
-    return {"type": "object", "properties": {each: {} for each in names}}
+    names = (word.name.partition(".")[0].replace("-", "_") for word in assignments)
+    return {"type": "object", "properties": {parameter: {} for parameter in names}}
 
 
-async def _described(context: CommandContext, name: str) -> FunctionInfo:
+async def _fetch_description(context: CommandContext, name: str) -> FunctionInfo:
     """The description of a function. Raises ``Refused``, and ``UnknownFunction`` with the nearest names."""
     from zmesh.functions.catalog import unknown_function
     from zmesh.gateway.services.functions import denial_of
@@ -276,11 +284,11 @@ async def _described(context: CommandContext, name: str) -> FunctionInfo:
     context.network.check_roles(None, zmesh.security.Act.ASK, name)
     if not context.has_agent(Capability(name)):
         await context.wait_for_sync()
-    for info in await context.network.functions(name):
-        return info
+    if found := await context.network.functions(name):
+        return found[0]
     if denial := denial_of(context.network, name):
         raise denial
-    if any("function" in each.metadata for each in context.network.registry.agents(capability=name)):
+    if any("function" in agent.metadata for agent in context.network.registry.agents(capability=name)):
         raise PeerError(f"the nodes that serve {name!r} are not responding: run 'zmesh doctor' to find out why")
     if context.has_agent(Capability(name)):
         raise UnknownAgent(
@@ -294,24 +302,23 @@ def result_report(event: str, schema: Schema, payload: bytes) -> Report:
     """The report of a result. A string or bytes are printed as they are, and everything else as JSON."""
     try:
         value = msgspec.json.decode(payload)
-        msgspec.msgpack.encode(value)  # the command socket carries MessagePack
+        # Check that the value can cross the command socket, which carries MessagePack.
+        msgspec.msgpack.encode(value)
     except (msgspec.DecodeError, RecursionError, OverflowError):
         value = payload.decode(errors="backslashreplace").rstrip("\n")
     data = payload.rstrip(b"\n") + b"\n"
     if isinstance(value, str):
-        data = value.encode() + (b"" if value.endswith("\n") else b"\n")
+        data = value.removesuffix("\n").encode() + b"\n"
         if any(map(is_bytes, alternatives(linked(schema)))):
             with contextlib.suppress(ValueError):
                 data = base64.b64decode(value, validate=True)
-    lines = (
-        data.decode(errors="backslashreplace").splitlines() if len(data) < PROMPT_BYTES else [f"{len(data):,} bytes"]
-    )
+    if len(data) < PROMPT_BYTES:
+        lines = data.decode(errors="backslashreplace").splitlines()
+    else:
+        lines = [f"{len(data):,} bytes"]
     if value is None and schema.get("type") == "null":
         return Report(event, fields={event: None})
     return Report(event, lines, {event: value}, data=data)
-
-
-PROMPT_BYTES: Final = 64 * 1024  # of a result at the prompt of a node
 
 
 # -- descriptions ------------------------------------------------------------------------------------------------------
@@ -331,22 +338,31 @@ def signature_of(info: FunctionInfo) -> str:
     arguments = linked(info.arguments)
     parameters = ", ".join(_parameter(name, arguments) for name in arguments.get("properties", ()))
     result = type_name(info.result)
-    return f"{info.name}({parameters}) -> {f'Iterator[{result}]' if info.stream else result}"
+    if info.stream:
+        result = f"Iterator[{result}]"
+    return f"{info.name}({parameters}) -> {result}"
 
 
 def _parameter(name: str, parent: Schema) -> str:
     schema = parent["properties"][name]
-    default = f" = {schema['default']!r:.60}" if "default" in schema else " = ..."
-    return f"{name}: {type_name(schema)}{'' if name in parent.get('required', ()) else default}"
+    declaration = f"{name}: {type_name(schema)}"
+    if name in parent.get("required", ()):
+        return declaration
+    if "default" in schema:
+        return f"{declaration} = {schema['default']!r:.60}"
+    return f"{declaration} = ..."
 
 
 def type_name(schema: object, outer: tuple[int, ...] = ()) -> str:
-    """``outer`` has the ids of the schemas around this one. A type that contains itself is not spelled out again."""
+    """Write the type of a schema as a Python annotation.
+
+    ``outer`` has the ids of the schemas around this one, so that a type that contains itself is not spelled out again.
+    """
     if not isinstance(schema, dict):
         return "Any"
     if id(schema) in outer or len(outer) > NAMED_LEVELS:
         return "..."
-    names = (_member_name(each, (*outer, id(schema))) for each in alternatives(linked(schema)))
+    names = (_member_name(member, (*outer, id(schema))) for member in alternatives(linked(schema)))
     return " | ".join(dict.fromkeys(names))
 
 
@@ -361,17 +377,19 @@ def _member_name(schema: Schema, outer: tuple[int, ...]) -> str:
     if "properties" in schema:
         return str(schema.get("title", "dict"))
     if kind == "array" and "prefixItems" in schema:
-        return f"tuple[{', '.join(type_name(each, outer) for each in schema['prefixItems'])}]"
+        return f"tuple[{', '.join(type_name(member, outer) for member in schema['prefixItems'])}]"
     if kind == "array":
         items = schema.get("items")
         return f"list[{type_name(items, outer)}]" if items else str(schema.get("format", "list"))
     if kind == "object":
         values = schema.get("additionalProperties")
         return f"dict[str, {type_name(values, outer)}]" if values else str(schema.get("title", "dict"))
-    return "bytes" if is_bytes(schema) else str(schema.get("format", _TYPE_NAMES.get(str(kind), "Any")))
+    if is_bytes(schema):
+        return "bytes"
+    return str(schema.get("format", _TYPE_NAMES.get(str(kind), "Any")))
 
 
-def _description(info: FunctionInfo) -> Iterator[str]:
+def _description_lines(info: FunctionInfo) -> Iterator[str]:
     yield signature_of(info)
     if info.description:
         yield from ["", *info.description.splitlines()]
@@ -411,18 +429,20 @@ def members_of(schema: Schema, level: int) -> Iterator[str]:
 def _members(schema: object, level: int, seen: set[int]) -> Iterator[str]:
     if not isinstance(schema, dict) or level > SHOWN_LEVELS:
         return
-    for each in alternatives(schema):
-        parts = each.get("properties") or each.get("items")
+    for member in alternatives(schema):
+        parts = member.get("properties") or member.get("items")
         if not parts or id(parts) in seen:
             continue
         seen.add(id(parts))
-        yield from _members(each.get("items"), level, seen)
-        for name, field in each.get("properties", {}).items():
+        yield from _members(member.get("items"), level, seen)
+        for name, field in member.get("properties", {}).items():
             limits = [f"{key} {json.dumps(field[key])}" for key in _LIMITS if key in field]
-            samples = [f"such as {one!s:.60}" for part in alternatives(field) for one in part.get("examples", ())]
+            samples = [
+                f"such as {example!s:.60}" for part in alternatives(field) for example in part.get("examples", ())
+            ]
             remarks = "; ".join([*str(field.get("description", "")).splitlines()[:1], *limits, *samples[:1]])
-            yield "  " * level + _parameter(name, each) + (f"  # {remarks}" if remarks else "")
+            line = "  " * level + _parameter(name, member)
+            if remarks:
+                line += f"  # {remarks}"
+            yield line
             yield from _members(field, level + 1, seen)
-
-
-_LIMITS: Final = ("minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum", "minLength", "maxLength", "pattern")

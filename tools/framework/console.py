@@ -43,20 +43,30 @@ class Report(msgspec.Struct, frozen=True):
     A running node sends reports to ``zmesh`` over the command socket, so the names of these fields must not change.
     """
 
-    event: str  # its name in JSON; "" if it is only for people
-    lines: Sequence[str] = ()  # for people; empty if it is only for JSON
+    # The report's name in JSON, or "" if it is only for people.
+    event: str
+    # The text for people. It is empty if the report is only for JSON.
+    lines: Sequence[str] = ()
     fields: Mapping[str, object] = {}
-    timed: bool = False  # print the time before the lines, because this is not the answer to a typed command
-    data: bytes | None = None  # replaces the lines for people; written unchanged to a pipe or file
-    beside_output: bool = False  # for people, on standard error, and only if that is a terminal
-    is_for_logs: bool = False  # print to standard error, terminal or not; with ``beside_output``, even with --json
-    is_failure: bool = False  # nothing is known about the requested item; the only line says so, and ends ``zmesh``
+    # Print the time before each line, because the report is not the answer to a typed command.
+    timed: bool = False
+    # These bytes replace the lines. They are written unchanged to a pipe or a file.
+    data: bytes | None = None
+    # Print the lines to standard error, and only if that is a terminal.
+    beside_output: bool = False
+    # Print them to standard error in any case. Together with ``beside_output``, that holds even with --json.
+    is_for_logs: bool = False
+    # Nothing is known about the requested item. The only line says so, and ``zmesh`` exits.
+    is_failure: bool = False
 
 
 # -- standard output ---------------------------------------------------------------------------------------------------
 
-NARROW_COLUMNS = 80  # if the terminal does not report its width
+# This width is assumed if the terminal does not report one.
+NARROW_COLUMNS = 80
 DISK_IS_FULL = (errno.ENOSPC, errno.EDQUOT)
+# Moves the cursor to the start of the line, and erases the line.
+ERASE_LINE = "\r\x1b[K"
 
 
 class Console:
@@ -105,12 +115,12 @@ class Console:
     def keep_below(self, typed_row: Callable[[int], str] | None) -> None:
         """Draw this line below all later output. None removes it.
 
-        It is a function of the terminal's width, and ends with the cursor in its position.
+        ``typed_row(width)`` returns the text of the line, which leaves the cursor where the user types.
         """
         with self._lock:
             self._finish_line()
             self._typed_row = typed_row
-            self._write("" if typed_row is not None else "\r\x1b[K")
+            self._write("" if typed_row is not None else ERASE_LINE)
 
     def redraw(self) -> None:
         """Draw the typed line again."""
@@ -121,7 +131,7 @@ class Console:
         """Hide the typed line while the caller writes to the terminal, and until that output ends a line."""
         with self._lock:
             if self._typed_row is not None and not self._is_mid_line:
-                self._write(b"\r\x1b[K")
+                self._write(ERASE_LINE.encode())
             yield
             self._is_mid_line = not ends_line
             if ends_line:
@@ -151,11 +161,13 @@ class Console:
                 elif self._typed_row is None:
                     self._out.write(output)
                 else:
-                    self._out.write(f"\r\x1b[K{output}{self._typed_row(self._columns())}")
+                    self._out.write(f"{ERASE_LINE}{output}{self._typed_row(self._columns())}")
                 self._out.flush()
-            except OSError as error:  # the reader of our pipe, or our terminal, is gone, or a disk is full
+            except OSError as error:
+                # The pipe's reader or the terminal is gone, or a disk is full.
                 if self._is_log and error.errno in DISK_IS_FULL:
-                    return  # the stream keeps some lines, and writes them first when there is room
+                    # The stream buffers some lines, and writes them first when there is room again.
+                    return
                 self.loss = error
                 self._lost(error)
 
@@ -218,18 +230,22 @@ class ConsoleLogHandler(logging.Handler):
         self._console.lines(self.format(record).splitlines())
 
 
-MAX_INPUT_BYTES = 64 * 1024 * 1024  # the largest message
+# This is the size of the largest message.
+MAX_INPUT_BYTES = 64 * 1024 * 1024
 
 
 def read_input(name: str) -> bytes:
     """The contents of a file that an argument names; - is standard input. Raises ``UsageError``."""
     try:
-        with contextlib.nullcontext(sys.stdin.buffer) if name == "-" else open(os.path.expanduser(name), "rb") as file:
-            data = file.read(MAX_INPUT_BYTES + 1)
+        if name == "-":
+            data = sys.stdin.buffer.read(MAX_INPUT_BYTES + 1)
+        else:
+            with open(os.path.expanduser(name), "rb") as file:
+                data = file.read(MAX_INPUT_BYTES + 1)
     except OSError as error:
-        advice = (
-            f"; write a literal value that starts with @ as @@{name}" if isinstance(error, FileNotFoundError) else ""
-        )
+        advice = ""
+        if isinstance(error, FileNotFoundError):
+            advice = f"; write a literal value that starts with @ as @@{name}"
         raise UsageError(f"cannot read {name!r}: {error.strerror}{advice}") from None
     if len(data) > MAX_INPUT_BYTES:
         raise UsageError(f"{name!r} exceeds the maximum message size ({MAX_INPUT_BYTES >> 20} MiB): send it in parts")
@@ -283,8 +299,9 @@ def exit_code_of(error: NetworkError) -> ExitCode:
 
 def error_lines(error: NetworkError) -> list[str]:
     """The text of an error, escaped. It may quote others, so only a list of mistakes in a file has several lines."""
-    is_list = isinstance(error, ConfigurationError) and hasattr(error, "problems")
-    return [clean(line) for line in (str(error).split("\n") if is_list else [str(error)])]
+    if isinstance(error, ConfigurationError) and hasattr(error, "problems"):
+        return [clean(line) for line in str(error).split("\n")]
+    return [clean(str(error))]
 
 
 def run_program(program: str, body: Callable[[], int]) -> int:
@@ -307,13 +324,15 @@ def run_program(program: str, body: Callable[[], int]) -> int:
         # The reader of our output is gone. Prevent another error from the flush at Python's exit.
         discard_output()
         return ExitCode.FAILED
-    except SystemExit as ended:  # argparse, after --help
+    except SystemExit as ended:
+        # argparse exits this way after --help.
         return ended.code if isinstance(ended.code, int) else ExitCode.OK
 
 
 def output_lost(error: OSError) -> NoReturn:
     """End the program because it cannot write any more. The reason is only printed if there may be a reader."""
-    if error.errno in (errno.EPIPE, errno.EIO):  # EIO means that the terminal is gone
+    # EIO means that the terminal is gone.
+    if error.errno in (errno.EPIPE, errno.EIO):
         raise BrokenPipeError from error
     discard_output()
     raise NetworkError(f"cannot write to standard output: {error.strerror}") from error
@@ -325,7 +344,8 @@ def _prepare_streams() -> None:
     Otherwise the first socket would get the number of a closed stream, and receive whatever is printed; and a character
     missing from the terminal's encoding would end the program.
     """
-    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):  # the lowest free number is assigned first
+    # The order matters, because each opened file gets the lowest free descriptor.
+    for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, os.fdopen(os.open(os.devnull, os.O_RDWR), mode, encoding="utf-8"))
     if isinstance(sys.stdout, io.TextIOWrapper):
@@ -334,5 +354,6 @@ def _prepare_streams() -> None:
 
 def discard_output() -> None:
     """Redirect standard output to /dev/null, so that later output causes no errors."""
-    with contextlib.suppress(OSError, ValueError):  # a standard output without a descriptor needs no redirection
+    # A standard output without a descriptor needs no redirection.
+    with contextlib.suppress(OSError, ValueError):
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

@@ -25,8 +25,10 @@ FORK_SERVER: Final = (
     "import sys; sys.path[:] = sys.argv[2:]; from zmesh.tools.workers.fork_server import main; "
     "sys.exit(main(int(sys.argv[1])))"
 )
-HANDOVER_MARGIN_S: Final = 30.0  # for a worker to answer, beyond the time that its running events get
-KILL_TIMEOUT_S: Final = 5.0  # for a killed process to be gone; the kernel may hold it longer, as on a hung disk
+# How long a worker may take to answer a step of a handover, beyond the time that its running events get.
+HANDOVER_MARGIN_S: Final = 30.0
+# How long to wait for a killed process to disappear. The kernel may hold it longer, as on a hung disk.
+KILL_TIMEOUT_S: Final = 5.0
 
 
 class WorkerFailed(Exception):
@@ -80,25 +82,34 @@ class ForkServer:
 
 
 class WorkerProcess:
-    """One worker, from the request to fork it until its exit. ``watch`` must run for that time."""
+    """One worker, from the request to fork it until its exit.
+
+    The worker reports its progress in messages (see ``channel.py``). ``watch`` must run for its whole life: it copies
+    each message into the fields of this object, and wakes the ``wait_...`` methods. All waits end if the worker exits.
+    """
 
     def __init__(self, number: int, name: str, load: Load) -> None:
         self.number = number
-        self.name = name  # of its node
-        self.pid = 0  # until it has been forked
+        # The name of the worker's node.
+        self.name = name
+        # The process id is 0 until the worker has been forked.
+        self.pid = 0
         self.loaded: Loaded | None = None
         self.ready: Ready | None = None
         self.failure: FatalError | None = None
         self.is_drained = False
         self.heartbeat_file: int | None = None
-        self.stalled_tick: float | None = None  # the last tick of its event loop before a silence of several seconds
-        self.unhealthy: channel.Unhealthy | None = None  # the first reason to replace it
+        # The last tick of the worker's event loop before it fell silent for several seconds.
+        self.stalled_tick: float | None = None
+        # The first reason to replace the worker.
+        self.unhealthy: channel.Unhealthy | None = None
         self.is_retiring = False  # It takes no new work, and finishes its running work without a time limit.
         self._must_stop = False  # Its retirement is complete, or another fault has ended it.
         self.is_stopping = False
         self._runs_shutdown_code = False
         self.has_exited = False
-        self._exit_code: int | None = None  # unknown if the fork server has died
+        # The exit code stays unknown if the fork server has died.
+        self._exit_code: int | None = None
         self._unsent = [channel.encode(load)]
         self._writer: asyncio.StreamWriter | None = None
         self._changed = asyncio.Event()
@@ -117,8 +128,11 @@ class WorkerProcess:
         return self.timestamp(LOOP_OFFSET) != self.stalled_tick
 
     def timestamp(self, offset: int) -> float:
-        file = self.heartbeat_file
-        return 0.0 if file is None else float(TIMESTAMP.unpack(os.pread(file, TIMESTAMP.size, offset))[0])
+        """Read one of the times in the worker's heartbeat file. Return 0 if there is no file."""
+        if self.heartbeat_file is None:
+            return 0.0
+        (timestamp,) = TIMESTAMP.unpack(os.pread(self.heartbeat_file, TIMESTAMP.size, offset))
+        return float(timestamp)
 
     @property
     def has_failed(self) -> bool:
@@ -133,7 +147,7 @@ class WorkerProcess:
             return "exited"
         if self._exit_code >= 0:
             return f"exited with code {self._exit_code}"
-        names = {each.value: each.name for each in signal.Signals}
+        names = {signum.value: signum.name for signum in signal.Signals}
         return f"was killed by {names.get(-self._exit_code, f'signal {-self._exit_code}')}"
 
     async def watch(self, fork_server: ForkServer) -> None:
@@ -218,21 +232,21 @@ class WorkerProcess:
             await asyncio.wait_for(self._until(lambda: not self.may_finish_work), timeout_s)
 
     async def wait_until_loaded(self) -> Loaded:
-        """Raises ``WorkerFailed``."""
+        """Wait until the worker has imported the user's code. Raises ``WorkerFailed`` if it exits first."""
         await self._until(lambda: self.loaded is not None)
         if self.loaded is None:
             raise WorkerFailed
         return self.loaded
 
     async def wait_until_ready(self) -> Ready:
-        """Raises ``WorkerFailed``."""
+        """Wait until the worker has run its startup code. Raises ``WorkerFailed`` if it exits first."""
         await self._until(lambda: self.ready is not None)
         if self.ready is None:
             raise WorkerFailed
         return self.ready
 
     async def wait_until_unhealthy(self) -> channel.Unhealthy | None:
-        """Returns None if it has exited instead."""
+        """Wait until the worker should be replaced, and return why. Return None if it exits first."""
         await self._until(lambda: self.unhealthy is not None)
         return self.unhealthy
 
@@ -257,7 +271,7 @@ class WorkerProcess:
             await asyncio.wait_for(self.wait_until_exited(), step_s)
 
     def _interrupt_import(self) -> None:
-        """A worker reads no messages while it imports the user's code, which can take minutes."""
+        """Stop a worker by signal if it is still importing. That can take minutes, in which it reads no messages."""
         if self.is_stopping and self.loaded is None:
             self.send_signal(signal.SIGTERM)
 

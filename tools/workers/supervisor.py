@@ -29,14 +29,17 @@ from zmesh.tools.workers.reloader import changed_files, source_directories
 
 FIRST_BACKOFF_S: Final = 0.5
 MAX_BACKOFF_S: Final = 30.0
-STABLE_S: Final = 30.0  # a worker that has served for this long has left its crash loop
-CRASH_LOOP_EXITS: Final = 3  # in a row
+# A worker that has served for this long has left its crash loop.
+STABLE_S: Final = 30.0
+# This many exits in a row are reported as a crash loop.
+CRASH_LOOP_EXITS: Final = 3
 SURGE_POLL_S: Final = 1.0
 RETIRE_POLL_S: Final = 1.0
 # For each configured worker, this many replaced ones may be finishing their work. Work that never ends must not fill
 # the machine with processes, so the oldest beyond that gets the grace period.
 MAX_REPLACED_PER_WORKER: Final = 3
-SETTLING_HEARTBEATS: Final = 2  # until other nodes know what this one knows
+# After this many heartbeat intervals, other nodes know what this node knows.
+SETTLING_HEARTBEATS: Final = 2
 
 
 def backoff_s(exits: int) -> float:
@@ -72,11 +75,14 @@ class Supervisor:
         self._incidents = node_of(network).plane.runtime.incidents
         self._restart_tasks: dict[int, asyncio.Task[None]] = {}
         self._group = asyncio.TaskGroup()
-        self._tried: set[int] = set()  # the numbers whose first worker has started, or has failed to
+        # The numbers whose first worker has either started or failed.
+        self._tried: set[int] = set()
         self.first_round = asyncio.Event()  # Each worker has started, or has failed to.
         self.all_started = asyncio.Event()
-        self._replacing = asyncio.Lock()  # held by a restart, or by the replacement of an unhealthy worker
-        self._early_replacements = 0  # in a row, of workers that have reached the memory limit within ``STABLE_S``
+        # A restart holds this lock, and so does the replacement of an unhealthy worker.
+        self._replacing = asyncio.Lock()
+        # How many workers in a row have reached the memory limit within ``STABLE_S``.
+        self._early_replacements = 0
         self._settling_s = SETTLING_HEARTBEATS * network.config.effective_timings.heartbeat_interval_s
         self._temporary: TemporarySubscribers | None = None
         self._former_workers = FormerWorkers(network, settings, self._needs_name)
@@ -91,7 +97,7 @@ class Supervisor:
 
     def _needs_name(self, name: str) -> bool:
         workers = (*self.pool.processes, *self.pool.current.values())
-        return self._replacing.locked() or any(each.name == name for each in workers)
+        return self._replacing.locked() or any(worker.name == name for worker in workers)
 
     def why_not_ready(self) -> str:
         """For ``zmesh ready``: "" once all workers have started, and then for as long as one of them answers."""
@@ -109,10 +115,11 @@ class Supervisor:
             async with self._group:
                 if self._settings.reload:
                     self._group.create_task(self._watch_source())
-                    await asyncio.sleep(0)  # the watch must begin before the first import
+                    # Let the watch begin before the first import, so that it misses no change.
+                    await asyncio.sleep(0)
                 self._group.create_task(self._provide_surge_workers())
                 for number in range(1, self._count + 1):
-                    self._keep(self.pool.spawn(number))
+                    self._supervise(self.pool.spawn(number))
                 node_of(self._network).control.expect_joins([worker.name for worker in self.pool.processes])
                 self._group.create_task(self._former_workers.run())
                 while True:
@@ -125,7 +132,7 @@ class Supervisor:
             raise failures.exceptions[0] from None
 
     async def _wait_for_orphans(self) -> None:
-        """The workers of a killed predecessor keep their names until they have exited."""
+        """Wait until the workers of a killed supervisor have exited, because they keep their names until then."""
         for _ in range(round(ORPHAN_TIMEOUT_S / ORPHAN_POLL_S)):
             if not any(self.is_own(node.node_id) for node in node_of(self._network).home.local_nodes()):
                 return
@@ -139,7 +146,7 @@ class Supervisor:
 
     # -- workers that exit ---------------------------------------------------------------------------------------------
 
-    def _keep(self, worker: WorkerProcess, *, is_started: bool = False) -> None:
+    def _supervise(self, worker: WorkerProcess, *, is_started: bool = False) -> None:
         self.pool.current[worker.number] = worker
         self._restart_tasks[worker.number] = self._group.create_task(self._keep_running(worker, is_started=is_started))
 
@@ -161,7 +168,8 @@ class Supervisor:
                     exits = 0
                     self._incidents.end(IncidentKind.WORKER_CRASH_LOOP, source=worker.name)
                     await worker.wait_until_exited()
-            if self._stop.is_set:  # a signal to the whole process group stops the workers too
+            # A signal to the whole process group stops the workers too, which is no crash.
+            if self._stop.is_set:
                 return
             self.pool.print_traceback(worker)
             if not (self.pool.has_loaded or self._settings.reload):
@@ -214,8 +222,12 @@ class Supervisor:
             return
         if worker not in self.pool.unhealthy:
             self.pool.report_unhealthy(worker, unhealthy)
-        if not unhealthy.stack:  # every new worker may exceed the memory limit with its first call
-            self._early_replacements = self._early_replacements + 1 if time.monotonic() - began < STABLE_S else 0
+        if not unhealthy.stack:
+            # The worker does not hang. Back off, because each new one may exceed the memory limit with its first call.
+            if time.monotonic() - began < STABLE_S:
+                self._early_replacements += 1
+            else:
+                self._early_replacements = 0
             await asyncio.sleep(backoff_s(self._early_replacements))
         async with self._replacing:
             can_overlap = await self._can_overlap(worker)
@@ -229,7 +241,7 @@ class Supervisor:
                     await unless(self._stop.restart, self.pool.start(successor, predecessor, is_replacement=True))
                 if successor in self.pool.announced:
                     await self._hand_over(predecessor, successor)
-                    self._keep(successor, is_started=True)
+                    self._supervise(successor, is_started=True)
                     worker = await self._dismiss(worker.number)
                 else:
                     await self.pool.stop_workers([successor])
@@ -243,9 +255,10 @@ class Supervisor:
         """
         if worker.has_exited:
             return
-        while worker.may_finish_work and worker not in self.pool.replaced[: -MAX_REPLACED_PER_WORKER * self._count]:
+        max_replaced = MAX_REPLACED_PER_WORKER * self._count
+        while worker.may_finish_work and worker not in self.pool.replaced[:-max_replaced]:
             has_successor = worker in self.pool.replaced
-            is_last = all(each is worker for each in self.pool.serving)
+            is_last = all(other is worker for other in self.pool.serving)
             worker.retire(leaves_service=has_successor or not is_last, has_successor=has_successor)
             await worker.wait_for_work(RETIRE_POLL_S)
         if not worker.is_stopping:
@@ -259,9 +272,10 @@ class Supervisor:
 
     async def _provide_surge_workers(self) -> None:
         """Run one extra worker while slow code blocks all others. Replacing those would restart their slow jobs."""
-        while await self.pool.blocked.wait():
+        while True:
+            await self.pool.blocked.wait()
             workers = self.pool.serving
-            if workers and not any(each.is_answering for each in workers) and await self._can_overlap(workers[0]):
+            if workers and not any(worker.is_answering for worker in workers) and await self._can_overlap(workers[0]):
                 surge = self.pool.spawn(self.pool.free_number())
                 with contextlib.suppress(WorkerFailed):
                     await unless(self._stop.restart, self._run_surge_worker(surge))
@@ -276,7 +290,7 @@ class Supervisor:
     async def _run_surge_worker(self, surge: WorkerProcess) -> None:
         await self.pool.start(surge)
         while surge.is_serving and surge.unhealthy is None:
-            if surge.is_answering and any(each.is_answering for each in self.pool.serving if each is not surge):
+            if surge.is_answering and any(worker.is_answering for worker in self.pool.serving if worker is not surge):
                 surge.send(Stop(skips_grace_period=False, only_if_idle=True))
             await asyncio.sleep(SURGE_POLL_S)
 
@@ -284,11 +298,12 @@ class Supervisor:
 
     async def _restart(self) -> None:
         """Replace all workers. If the new code does not start, the remaining old workers stay."""
-        has_fixed_ids = any(each.loaded and each.loaded.has_fixed_ids for each in self.pool.current.values())
+        has_fixed_ids = any(worker.loaded and worker.loaded.has_fixed_ids for worker in self.pool.current.values())
         is_rolling = not (self._settings.reload or has_fixed_ids)
         if not self._settings.reload:
             self._log.event(Report("workers_restarting", ["restarting the workers"]))
-        if await (self._replace_one_by_one() if is_rolling else self._replace_all()):
+        replace_workers = self._replace_one_by_one if is_rolling else self._replace_all
+        if await replace_workers():
             await self.pool.stop_workers(self.pool.replaced)  # They run the old code too.
             self._incidents.end(IncidentKind.WORKER_RESTART_FAILED, source=self._network.node_id)
             if is_rolling:
@@ -304,14 +319,16 @@ class Supervisor:
             keeps_last_name = (loaded is not None and loaded.has_message_handlers) or await self._has_journal(number)
         # One name is now unused. If messages may wait for it, the worker with the extra number makes room for it.
         extra = self._count + 1
-        return await self._replace(extra) if keeps_last_name and extra in self.pool.current else True
+        if keeps_last_name and extra in self.pool.current:
+            return await self._replace(extra)
+        return True
 
     async def _has_journal(self, number: int) -> bool:
         keystore = keystore_of(self._network.config.with_changes(mesh=self._network.info().mesh))
         return f"{self.pool.prefix}{number}" in await asyncio.to_thread(keystore.journals)
 
     async def _replace(self, number: int) -> bool:
-        """Returns False if the new worker has failed, or another restart has been requested while it started."""
+        """Replace one worker. Return False if the new one has failed, or another restart was requested meanwhile."""
         worker = self.pool.spawn(self.pool.free_number())
         predecessor = self._temporary or self._only_worker
         try:
@@ -326,13 +343,14 @@ class Supervisor:
         if not worker.is_serving:
             self._report_failed_restart(worker)
             return False
-        self._keep(worker, is_started=True)
+        self._supervise(worker, is_started=True)
         await self._retire([number])
         return True
 
     async def _replace_all(self) -> bool:
         """Import the new code, stop the old workers, and only then start the new ones, under the same names."""
-        self._echo.metadata[RELOADING_KEY] = self.pool.prefix  # callers on all nodes wait for the new workers
+        # This key tells the callers on all nodes to wait for the new workers.
+        self._echo.metadata[RELOADING_KEY] = self.pool.prefix
         workers = [self.pool.spawn(number) for number in range(1, self._count + 1)]
         for worker in workers:
             try:
@@ -346,7 +364,7 @@ class Supervisor:
         await self._start_temporary_subscribers(self._only_worker)
         await self._retire(self.pool.current)
         for worker in workers:
-            self._keep(worker)
+            self._supervise(worker)
         await unless(self._stop.restart, self._wait_until_known(workers))
         return True
 
@@ -367,7 +385,8 @@ class Supervisor:
         source = self._network.node_id
         remedy = "Fix the code" if self._settings.reload else "Fix the code, and send SIGHUP again"
         reason = f"the old workers keep running, because a new worker {worker.exit_reason}. {remedy}"
-        self._incidents.end(IncidentKind.WORKER_RESTART_FAILED, source=source)  # so that each failure is logged
+        # End the previous incident first, so that each failure is logged.
+        self._incidents.end(IncidentKind.WORKER_RESTART_FAILED, source=source)
         self._incidents.begin(IncidentKind.WORKER_RESTART_FAILED, source=source, reason=reason)
 
     # -- callers and subscribers during a replacement ------------------------------------------------------------------
@@ -383,7 +402,7 @@ class Supervisor:
     @property
     def _only_worker(self) -> WorkerProcess | None:
         """The worker that hands over its subscriptions. Several workers have no common order of events to keep."""
-        workers = [each for each in self.pool.current.values() if each.is_serving and each.is_answering]
+        workers = [worker for worker in self.pool.current.values() if worker.is_serving and worker.is_answering]
         return workers[0] if workers and self._count == 1 else None
 
     async def _start_temporary_subscribers(self, old: WorkerProcess | None) -> None:

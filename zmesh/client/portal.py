@@ -26,9 +26,12 @@ from zmesh.node.clients.messages import Request, window_of
 from zmesh.node.network import AgentNetwork
 
 logger = logging.getLogger("zmesh.requests")
-POLL_S: Final = 0.1  # between two checks for what does not wake a waiting thread, such as its own cancellation
-MAX_REPORTS: Final = 64  # that wait for ``on_progress``; beyond them, the oldest are dropped
-MAX_ITEMS: Final = 16  # of a stream, that wait for the reader's thread
+# How often a waiting thread checks for events that do not wake it, such as its own cancellation.
+POLL_S: Final = 0.1
+# At most this many progress reports wait for ``on_progress``. Beyond that, the oldest are dropped.
+MAX_REPORTS: Final = 64
+# At most this many items of a stream wait for the reader's thread.
+MAX_ITEMS: Final = 16
 LEFT: Final = "the node left the mesh before this call completed"
 
 
@@ -44,7 +47,8 @@ class LoopPortal:
         self.network = network
         self.loop = loop
         self.operations = LocalOperations(network)
-        self.calls: dict[LoopCall, None] = {}  # those that run; used in the loop
+        # The running calls. Only the loop's thread uses this field.
+        self.calls: dict[LoopCall, None] = {}
         self._queue: deque[Callable[[], object]] = deque()
         self._is_woken = False
         self._context = contextvars.Context()
@@ -59,9 +63,11 @@ class LoopPortal:
             try:
                 self._is_woken = True
                 loop.call_soon_threadsafe(self._take_queued, context=self._context)
-            except RuntimeError:  # the loop is closed, which ``failure`` reports
+            except RuntimeError:
+                # The loop is closed, which ``failure`` reports.
                 self._queue.clear()
-            except BaseException:  # Ctrl-C
+            except BaseException:
+                # Ctrl-C may have come before the loop was woken, so the next call must try again.
                 self._is_woken = False
                 raise
 
@@ -91,7 +97,8 @@ class ThreadWaiter:
         self._wakeup.acquire()
 
     def wake(self) -> None:
-        if self._wakeup.locked():  # only the loop releases it
+        # This check cannot race, because only the loop releases the lock.
+        if self._wakeup.locked():
             self._wakeup.release()
 
     def report(self, progress: Progress) -> None:
@@ -137,7 +144,9 @@ class LoopCall:
         self._task: asyncio.Task[None] | None = None
         self._result: Any = None
         self._error: BaseException | None = None
-        self.is_done = self._is_cancelled = self._is_abandoned = False
+        self.is_done = False
+        self._is_cancelled = False
+        self._is_abandoned = False
         self.items: deque[bytes] | tuple[()] = ()
 
     def start(self) -> None:
@@ -166,7 +175,8 @@ class LoopCall:
         try:
             raise error
         finally:
-            del error  # its traceback has this frame
+            # The error's traceback refers to this frame, so the variable would form a reference cycle.
+            del error
 
     def cancel(self) -> None:
         """Cancel the coroutine, unless it has ended. This does not wait."""
@@ -175,15 +185,16 @@ class LoopCall:
             self._waiter.portal.post(self.stop)
 
     def stop(self) -> asyncio.Task[None] | None:
-        """``cancel``, in the loop. Returns the task."""
+        """Cancel the coroutine from within the loop, and return its task."""
         self._is_cancelled = True
         if self._task is not None and not self._task.cancelling():
             self._task.cancel()
-            self._task.add_done_callback(lambda _: self.abandon())  # a task that has not begun ends silently
+            # ``_run`` does not end a cancelled call, and does not run at all if the task has not begun.
+            self._task.add_done_callback(lambda _: self.abandon())
         return self._task
 
     def abandon(self) -> None:
-        """End this call because its node has, or its caller has gone."""
+        """End this call without a result, because its node has stopped, or its caller has gone."""
         if not self.is_done:
             self._is_abandoned = True
             self._end()
@@ -222,7 +233,8 @@ class LoopStream(LoopCall):
         self.items = deque()
         self._source = source
         self._limit = min(ahead, MAX_ITEMS)
-        self._room: asyncio.Future[None] | None = None  # while the pump waits for the reader
+        # ``_pump`` waits for this future while the buffer is full.
+        self._room: asyncio.Future[None] | None = None
 
     def next_item(self, until: float | None = None) -> bytes | None:
         if not self.items and self._room is not None:
@@ -241,7 +253,8 @@ class LoopStream(LoopCall):
                 self._waiter.wake()
                 if len(items) >= self._limit:
                     self._room = asyncio.get_running_loop().create_future()
-                    if items:  # otherwise the reader has checked ``_room`` already
+                    # The reader may have emptied the buffer before ``_room`` was set. Then it would not wake this task.
+                    if items:
                         await self._room
                     self._room = None
 

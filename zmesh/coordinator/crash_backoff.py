@@ -25,13 +25,17 @@ from zmesh.state.protocol.kv_store import Delete, Operation, Put, Txn
 from zmesh.state.strong.access_check import WORK
 from zmesh.state.strong.store import ANSWER_S, StrongStore, lease_of
 
-# From the beginning of the last attempt to that of the next, by the number that have stayed. One or two may be the
-# machines' fault. Work whose nodes are killed now and then has run for longer than this, and so does not wait.
+# The time from the start of the last attempt to the start of the next, by the number of crashed attempts. One or two
+# crashes may be the machines' fault. Work whose nodes are only killed now and then has run for longer than this, and so
+# does not wait.
 SPACINGS_S: Final = (0.0, 0.0, 4.0, 30.0, 90.0, 300.0, 900.0, 3600.0)
-MAX_STORED_ATTEMPTS: Final = len(SPACINGS_S)  # attempts in the store
-MAX_HANGING: Final = 2  # nodes that the work blocks at once, before it gets the longest spacing
-POLL_S: Final = 0.5  # while work waits for other attempts
-HANGS_AFTER_S: Final = 2.0  # a node that was only cut off deletes its attempt sooner
+MAX_STORED_ATTEMPTS: Final = len(SPACINGS_S)
+# Work that blocks this many nodes at once gets the longest spacing.
+MAX_HANGING: Final = 2
+# The shortest interval at which the attempts are read again during a backoff.
+POLL_S: Final = 0.5
+# An attempt is reported as hanging after this time. A node that was only cut off deletes its attempt sooner.
+HANGS_AFTER_S: Final = 2.0
 
 Work = Callable[..., object]
 
@@ -39,10 +43,14 @@ Work = Callable[..., object]
 class StoredAttempt(msgspec.Struct, array_like=True, frozen=True):
     """An entry in the Raft store."""
 
-    process: str  # the node's name and incarnation
-    began_ms: int  # by the wall clock
-    due_ms: int = 0  # which run of periodic work it is
-    is_over: bool = False  # it has ended, but counts as a crash: it has blocked its node or called ``sys.exit``
+    # The node's name and incarnation, separated by a space.
+    process: str
+    # When the attempt began, by the wall clock.
+    began_ms: int
+    # For periodic work, the due time identifies the run.
+    due_ms: int = 0
+    # The attempt has ended, but counts as a crash, because it has blocked its node or called ``sys.exit``.
+    is_over: bool = False
 
     @property
     def node_id(self) -> str:
@@ -73,8 +81,10 @@ class CrashBackoff:
         self._wall_ms = wall_ms
         self._incidents = incidents
         self._prefix = f"{WORK}{name}/attempt/"
-        self.earlier: dict[str, StoredAttempt] = {}  # by key, the oldest first, as of the last ``reload``
-        self._own: tuple[str, StoredAttempt] | None = None  # may be in the store
+        # The earlier attempts as of the last ``reload``, by key, the oldest first.
+        self.earlier: dict[str, StoredAttempt] = {}
+        # The key and the value of this node's attempt, for as long as it may be in the store.
+        self._own: tuple[str, StoredAttempt] | None = None
         self._is_at_fault = False
 
     # -- earlier attempts ----------------------------------------------------------------------------------------------
@@ -83,7 +93,7 @@ class CrashBackoff:
         """Read the earlier attempts."""
         items, _ = await retry_until_available(self._store.items, self._prefix, ANSWER_S, backoff=STEADY_BACKOFF)
         found = ((item.key, msgspec.msgpack.decode(item.value, type=StoredAttempt)) for item in items)
-        self.earlier = {key: each for key, each in found if each.is_over or each.process != self._process()}
+        self.earlier = {key: attempt for key, attempt in found if attempt.is_over or attempt.process != self._process()}
 
     @property
     def last(self) -> StoredAttempt | None:
@@ -94,7 +104,7 @@ class CrashBackoff:
         return not attempt.is_over and self._is_up(attempt.process)
 
     def _hanging(self) -> list[str]:
-        return [each.node_id for each in self.earlier.values() if self.hangs(each)]
+        return [attempt.node_id for attempt in self.earlier.values() if self.hangs(attempt)]
 
     async def report_hanging(self) -> None:
         """Keep an incident for as long as earlier attempts hang."""
@@ -115,7 +125,8 @@ class CrashBackoff:
     async def wait_for_backoff(self, min_s: Callable[[int], float] = lambda _count: 0.0) -> None:
         """Delay the work, if earlier attempts demand it. ``min_s(count)`` may lengthen the spacing."""
         clock = self._store.clock
-        began_at: dict[StoredAttempt, float] = {}  # by the steady clock, since the wall clock may be set back
+        # Start times are converted to the monotonic clock once, because the wall clock may be set back.
+        began_at: dict[StoredAttempt, float] = {}
         try:
             while (last := self.last) is not None:
                 count = len(self.earlier)
@@ -124,7 +135,7 @@ class CrashBackoff:
                 began_at.setdefault(last, clock() - max(0, self._wall_ms() - last.began_ms) / 1000)
                 if (left_s := began_at[last] + spacing_s - clock()) <= 0:
                     return
-                nodes = ", ".join(each.node_id for each in self.earlier.values())
+                nodes = ", ".join(attempt.node_id for attempt in self.earlier.values())
                 reason = (
                     f"{self._name} is in crash backoff for {left_s:.0f} s, because {count} consecutive attempts "
                     f"crashed or blocked their process (on {nodes}): check the logs there, and look for out-of-memory "
@@ -132,7 +143,8 @@ class CrashBackoff:
                 )
                 self._incidents.begin(IncidentKind.WORK_PUT_OFF, source=self._name, reason=reason)
                 await asyncio.sleep(min(left_s, max(POLL_S, spacing_s / 100)))
-                await self.reload()  # a node that was cut off withdraws its attempt
+                # A node that was only cut off may have withdrawn its attempt by now.
+                await self.reload()
         finally:
             self._incidents.end(IncidentKind.WORK_PUT_OFF, source=self._name)
 
@@ -156,7 +168,8 @@ class CrashBackoff:
 
         try:
             await _timed(_called(work, term), self._store.clock, after_step)
-        except SystemExit:  # the node may shut down gracefully, but the next one would exit too
+        except SystemExit:
+            # This node may shut down gracefully, but the work would end the next node too.
             self._is_at_fault = True
             raise
         except (Exception, asyncio.CancelledError):
@@ -171,11 +184,14 @@ class CrashBackoff:
 
     def clearing_writes(self, *, has_ended: bool) -> tuple[Operation, ...]:
         """The writes for work that has turned out well. Call ``cleared`` when they are made."""
-        keys = [key for key, each in self.earlier.items() if not self.hangs(each)]
-        return tuple(map(Delete, [*keys, self._own[0]] if has_ended and self._own else keys))
+        keys = [key for key, attempt in self.earlier.items() if not self.hangs(attempt)]
+        if has_ended and self._own is not None:
+            own_key, _ = self._own
+            keys.append(own_key)
+        return tuple(map(Delete, keys))
 
     def cleared(self, *, has_ended: bool) -> None:
-        self.earlier = {key: each for key, each in self.earlier.items() if self.hangs(each)}
+        self.earlier = {key: attempt for key, attempt in self.earlier.items() if self.hangs(attempt)}
         if has_ended:
             self._own = None
 
@@ -184,7 +200,8 @@ class CrashBackoff:
         if self._own is not None:
             key, attempt = self._own
             over = msgspec.msgpack.encode(msgspec.structs.replace(attempt, is_over=True))
-            await self._store.transact(Txn((), (Put(key, over) if self._is_at_fault else Delete(key),)), timeout_s)
+            write = Put(key, over) if self._is_at_fault else Delete(key)
+            await self._store.transact(Txn((), (write,)), timeout_s)
             self._own = None
 
 
@@ -194,7 +211,7 @@ async def _uncancel(ending: asyncio.Event) -> None:
     Before Python 3.13, a ``TaskGroup`` leaves one when a task in it fails.
     """
     if is_cancelled() and not ending.is_set():
-        # One that is still to be raised is raised here. And if all tasks were cancelled, ``ending`` is set meanwhile.
+        # Absorb a cancellation that is still pending. If all tasks were cancelled, ``ending`` is set during this wait.
         with suppress(asyncio.CancelledError):
             await asyncio.sleep(0)
     task = asyncio.current_task()
@@ -226,5 +243,5 @@ def _timed(
             after_step(clock() - began)
         try:
             yield waits_for
-        except BaseException as raised:  # noqa: BLE001  # all exceptions are passed on to the work
+        except BaseException as raised:  # noqa: BLE001  # All exceptions are passed on to the work.
             error = raised

@@ -38,14 +38,20 @@ from zmesh.state.strong.store import ANSWER_S, StrongStore, change, lease_of
 logger = logging.getLogger("zmesh.work")
 
 CHECK_INTERVAL_S: Final = 0.1
-RETRY_S: Final = 0.5  # after a validity could not be stored
-HYSTERESIS: Final = 2  # the validity shrinks only if renewals are so many times quicker than needed
+# How long to wait after a validity could not be stored.
+RETRY_S: Final = 0.5
+# The validity shrinks only if renewals are this many times quicker than needed.
+HYSTERESIS: Final = 2
 
 ValidityWrites = Callable[[float], tuple[Operation, ...]]
 
 
 class AdaptiveLease:
-    """Adapts the validity of one term's renewals to their latency."""
+    """Adapts the validity of one term's renewals to their latency.
+
+    A *term* is the time for which one node holds the lock. To lengthen the validity, this class first stores the new
+    value and then uses it. To shorten it, the class first uses the new value, and stores it later.
+    """
 
     def __init__(
         self,
@@ -70,11 +76,15 @@ class AdaptiveLease:
         lease = lease_of(term)
         self._lease = lease
         self._min_s = lease.validity_s
-        self._stored_s = lease.validity_s  # the store has at least this
-        self._may_be_stored_s = lease.validity_s  # and at most this
+        # A write can time out with an unknown outcome, so the stored validity is known only to lie between these two.
+        self._stored_s = lease.validity_s
+        self._may_be_stored_s = lease.validity_s
+        # When the last renewal with a longer validity expires.
         self._promised_until = 0.0
-        self._revision = term.fencing_token  # the last one that this object has seen
-        self.announced_s = lease.validity_s  # for other writes of ``key``: the validity that it has, or will get
+        # The latest revision of the store that this object has seen.
+        self._revision = term.fencing_token
+        # The validity that ``key`` has, or is about to get. Other writes of that key must use this value.
+        self.announced_s = lease.validity_s
 
     async def store_first(self) -> None:
         """Write ``key`` with the validity that renewals need now. Raises ``NetworkError``."""
@@ -155,7 +165,8 @@ class LeaseValidityTable:
     def __init__(self, name: str, store: StrongStore) -> None:
         self._store = store
         self._table = f"{WORK}{name}/"
-        self._prefix = f"{self._table}/trust/"  # a policy counts it as a part of the table, and older nodes ignore it
+        # A policy counts this prefix as a part of the table, and older nodes ignore it.
+        self._prefix = f"{self._table}/trust/"
 
     def change(self, term: Lock, validity_s: float, min_s: float) -> Operation:
         """The write that records the validity of a holder."""
@@ -172,7 +183,8 @@ class LeaseValidityTable:
         longest_s = max((float(entry.value) for entry in ended), default=0.0)
         await asyncio.sleep(max(until - self._store.clock(), longest_s * GRACE))
         if ended:
-            with suppress(NetworkError):  # then the next take-over waits for them once more
+            # If the entries cannot be deleted, the next takeover waits for them once more.
+            with suppress(NetworkError):
                 await self._store.transact(Txn((), tuple(Delete(entry.key) for entry in ended)), ANSWER_S)
 
     async def _read_expired(self) -> list[KeyValue]:
@@ -180,7 +192,8 @@ class LeaseValidityTable:
         try:
             entries, _ = await self._store.items(self._prefix, ANSWER_S)
             reads = [self._has_holder(entry.key) for entry in entries]
-            are_held = await asyncio.gather(*reads, return_exceptions=True)  # one round trip; no read is left over
+            # The reads share one round trip. Errors are raised afterwards, so that no read is left running.
+            are_held = await asyncio.gather(*reads, return_exceptions=True)
             for result in are_held:
                 if isinstance(result, BaseException):
                     raise result

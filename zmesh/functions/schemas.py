@@ -44,8 +44,10 @@ from zmesh.serialization.mismatch import Mismatch
 from zmesh.serialization.references import PREFIX, Schema, copied, referenced_name, subschemas
 from zmesh.serialization.wire import NAMES_CLASSES, Decoded, write
 
-MAX_REPEATED_BYTES: Final = 32 * 1024  # that writing out the definitions may add to a schema
-MAX_INLINED_LEVELS: Final = 16  # of definitions within definitions
+# Writing out the definitions may add at most this much to a schema.
+MAX_REPEATED_BYTES: Final = 32 * 1024
+# Nested definitions are written out down to this depth.
+MAX_INLINED_LEVELS: Final = 16
 
 # The formats "date-time" and "time" demand a time zone, and validators would refuse a result without one.
 _TIME_FORMATS: Final[dict[type, str]] = {
@@ -61,9 +63,9 @@ _NUMBER_KEYWORDS: Final = {
     "lt": "exclusiveMaximum",
     "multiple_of": "multipleOf",
 }
-_LENGTH_NOUNS: Final = {"string": "Length", "array": "Items", "object": "Properties"}
 _PLACEHOLDER: Final = "$pydantic"
-_LEFT_OUT: Final = ("discriminator", "uniqueItems")  # one refers to definitions; a set takes an item twice
+# These keywords of pydantic are dropped: the first refers to definitions, and a set accepts repeated items after all.
+_LEFT_OUT: Final = ("discriminator", "uniqueItems")
 
 
 def schema_of(kind: Type, *, is_result: bool = False) -> Schema:
@@ -114,7 +116,12 @@ def outline(schema: Schema) -> Schema:
 
 
 class _Builder:
-    """Builds one schema with its definitions."""
+    """Builds one schema with its definitions.
+
+    ``schema`` returns only a reference for a class or a named type, and queues its definition, so recursive types need
+    no special care. A type that pydantic describes gets a placeholder. ``finished`` builds the queued definitions,
+    fills the placeholders, and writes definitions out in place where it can.
+    """
 
     def __init__(self, *, is_result: bool) -> None:
         self._is_result = is_result
@@ -157,7 +164,7 @@ class _Builder:
         return {"description": "any value"} if kind.annotation is object else {}
 
     def _is_described_by_pydantic(self, kind: Delegated) -> bool:
-        """pydantic reads all of its types, but writes only some."""
+        """Whether pydantic provides the schema. It reads all of its types, but writes only some."""
         is_written = kind.is_model or has_own_serializer(kind) or isinstance(kind.core, graph.Opaque)
         return kind.adapter is not None and (is_written or not self._is_result)
 
@@ -181,25 +188,30 @@ class _Builder:
         if isinstance(kind, Named):
             return self.schema(kind.inner)
         if isinstance(kind, Scalar):
-            is_flag = issubclass(kind.cls, enum.Flag)  # any combination of its members
+            if issubclass(kind.cls, enum.Flag):
+                # Any combination of the members is valid, so they cannot be listed.
+                return _heading(kind.cls) | {"type": "integer"}
             choices = sorted(kind.encoded_choices) if kind.is_for_msgspec else kind.encoded_choices
-            return _heading(kind.cls) | ({"type": "integer"} if is_flag else _as_json({"enum": choices}))
+            return _heading(kind.cls) | _as_json({"enum": choices})
         schema = _heading(kind.cls)
         fields = {kind.tag_field: {"enum": [kind.tag]}} if kind.tag_field else {}
         required = list(fields) + [field.key for field in kind.fields if field.is_required]
         fields |= {field.key: self.schema(field.type) | _default_of(field) for field in kind.fields}
         if kind.is_array:
             schema |= {"type": "array", "prefixItems": list(fields.values()), "minItems": len(required)}
-            is_closed = kind.forbids_unknown or kind.flavor is graph.Flavor.NAMED_TUPLE
-            return schema | ({"maxItems": len(fields)} if is_closed else {})
-        schema |= {"type": "object", "properties": fields, "required": required}
-        return schema | ({"additionalProperties": False} if kind.forbids_unknown else {})
+            if kind.forbids_unknown or kind.flavor is graph.Flavor.NAMED_TUPLE:
+                schema["maxItems"] = len(fields)
+        else:
+            schema |= {"type": "object", "properties": fields, "required": required}
+            if kind.forbids_unknown:
+                schema["additionalProperties"] = False
+        return schema
 
     def _keys(self, kind: Type) -> Schema:
-        """JSON has only strings as keys."""
+        """The schema of a dict's keys, which in JSON are always strings."""
         core = kind.core
         if isinstance(core, Scalar) and core.encoded_choices:
-            return {"enum": [str(each) for each in core.encoded_choices]}
+            return {"enum": [str(choice) for choice in core.encoded_choices]}
         if isinstance(core, Scalar) and core.cls is int:
             return {"pattern": "^-?(0|[1-9][0-9]*)$"}
         if isinstance(core, Scalar) and core.cls is str and not isinstance(kind, Named):
@@ -213,7 +225,7 @@ class _Builder:
         return {_PLACEHOLDER: self._delegated[kind]}
 
     def _fill_placeholders(self, root: Schema) -> None:
-        parts = [part for each in (root, *self._definitions.values()) for part in subschemas(each)]
+        parts = [part for schema in (root, *self._definitions.values()) for part in subschemas(schema)]
         try:
             schemas = self._pydantic_schemas(list(self._delegated))
         except _pydantic_errors():
@@ -225,18 +237,19 @@ class _Builder:
     def _pydantic_schema(self, kind: Delegated) -> Schema:
         try:
             return self._pydantic_schemas([kind])[0]
-        except _pydantic_errors():  # a model with an array
+        except _pydantic_errors():
+            # pydantic cannot describe some models, such as one with a numpy array.
             return {"title": getattr(kind.core, "cls", object).__name__}
 
     def _pydantic_schemas(self, kinds: list[Delegated]) -> list[Schema]:
         mode = "serialization" if self._is_result else "validation"
-        inputs = [(at, mode, kind.adapter) for at, kind in enumerate(kinds)]
+        inputs = [(index, mode, kind.adapter) for index, kind in enumerate(kinds)]
         by_input, shared = sys.modules["pydantic"].TypeAdapter.json_schemas(inputs)
         names = {}
         for name, definition in shared.get("$defs", {}).items():
             names[name] = self._free_name(name)
             self._definitions[names[name]] = definition
-        schemas = [copied(by_input[at, mode]) for at in range(len(kinds))]
+        schemas = [copied(by_input[index, mode]) for index in range(len(kinds))]
         parts = list(subschemas({**shared, "anyOf": schemas}))
         for part in parts:
             for keyword in _LEFT_OUT:
@@ -248,11 +261,11 @@ class _Builder:
         return schemas
 
     def _drop_numeric_keys(self, schema: Schema) -> None:
-        """pydantic describes the keys of a ``dict[IntEnum, ...]`` as integers, which no key in JSON is."""
+        """Drop a schema of keys that no JSON can satisfy: pydantic describes ``IntEnum`` keys as integers."""
         keys = schema.get("propertyNames")
         if isinstance(keys, dict):
             keys = self._definitions.get(referenced_name(keys) or "", keys)
-            if not all(isinstance(each, str) for each in keys.get("enum", [keys.get("const", "")])):
+            if not all(isinstance(choice, str) for choice in keys.get("enum", [keys.get("const", "")])):
                 del schema["propertyNames"]
 
     def finished(self, root: Schema, written_out: list[Schema] | None = None) -> Schema:
@@ -269,12 +282,14 @@ class _Builder:
                 if referenced_name(part) in inlined:
                     _write_out(part, definitions)
         for part in written_out or [root]:
-            for _ in range(MAX_INLINED_LEVELS):  # a name may stand for another name
+            # A definition may itself be only a reference to another one.
+            for _ in range(MAX_INLINED_LEVELS):
                 if referenced_name(part) in definitions:
                     _write_out(part, definitions)
+        # Keep the definitions that are still reachable. The list grows while it is traversed.
         used = _references(root)
         for name in used:
-            used += [each for each in dict.fromkeys(_references(definitions.get(name, {}))) if each not in used]
+            used += [other for other in dict.fromkeys(_references(definitions.get(name, {}))) if other not in used]
         kept = {name: definitions[name] for name in used if name in definitions}
         return root | {"$defs": kept} if kept else root
 
@@ -300,16 +315,16 @@ def _pydantic_errors() -> tuple[type[Exception], ...]:
 
 def _inlined_names(root: Schema, definitions: dict[str, Schema]) -> dict[str, None]:
     """The definitions to write out in place, each after those that it uses. None is recursive."""
-    uses = {name: [each for each in _references(definitions[name]) if each in definitions] for name in definitions}
+    uses = {name: [other for other in _references(definitions[name]) if other in definitions] for name in definitions}
     counts = Counter(_references(root))
     for names in uses.values():
         counts.update(names)
     sizes: dict[str, int] = {}
     repeated = 0
     for _ in range(MAX_INLINED_LEVELS):
-        ready = [name for name in uses if name not in sizes and all(each in sizes for each in uses[name])]
+        ready = [name for name in uses if name not in sizes and all(other in sizes for other in uses[name])]
         for name in ready:
-            size = len(write(definitions[name], as_json=True)) + sum(sizes[each] for each in uses[name])
+            size = len(write(definitions[name], as_json=True)) + sum(sizes[other] for other in uses[name])
             if repeated + (counts[name] - 1) * size <= MAX_REPEATED_BYTES:
                 repeated += (counts[name] - 1) * size
                 sizes[name] = size
@@ -323,17 +338,21 @@ def _scalar_schema(kind: Scalar) -> Schema:
     if kind.choices and not kind.is_for_msgspec:
         return _as_json({"enum": kind.encoded_choices})
     if cls in TIME_EXAMPLES:
-        return {"type": "string", "format": _TIME_FORMATS[cls], "examples": [TIME_EXAMPLES[cls][1]]}
+        _, example = TIME_EXAMPLES[cls]
+        return {"type": "string", "format": _TIME_FORMATS[cls], "examples": [example]}
     try:
         return msgspec.json.schema(kind.annotation)
-    except TypeError:  # it exists only in MessagePack, as ``Ext`` does
+    except TypeError:
+        # The type exists only in MessagePack, as ``Ext`` does.
         return {}
 
 
 def _heading(cls: type) -> Schema:
     text = inspect.cleandoc(cls.__doc__ or "")
     is_generated = text == "An enumeration." or (text.startswith(f"{cls.__name__}(") and text.endswith(")"))
-    return {"title": cls.__name__} | ({"description": text} if text and not is_generated else {})
+    if text and not is_generated:
+        return {"title": cls.__name__, "description": text}
+    return {"title": cls.__name__}
 
 
 def _default_of(field: RecordField) -> Schema:
@@ -370,10 +389,24 @@ def _add_constraint(schema: Schema, constraint: Constraint, kind: Type) -> None:
         if bound is not False:
             schema["format"] = "date-time" if cls is datetime.datetime else "time"
     elif name in ("min_length", "max_length") and not isinstance(kind, Record):
-        json_type = "array" if isinstance(kind, Container) else "object" if cls is dict else "string"
-        size = 4 * ((bound + 2) // 3) if cls in (bytes, bytearray, memoryview) else bound  # in base64
-        _tighten(schema, name[:3] + _LENGTH_NOUNS[json_type], size, is_lower=name == "min_length")
+        _add_length(schema, kind, cls, bound, is_lower=name == "min_length")
+
+
+def _add_length(schema: Schema, kind: Type, cls: type, length: int, *, is_lower: bool) -> None:
+    if isinstance(kind, Container):
+        noun = "Items"
+    elif cls is dict:
+        noun = "Properties"
+    else:
+        noun = "Length"
+    if cls in (bytes, bytearray, memoryview):
+        # Bytes are sent in base64, which has four characters for every three bytes.
+        length = 4 * ((length + 2) // 3)
+    prefix = "min" if is_lower else "max"
+    _tighten(schema, prefix + noun, length, is_lower=is_lower)
 
 
 def _tighten(schema: Schema, keyword: str, bound: float, *, is_lower: bool) -> None:
-    schema[keyword] = (max if is_lower else min)(bound, schema.get(keyword, bound))
+    """Set a bound, unless the schema already has a stricter one."""
+    stricter = max if is_lower else min
+    schema[keyword] = stricter(bound, schema.get(keyword, bound))

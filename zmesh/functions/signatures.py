@@ -43,7 +43,8 @@ from zmesh.serialization.encoding import (
 )
 from zmesh.serialization.resolver import evaluated, resolve, with_field_info, without_aliases
 
-MAX_DESCRIBED_BYTES: Final = 1_000_000  # other nodes discard a description of more than 1 MiB
+# Other nodes discard a description of more than 1 MiB.
+MAX_DESCRIBED_BYTES: Final = 1_000_000
 MAX_OUTLINED_TEXT_CHARS: Final = 10_000
 _ASYNC_STREAMS: Final = (collections.abc.AsyncIterator, collections.abc.AsyncGenerator, collections.abc.AsyncIterable)
 _STREAMS: Final = (*_ASYNC_STREAMS, collections.abc.Iterator, collections.abc.Generator, collections.abc.Iterable)
@@ -89,9 +90,12 @@ class Signature:
 
     def __init__(self, function: Callable[..., Any], name: str | None = None) -> None:
         """Raises ``UsageError``, which names the parameter that cannot be sent."""
+        # The layers are the function's decorators and partials, from the outermost to the function itself.
         layers = list(layers_of(function))
-        self.name: str = name or next((each.__name__ for each in layers if hasattr(each, "__name__")), "")
-        self.text = next(filter(None, (inspect.getdoc(each) for each in layers if not isinstance(each, partial))), "")
+        self.name: str = name or next((layer.__name__ for layer in layers if hasattr(layer, "__name__")), "")
+        self.text = next(
+            filter(None, (inspect.getdoc(layer) for layer in layers if not isinstance(layer, partial))), ""
+        )
         try:
             declared = declared_signature(function)
         except (TypeError, ValueError, NameError) as error:
@@ -99,7 +103,8 @@ class Signature:
 
         parameters = list(declared.parameters.values())
         hints = {
-            each.name: _hint(each.annotation, layers[-1], self.name, f"parameter {each.name}") for each in parameters
+            parameter.name: _hint(parameter.annotation, layers[-1], self.name, f"parameter {parameter.name}")
+            for parameter in parameters
         }
         self.takes_context = bool(parameters) and _is_context(hints[parameters[0].name])
         self.context_class: type = ContextParameter
@@ -111,15 +116,23 @@ class Signature:
                 raise UsageError(f"{self.name}: the argument `key` selects the actor, so rename the parameter `key`")
             parameters.append(inspect.Parameter("key", inspect.Parameter.KEYWORD_ONLY))
             hints["key"] = Annotated[str, "The key that selects the actor. Each key has its own state."]
-        for at, each in enumerate(parameters):
-            parameters[at], hints[each.name] = _without_field(each, hints[each.name])
-        self.parameters = tuple(parameters)  # without the context
+        for index, parameter in enumerate(parameters):
+            parameters[index], hints[parameter.name] = _without_field(parameter, hints[parameter.name])
+        # The parameters that callers see, which exclude the context.
+        self.parameters = tuple(parameters)
         self.hints = hints
-        self.names = tuple(each.name for each in parameters)
-        self._by_position = tuple(each.name for each in parameters if each.kind is each.POSITIONAL_OR_KEYWORD)
-        self._defaults = {each.name: each.default for each in parameters if each.default is not _EMPTY}
-        self._names = _names_of(layers[-1])
-        fields = [(each.name, self._type_of(each, hints[each.name]), _default(each)) for each in parameters]
+        self.names = tuple(parameter.name for parameter in parameters)
+        self._by_position = tuple(
+            parameter.name for parameter in parameters if parameter.kind is parameter.POSITIONAL_OR_KEYWORD
+        )
+        self._defaults = {
+            parameter.name: parameter.default for parameter in parameters if parameter.default is not _EMPTY
+        }
+        self._namespace = _namespace_of(layers[-1])
+        fields = [
+            (parameter.name, self._type_of(parameter, hints[parameter.name]), _default(parameter))
+            for parameter in parameters
+        ]
         self._struct = msgspec.defstruct(
             "Arguments", fields, module=ARGUMENTS_MODULE, kw_only=True, forbid_unknown_fields=True
         )
@@ -133,11 +146,12 @@ class Signature:
         self._returns = result
         stream = _without_metadata(result)
         returns = typing.get_origin(stream) or stream
-        yields = any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in layers)
+        yields = any(inspect.isgeneratorfunction(layer) or inspect.isasyncgenfunction(layer) for layer in layers)
         self.is_stream = yields or returns in _STREAMS
         if returns in _STREAMS:
-            result = (*typing.get_args(stream), Any)[0]
-        result_type = _resolved(result, self._names, self.name, "the result")
+            item_types = typing.get_args(stream)
+            result = item_types[0] if item_types else Any
+        result_type = _resolved(result, self._namespace, self.name, "the result")
         self.result = Reader(result_type)
         self._result_writer = Writer(result_type)
         self._checks_result = bool(result_type.traits & {graph.CONSTRAINTS, graph.PYDANTIC_CONSTRAINTS})
@@ -149,18 +163,20 @@ class Signature:
             raise UsageError(f"{self.name}: callers cannot pass {stars}{parameter.name} by keyword: {remedy}")
         if _is_context(hint):
             raise UsageError(f"{self.name}: parameter {parameter.name} is a Context, so it must be the first parameter")
-        if parameter.default is None and hint is not Any:  # as in ``limit: int = None``
-            texts = [each for each in getattr(hint, "__metadata__", ()) if isinstance(each, str)]
+        # Treat ``limit: int = None`` as optional, and keep its description.
+        if parameter.default is None and hint is not Any:
+            texts = [note for note in getattr(hint, "__metadata__", ()) if isinstance(note, str)]
             hint = typing.Optional[hint]  # noqa: UP045 (not every annotation supports |)
             return Annotated[hint, *texts] if texts else hint
         return hint
 
     def _resolved_arguments(self, hints: dict[str, Any]) -> graph.Record:
         try:
-            return typing.cast("graph.Record", resolve(self._struct, self._names))
+            return typing.cast("graph.Record", resolve(self._struct, self._namespace))
         except Mismatch as error:
+            # Resolve the parameters one by one, so that the error names the one at fault.
             for name, hint in hints.items():
-                _resolved(hint, self._names, self.name, f"parameter {name}")
+                _resolved(hint, self._namespace, self.name, f"parameter {name}")
             raise UsageError(f"{self.name}: its parameters cannot be serialized: {error}") from None
 
     def fields_at(self, path: Sequence[str]) -> list[str]:
@@ -175,19 +191,20 @@ class Signature:
     @cached_property
     def for_callers(self) -> inspect.Signature:
         """The signature without the context, and with evaluated annotations."""
-        parameters = [each.replace(annotation=self.hints[each.name]) for each in self.parameters]
+        parameters = [parameter.replace(annotation=self.hints[parameter.name]) for parameter in self.parameters]
         # With ``n: int = pydantic.Field()``, a required parameter may follow an optional one.
         with suppress(ValueError):
             return inspect.Signature(parameters, return_annotation=self._returns)
-        by_keyword = [each.replace(kind=each.KEYWORD_ONLY) for each in parameters]
+        by_keyword = [parameter.replace(kind=parameter.KEYWORD_ONLY) for parameter in parameters]
         return inspect.Signature(by_keyword, return_annotation=self._returns)
 
     def pack_arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-        """Only what the caller passes is sent, so the server's defaults apply. Raises ``InvalidArguments``."""
+        """Encode only what the caller passes, so that the server's defaults apply. Raises ``InvalidArguments``."""
         named: Mapping[str, Any]
         names = self._by_position
         count = len(args)
-        if count == 1 and names:  # the usual call, in a third of the time that ``zip`` takes
+        # A single positional argument is the usual case, and this takes a third of the time of ``zip``.
+        if count == 1 and names:
             named = {names[0]: args[0], **kwargs}
         else:
             named = dict(zip(names, args), **kwargs) if count else kwargs  # noqa: B905  # a keyword doubles the time
@@ -206,7 +223,7 @@ class Signature:
         return pack_named(self.name, named, self._arguments_writer.write)
 
     def read_result(self, payload: Payload) -> Any:
-        """A result or an item. Raises ``HandlerFailed`` if it is not what the annotation promises."""
+        """Decode a result or an item. Raises ``HandlerFailed`` if it does not match the annotation."""
         try:
             return self.result.quickly(payload)
         except UNREADABLE:
@@ -217,7 +234,8 @@ class Signature:
             failure = HandlerFailed(
                 "TypeError", f"the result of {self.name} does not match its return annotation: {error}"
             )
-        failure.args = (failure.error_text,)  # the function has raised nothing
+        # The usual message would say that the function has raised an exception, which it has not.
+        failure.args = (failure.error_text,)
         raise failure
 
     # -- the server's side ---------------------------------------------------------------------------------------------
@@ -227,7 +245,8 @@ class Signature:
         declared_only = payload[0] == wire.DECLARED_ONLY if payload else False
         try:
             if not declared_only:
-                return asdict(self._arguments.quickly(payload))  # no JSON is a MessagePack map
+                # This fast path cannot misread JSON, which is never a valid MessagePack map.
+                return asdict(self._arguments.quickly(payload))
         except UNREADABLE:
             pass
         try:
@@ -277,6 +296,7 @@ class Signature:
 
     def write_reply(self, value: object, call: Payload) -> bytes:
         """A result or an item, in the form that the payload of its call asks for. Raises ``TypeError``."""
+        # An ordinary call begins like a MessagePack map. JSON begins with a lower byte.
         is_ordinary = call and 0x80 <= call[0] < wire.DECLARED_ONLY
         if is_ordinary and not self._checks_result:
             try:
@@ -286,10 +306,11 @@ class Signature:
         return self.write_result(value, is_json(call), declared_only=not is_ordinary)
 
     def write_result(self, value: object, as_json: bool, *, declared_only: bool = False) -> bytes:
-        """A result or an item. Raises ``TypeError``."""
+        """Encode a result or an item. Raises ``TypeError``."""
         try:
             data = self._result_writer.write(value, as_json, declared_only=declared_only)
-            if self._checks_result:  # a caller without the signature cannot check it
+            # The server checks the constraints, because a caller without the signature cannot.
+            if self._checks_result:
                 with suppress(RecursionError):
                     check_constraints(self.result.type, value, all_of_them=True)
         except Mismatch as error:
@@ -301,7 +322,8 @@ class Signature:
         return self._result_writer.has_untyped_json(result)
 
     def describe(self) -> FunctionInfo:
-        from zmesh.functions import schemas  # callers do not need it
+        # The import is deferred, because programs that only call functions do not need it.
+        from zmesh.functions import schemas
 
         arguments = schemas.arguments_schema(self._arguments, self._defaults, self.text)
         result = schemas.schema_of(self.result.type, is_result=True)
@@ -321,7 +343,8 @@ def result_reader(function: Callable[..., Any], name: str) -> Reader:
     inner = list(layers_of(function))[-1]
     try:
         annotation = function if isinstance(function, type) else declared_signature(function).return_annotation
-    except (TypeError, ValueError):  # a built-in one
+    except (TypeError, ValueError):
+        # Some built-in functions have no signature.
         annotation = _EMPTY
     hint = _hint(annotation, inner, name, "the result")
     awaited = _without_metadata(hint)
@@ -331,14 +354,16 @@ def result_reader(function: Callable[..., Any], name: str) -> Reader:
         # This reader is cached, but lacks the names that a recursive alias may need.
         reader = reader_of(hint)
         return reader.keeping_classes if isinstance(hint, typing.TypeVar) else reader
-    names = _names_of(inner)
+    names = _namespace_of(inner)
     return Reader(_resolved(_serializable_members(hint, names), names, name, "the result"))
 
 
 def _serializable_members(hint: Any, names: Mapping[str, Any]) -> Any:
     """Reduce a union such as ``Reply | Stream`` to what a step can record, unless that leaves only ``None``."""
+    if typing.get_origin(hint) not in (typing.Union, UnionType):
+        return hint
     members = []
-    for member in typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, UnionType) else ():
+    for member in typing.get_args(hint):
         with suppress(Mismatch):
             resolve(member, names)
             members.append(member)
@@ -349,15 +374,21 @@ def context_parameter(function: Callable[..., Any]) -> tuple[str, type] | tuple[
     """The name of the function's first parameter and the class ``Context``, if the parameter is one."""
     with suppress(UsageError, TypeError, ValueError):
         first, *_ = declared_signature(function).parameters.values()
-        if _is_context(hint := _hint(first.annotation, list(layers_of(function))[-1], "", first.name)):
+        *_, inner = layers_of(function)
+        hint = _hint(first.annotation, inner, "", first.name)
+        if _is_context(hint):
             return first.name, _context_class(hint)
     return None, None
 
 
 def declared_signature(function: Callable[..., Any]) -> inspect.Signature:
-    """Python 3.14 evaluates all annotations at once, and fails for a name that is imported under ``TYPE_CHECKING``."""
+    """Read a signature without failing on annotations that cannot be evaluated.
+
+    By default, Python 3.14 evaluates them all at once, and fails for a name that is imported under ``TYPE_CHECKING``.
+    """
     if sys.version_info >= (3, 14):
-        annotationlib = import_module("annotationlib")  # by name: import checks on Python 3.11 do not know it
+        # The module is imported by name, because import checks on Python 3.11 do not know it.
+        annotationlib = import_module("annotationlib")
         return inspect.signature(function, annotation_format=annotationlib.Format.FORWARDREF)
     return inspect.signature(function)
 
@@ -381,7 +412,8 @@ def _hint(annotation: Any, function: Any, name: str, what: str) -> Any:
         return Any
     try:
         hint = evaluated(annotation, getattr(function, "__globals__", {}), _enclosed(function))
-        without_aliases(hint)  # the value of an alias is evaluated when it is first used
+        # Aliases are evaluated lazily. Force that here, so that an error gets the message below.
+        without_aliases(hint)
     except (NameError, TypeError, AttributeError, SyntaxError) as error:
         raise UsageError(
             f"{name}: cannot resolve the annotation of {what}: {error}. Define or import its types at module level, "
@@ -390,7 +422,7 @@ def _hint(annotation: Any, function: Any, name: str, what: str) -> Any:
     return hint
 
 
-def _names_of(function: Any) -> Mapping[str, Any]:
+def _namespace_of(function: Any) -> Mapping[str, Any]:
     return collections.ChainMap(_enclosed(function), getattr(function, "__globals__", {}))
 
 
@@ -399,11 +431,13 @@ def pack_named(function: str, arguments: Mapping[str, Any], encode: Callable[[An
     try:
         return encode(arguments)
     except Mismatch as whole:
-        for name, value in arguments.items() if not whole.path else ():
-            try:
-                encode({name: value})
-            except Mismatch as error:
-                raise InvalidArguments.at(function, name, error.problem) from None
+        if not whole.path:
+            # Encode the arguments one by one, to find the one at fault.
+            for name, value in arguments.items():
+                try:
+                    encode({name: value})
+                except Mismatch as error:
+                    raise InvalidArguments.at(function, name, error.problem) from None
         raise InvalidArguments.at(function, whole.path, whole.problem) from None
 
 
@@ -416,10 +450,11 @@ def _fields_of(resolved: graph.Type) -> list[graph.RecordField]:
 
 def _enclosed(function: Any) -> dict[str, Any]:
     """The names that a nested function takes from the one around it, and its type parameters."""
-    names = {each.__name__: each for each in getattr(function, "__type_params__", ())}
+    names = {parameter.__name__: parameter for parameter in getattr(function, "__type_params__", ())}
     if inspect.isfunction(function):
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            with suppress(ValueError):  # not assigned yet
+            # Reading a cell fails if its variable has no value yet.
+            with suppress(ValueError):
                 names[name] = cell.cell_contents
     return names
 
@@ -430,11 +465,11 @@ def _is_context(hint: Any) -> bool:
 
 def _context_class(hint: type) -> type:
     """Return ``Context``, which a higher layer defines. A function gets that class even if it declares a subclass."""
-    return next((each for each in hint.__mro__ if ContextParameter in each.__bases__), hint)
+    return next((base for base in hint.__mro__ if ContextParameter in base.__bases__), hint)
 
 
 def _without_field(parameter: inspect.Parameter, hint: Any) -> tuple[inspect.Parameter, Any]:
-    """``n: int = pydantic.Field(3, ge=1)`` as ``n: Annotated[int, Ge(1)] = 3``. A field with a factory stays."""
+    """Rewrite ``n: int = pydantic.Field(3, ge=1)`` as ``n: Annotated[int, Ge(1)] = 3``. A default factory is kept."""
     field = parameter.default
     if not is_field_info(field):
         return parameter, hint
@@ -451,4 +486,5 @@ def _default(parameter: inspect.Parameter) -> Any:
         return msgspec.field(default_factory=parameter.default.default_factory)
     if isinstance(parameter.default, str | int | float | None):
         return parameter.default
-    return msgspec.field(default_factory=lambda: parameter.default)  # the same object, as in a local call
+    # Every call gets the same default object, as in a local call.
+    return msgspec.field(default_factory=lambda: parameter.default)

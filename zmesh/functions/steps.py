@@ -48,17 +48,20 @@ class RemoteFunction:
 class Parameters(NamedTuple):
     """What it takes to recognize one call of a function, however it is written."""
 
-    positional: tuple[str, ...] = ()  # their names
-    defaults: dict[str, bytes] = {}  # noqa: RUF012  # canonical forms; never changed
+    # The names of the parameters that can be passed by position.
+    positional: tuple[str, ...] = ()
+    # The canonical form of each default value.
+    defaults: dict[str, bytes] = {}  # noqa: RUF012  # The dict is never changed.
 
     @classmethod
     def of(cls, parameters: Collection[inspect.Parameter]) -> Parameters:
         defaults = {}
-        for each in parameters:
+        for parameter in parameters:
             with suppress(Mismatch):
-                if each.default is not each.empty:
-                    defaults[each.name] = canonical(each.default)
-        names = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+                if parameter.default is not parameter.empty:
+                    defaults[parameter.name] = canonical(parameter.default)
+        positional_kinds = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+        names = [parameter.name for parameter in parameters if parameter.kind in positional_kinds]
         return cls(tuple(names), defaults)
 
 
@@ -71,13 +74,16 @@ class _Function(NamedTuple):
     parameters: Parameters
 
 
-# By whether it is bound, since a method then has one parameter less.
-_KNOWN: Final = {is_bound: WeakKeyDictionary[object, _Function]() for is_bound in (False, True)}
+# Bound methods have a cache of their own, because they have one parameter less than their function.
+_KNOWN_FUNCTIONS: Final = WeakKeyDictionary[object, _Function]()
+_KNOWN_METHODS: Final = WeakKeyDictionary[object, _Function]()
 
 
 def _inspect(work: Any, name: str) -> _Function:
     function = getattr(work, "__func__", work)
-    cache = _KNOWN[function is not work] if isinstance(function, FunctionType) else None
+    cache = None
+    if isinstance(function, FunctionType):
+        cache = _KNOWN_FUNCTIONS if function is work else _KNOWN_METHODS
     known = None if cache is None else cache.get(function)
     if known is None:
         try:
@@ -118,7 +124,7 @@ class Step:
                 work.close()
             raise UsageError(f"step() takes a function and its arguments, as in step(search, topic), not {work!r:.100}")
         self.call = partial(work, *args, **kwargs)
-        # Scalars are no context, and cannot change.
+        # Most work can be skipped for scalar arguments, because none of them is a context, and none can change.
         self._has_only_scalars = SCALARS.issuperset(map(type, (*args, *kwargs.values())))
         self.id = step_id
         # The arguments do not identify a step whose id the user has chosen, so it reads only a part of large ones.
@@ -127,7 +133,9 @@ class Step:
         self.binding = MAX_PATHS if is_wrapped else 0
         self.retry_policy = retry_policy
         self._is_remote = isinstance(work, RemoteFunction)
-        self._at_call: ContentsCheckpoint | None = None  # until the arguments are fixed
+        # The contents of the arguments at the time of the call, from ``remember_arguments`` until ``fix_arguments``.
+        self._at_call: ContentsCheckpoint | None = None
+        # The same checkpoint afterwards, if the step has got copies of any arguments.
         self._with_copies: ContentsCheckpoint | None = None
         if isinstance(work, RemoteFunction):
             self.name = work.name
@@ -148,7 +156,8 @@ class Step:
                     "arguments: write step(search, topic) instead of step(lambda: search(topic))"
                 )
             label, self._reader, self.is_plain, self._parameters = _inspect(work, self.name)
-            self.label = qualified_name(work) if isinstance(work, MethodType) else label  # that depends on the instance
+            # A method's label depends on the class of its instance, so the cached one does not apply.
+            self.label = qualified_name(work) if isinstance(work, MethodType) else label
         self._name_arguments()
         if is_wrapped:
             self._reader = self._reader.keeping_classes
@@ -162,12 +171,13 @@ class Step:
         keywords = self.call.keywords
         names: Iterable[str] = self._parameters.positional
         if len(args) > len(self._parameters.positional):
-            names = chain(names, map("*{}".format, count()))  # for ``*args``
+            # The values of ``*args`` are named "*0", "*1" and so on.
+            names = chain(names, map("*{}".format, count()))
         self._named: list[tuple[str, Any]] = [*zip(names, args, strict=False), *keywords.items()]
         if not self._has_only_scalars:
-            self._named = [(name, each) for name, each in self._named if not isinstance(each, ContextParameter)]
-            args = tuple(None if isinstance(each, ContextParameter) else each for each in args)
-            keywords = {name: each for name, each in keywords.items() if not isinstance(each, ContextParameter)}
+            self._named = [(name, value) for name, value in self._named if not isinstance(value, ContextParameter)]
+            args = tuple(None if isinstance(value, ContextParameter) else value for value in args)
+            keywords = {name: value for name, value in keywords.items() if not isinstance(value, ContextParameter)}
         self._as_passed = args, keywords
 
     # -- identity ------------------------------------------------------------------------------------------------------
@@ -205,7 +215,12 @@ class Step:
         checksum = partial(plain_checksum, as_prose=self.has_chosen_id, ignores_temporary=ignores_temporary)
         # A wrapped function without arguments is not identified by its closure, which may hold a counter.
         data = self._data if self.call.args or self.call.keywords or not self.binding else []
-        for name, value, form in sorted(data, key=lambda each: str(positions.get(each[0], each[0]))):
+
+        def sort_key(argument: tuple[str, Any, bytes]) -> str:
+            name, _, _ = argument
+            return str(positions.get(name, name))
+
+        for name, value, form in sorted(data, key=sort_key):
             if len(checksums) < MAX_PATHS and form != self._parameters.defaults.get(name):
                 is_large = len(form) > MAX_COMPARED_BYTES and not isinstance(value, str | bytes)
                 is_ignored = is_large or is_in_use(value)
@@ -221,8 +236,10 @@ class Step:
         """
         if self.binding and self._has_temporary_path:
             return canonical((self.id, *self.checksums(is_in_use, ignores_temporary=True).values()))
+        if self.id is not None:
+            return None
         try:
-            return canonical((self.label, *self._as_passed), keeps_defaults=True) if self.id is None else None
+            return canonical((self.label, *self._as_passed), keeps_defaults=True)
         except Mismatch:
             return None
 
@@ -242,7 +259,8 @@ class Step:
         named = self._named
         if inspect.isfunction(function) and not (self.call.args or self.call.keywords):
             values = [*(function.__defaults__ or ())]
-            with suppress(ValueError):  # a variable has no value yet
+            # Reading a cell fails if its variable has no value yet.
+            with suppress(ValueError):
                 values += [cell.cell_contents for cell in function.__closure__ or ()]
             named = [(f"*{number}", value) for number, value in enumerate(values)]
         data = []
@@ -255,28 +273,34 @@ class Step:
     @property
     def legacy_identity(self) -> bytes | None:
         """The identity in formats 3 and 4, which know neither modules nor defaults; None if it has none."""
+        if self.id is not None:
+            return None
         try:
-            return write_in_order((self.name, *self._as_passed)) if self.id is None else None
+            return write_in_order((self.name, *self._as_passed))
         except Mismatch:
             return None
 
     # -- arguments -----------------------------------------------------------------------------------------------------
 
     def mutable_arguments(self) -> dict[int | str, Any]:
-        """Those that the step may change, by keys that survive the changes of code that its identity survives."""
+        """Return the arguments that the step may change.
+
+        Each key is a position or a name, chosen so that it survives the same changes of code as the step's identity.
+        """
         if self._is_remote or self._has_only_scalars:
             return {}
         names = self._parameters.positional
         arguments: dict[int | str, Any] = dict(enumerate(self.call.args))
-        arguments |= {
-            names.index(name) if name in names[len(self.call.args) :] else name: each
-            for name, each in self.call.keywords.items()
-        }
+        for name, value in self.call.keywords.items():
+            if name in names[len(self.call.args) :]:
+                arguments[names.index(name)] = value
+            else:
+                arguments[name] = value
         renamed: dict[int | str, str] = {} if self.id is None else dict(enumerate(names))
         mutable = {
-            renamed.get(key, key): each
-            for key, each in arguments.items()
-            if type(each) not in SCALARS and not isinstance(each, ContextParameter)
+            renamed.get(key, key): value
+            for key, value in arguments.items()
+            if type(value) not in SCALARS and not isinstance(value, ContextParameter)
         }
         return {key: mutable[key] for key in sorted(mutable, key=str)}
 
@@ -288,7 +312,7 @@ class Step:
         saved: set[int] = set()
         for key, argument in arguments.items():
             tracked = TrackedArgument(argument)
-            saved.update(id(each.value) for each in tracked.baselines.values() if each.is_complete)
+            saved.update(id(baseline.value) for baseline in tracked.baselines.values() if baseline.is_complete)
             if not tracked.is_complete:
                 names: dict[int | str, str] = dict(enumerate(self._parameters.positional))
                 warn_once(
@@ -319,12 +343,12 @@ class Step:
         checkpoint = self._at_call
         self._at_call = None
         if checkpoint is not None and checkpoint.has_changed(ignore=self._is_in_use):
-            keywords = {name: checkpoint.as_it_was(each) for name, each in self.call.keywords.items()}
+            keywords = {name: checkpoint.as_it_was(value) for name, value in self.call.keywords.items()}
             self.call = partial(self.call.func, *map(checkpoint.as_it_was, self.call.args), **keywords)
             self._with_copies = checkpoint
 
     def merge_copies(self) -> None:
-        """The step has ended. Pass its changes to those copies on to the job. Raises ``UsageError``."""
+        """After the step has ended, apply its changes of the copies to the originals. Raises ``UsageError``."""
         if self._with_copies is not None:
             self._with_copies.merge_copies(self.name)
 
@@ -360,5 +384,6 @@ def _parameters_of_remote(signature: Signature | None) -> Parameters:
 def _parameters_of(function: Callable[..., Any]) -> Collection[inspect.Parameter]:
     try:
         return declared_signature(function).parameters.values()
-    except (TypeError, ValueError, NameError):  # a built-in one
+    except (TypeError, ValueError, NameError):
+        # Some built-in functions have no signature.
         return ()

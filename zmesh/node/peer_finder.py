@@ -21,10 +21,14 @@ from zmesh.registry.initial_sync import InitialSync
 from zmesh.registry.registry import Registry
 from zmesh.security import RunningNode
 
-MAX_LOCAL_NODES: Final = 8  # on this machine, dialled at the start. One is enough, but some may be shutting down
-DIAL_OTHERS: Final = Backoff(0.25, 4.0)  # between checks whether the first local node is admitting this one
-ADMISSION_CHECKS: Final = 12  # 36 s, longer than a node holds a request to join back
-LOCAL_NODE_TIMEOUT_S: Final = 1.0  # for a node of this machine to answer
+# At most this many nodes of this machine are dialled at the start. One is enough, but some may be shutting down.
+MAX_LOCAL_NODES: Final = 8
+# The backoff between checks whether the first local node is still admitting this one.
+DIAL_OTHERS: Final = Backoff(0.25, 4.0)
+# These checks take 36 s together, which is longer than a node holds back a request to join.
+ADMISSION_CHECKS: Final = 12
+# How long a node of this machine may take to answer.
+LOCAL_NODE_TIMEOUT_S: Final = 1.0
 
 
 class PeerFinder:
@@ -47,7 +51,8 @@ class PeerFinder:
         own_record: OwnRecord,
         one_way_diagnosis: OneWayDiagnosis,
     ) -> None:
-        self.join_addresses: Sequence[str] = ()  # those that were passed to ``join_network``
+        # The addresses that were passed to ``join_network``.
+        self.join_addresses: Sequence[str] = ()
         self._config = config
         self._home = home
         self._environment = environment
@@ -58,8 +63,10 @@ class PeerFinder:
         self._one_way_diagnosis = one_way_diagnosis
         self._discovery: DiscoveryService | None = None
         self._peer_cache: PeerCache | None = None
-        self.has_local_seed = False  # whether a seed address belongs to a running node of this machine
-        self._dials_first_only = True  # of the local nodes: until ``_dial_later`` has run
+        # Whether a seed address belongs to a running node of this machine.
+        self.has_local_seed = False
+        # Only the first local node is dialled, until ``_dial_later`` has run.
+        self._dials_first_only = True
         self._tasks = Tasks(runtime.incidents)
         self.initial_sync = InitialSync(
             registry,
@@ -124,7 +131,9 @@ class PeerFinder:
         local_nodes = self._local_peers()
         if local_nodes:
             return min(len(local_nodes), MAX_LOCAL_NODES), True
-        return (1 if self._expects_remote_node() else 0), False
+        if self._expects_remote_node():
+            return 1, False
+        return 0, False
 
     def _expects_remote_node(self) -> bool:
         if self.seed_addresses():
@@ -134,13 +143,16 @@ class PeerFinder:
                 return False
             return bool(self._config.mdns or self._config.discover or self._home.remembered())
         except KeystoreError:
-            return False  # no addresses are remembered; this was reported at the start
+            # The stored addresses cannot be read, which was reported at the start.
+            return False
 
     def _stalled_nodes(self) -> set[str]:
         """The running nodes of this machine that the registry lacks, and seeds that accept connections in silence."""
         listed = {record.node_id for record in self._registry.table.present_records()}
         stalled = {node.node_id for node in self._local_peers()} - listed
-        return stalled | self._control.stalled_seeds() if self._registry.is_alone else stalled
+        if self._registry.is_alone:
+            stalled |= self._control.stalled_seeds()
+        return stalled
 
     def _connecting_peers(self) -> set[str]:
         """The peers that were found, but are not listed yet."""
@@ -179,8 +191,9 @@ class PeerFinder:
         return [node for node in self._home.local_nodes() if node.node_id != self._runtime.node_id]
 
     def _dial_local_nodes(self) -> bool:
-        """Returns whether there are any."""
-        nodes = self._local_peers()[: 1 if self._dials_first_only else MAX_LOCAL_NODES]
+        """Dial the other nodes of this machine, and return whether there are any."""
+        limit = 1 if self._dials_first_only else MAX_LOCAL_NODES
+        nodes = self._local_peers()[:limit]
         self._dial(nodes)
         return bool(nodes)
 

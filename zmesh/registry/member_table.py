@@ -24,12 +24,14 @@ from zmesh.registry.event_stream import EventStream
 from zmesh.registry.events import RegistryEvent, RegistryEventKind, RegistrySnapshot, absence_of, agent_status
 from zmesh.security.crypto.certificates import is_ephemeral
 
-CLOCKS_APART_MS: Final = 60_000  # clocks of members that differ by more are set wrong
+# Clocks of members that differ by more than this are considered wrong.
+CLOCKS_APART_MS: Final = 60_000
 MAX_FORMER_QUEUES: Final = 10_000  # This bounds the memory for a node that keeps joining new queues.
 MET_NOBODY: Final = "no other node of the mesh has been found"
 
 
-LIVENESS_AFTER: Final = {  # a CHANGED event does not affect it
+# A CHANGED event does not affect a node's liveness.
+LIVENESS_AFTER: Final = {
     MemberEventKind.JOINED: NodeStatus.ACTIVE,
     MemberEventKind.RESTARTED: NodeStatus.ACTIVE,
     MemberEventKind.RECOVERED: NodeStatus.ACTIVE,
@@ -63,20 +65,28 @@ class ListedNode:
 
     def __init__(self, record: NodeRecord, host: str, fingerprint: str, *, is_self: bool = False) -> None:
         self.record = replace(record, agents=())
-        self.agents: dict[int, AgentRecord] = {}  # by id
-        self.former_agents: frozenset[int] = frozenset()  # those that it had when it last went away or restarted
-        self.former_queues: set[tuple[str, str]] = set()  # those that it has had members of, before version 0.8
+        self.agents: dict[int, AgentRecord] = {}
+        # The ids of the agents that the node had when it last went away or restarted.
+        self.former_agents: frozenset[int] = frozenset()
+        # For a node before version 0.8, all queue groups of which it has ever had a member.
+        self.former_queues: set[tuple[str, str]] = set()
         self.host = host
         self.fingerprint = fingerprint
         self.is_self = is_self
-        self.liveness = NodeStatus.ACTIVE  # ACTIVE, INACTIVE or DISCONNECTED: what the membership has seen
-        self.has_left = False  # it has announced that it leaves
+        # What the membership protocol has seen: ACTIVE, INACTIVE or DISCONNECTED.
+        self.liveness = NodeStatus.ACTIVE
+        # Whether the node has announced that it leaves.
+        self.has_left = False
         self.is_expelled = False  # Its machine was revoked or forgotten.
         self.routable = True
-        self.relay = ""  # see ``NodeInfo``
-        self.shift = 0  # see ``PeerNotice``
-        self.heard_ms = 0  # never
-        self.seen_ms = 0  # when its agents were last listed here
+        # The member through which this node reaches it, if any.
+        self.relay = ""
+        # The difference between the ports at which it is reached and those that it announces. See ``PeerNotice``.
+        self.shift = 0
+        # When the node was last heard, or 0 if never.
+        self.heard_ms = 0
+        # When its list of agents was last updated here.
+        self.seen_ms = 0
 
     @property
     def status(self) -> NodeStatus:
@@ -141,12 +151,14 @@ class MeshMemberTable:
         why_not_dialled: Callable[[], str],
     ) -> None:
         """The parameters are those of ``Registry``."""
-        self.nodes: dict[str, ListedNode] = {}  # by name, in the order in which they were first seen
+        # The nodes by name, in the order in which they were first seen.
+        self.nodes: dict[str, ListedNode] = {}
         self.own: ListedNode | None = None
         # The version grows whenever a node is added, changed or removed, so that periodic checks can cache what they
         # derive from all members. Changes of this node's own agents do not count.
         self.version = 0
-        self.on_change: list[Callable[[str], None]] = []  # They get the name of the node that has raised the version.
+        # These callbacks get the name of the node whose change has raised the version.
+        self.on_change: list[Callable[[str], None]] = []
         self.index = AgentIndex()
         self.thread = LoopThread(running_loop())
         self._last_heard_ms = last_heard_ms
@@ -154,8 +166,9 @@ class MeshMemberTable:
         self._shared_id = shared_id
         self._connection_to = connection_to
         self._why_not_dialled = why_not_dialled
-        self._up: list[NodeRecord] | None = None  # the result of ``records_up``, until a node changes
-        self._by_name: dict[str, list[str]] | None = None  # the results of ``nodes_named``, until a node changes
+        # The results of ``records_up`` and ``nodes_named`` are cached until a node changes.
+        self._up: list[NodeRecord] | None = None
+        self._by_name: dict[str, list[str]] | None = None
         self._events: EventStream[RegistryEvent] = EventStream()
         self._changed = asyncio.Event()
         self._is_closed = False
@@ -190,8 +203,8 @@ class MeshMemberTable:
         if self._by_name is None:
             self._by_name = {}
             for node_id in self.nodes:
-                for each in names_of(node_id):
-                    self._by_name.setdefault(each, []).append(node_id)
+                for alias in names_of(node_id):
+                    self._by_name.setdefault(alias, []).append(node_id)
         return self._by_name.get(name, ())
 
     def last_home_of(self, agent_id: int) -> str | None:
@@ -303,22 +316,26 @@ class MeshMemberTable:
         node.shift = shift
         node.relay = relay
         node.liveness = LIVENESS_AFTER.get(event.kind, node.liveness)
-        node.has_left = event.kind is MemberEventKind.LEFT or (
-            node.has_left and node.liveness is NodeStatus.DISCONNECTED
-        )
+        if event.kind is MemberEventKind.LEFT:
+            node.has_left = True
+        elif node.liveness is not NodeStatus.DISCONNECTED:
+            node.has_left = False
         if LIVENESS_AFTER.get(event.kind) is NodeStatus.ACTIVE:
             node.is_expelled = False
-        node.heard_ms = self.last_heard_ms(node)  # the control plane may forget the node first
+        # Copy the time, because the control plane may forget the node before this table does.
+        node.heard_ms = self.last_heard_ms(node)
         has_moved = node.record.introduction_port != record.introduction_port
         has_restarted = node.record.incarnation != record.incarnation
-        node.record = replace(record, agents=())  # each agent has an event of its own, below
+        # The agents are stored separately below, and each gets an event of its own.
+        node.record = replace(record, agents=())
         self._note_change(node)
         node.routable = node.routable or node.liveness is not NodeStatus.DISCONNECTED
         if event.kind is MemberEventKind.LEFT:
             self.forget_agents(record.node_id)
         if not is_watched:
             self._emit()
-        elif event.kind is not MemberEventKind.CHANGED or node.info(0) != before:  # else only its agents have changed
+        elif event.kind is not MemberEventKind.CHANGED or node.info(0) != before:
+            # The node gets no event if only its agents have changed.
             self._emit(self._event(node, KIND_OF[event.kind], event.reason))
         if event.kind is not MemberEventKind.LEFT:
             self._replace_agents(node, record.agents, has_moved, has_restarted)
@@ -394,7 +411,8 @@ class MeshMemberTable:
             node.former_queues.update(queue for agent in (*added, *changed) for queue in agent.queues)
         if gone and (has_restarted or not node.routable):
             node.former_agents = frozenset(before)
-        if has_restarted:  # others may have taken over its ids: it has registered its agents again
+        # A restarted node claims its agent ids again, because other nodes may have taken them over.
+        if has_restarted:
             node.seen_ms = 0
             for agent in remaining:
                 self.index.claim(node_id, agent.agent_id, self._since(node, agent))
@@ -479,8 +497,9 @@ class MeshMemberTable:
     def _agent_events(
         self, node: ListedNode, kind: RegistryEventKind, agents: Iterable[AgentRecord]
     ) -> list[RegistryEvent]:
-        info = self.info(node)  # once, because it lists all agents of the node
-        return [RegistryEvent(kind=kind, node=info, agent=node.agent(one, info.last_heartbeat)) for one in agents]
+        # All events share one ``NodeInfo``, which is costly because it lists all agents of the node.
+        info = self.info(node)
+        return [RegistryEvent(kind=kind, node=info, agent=node.agent(record, info.last_heartbeat)) for record in agents]
 
     def _emit_agents(self, node: ListedNode, kind: RegistryEventKind, agents: Sequence[AgentRecord]) -> None:
         if not agents:

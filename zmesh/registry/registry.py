@@ -237,7 +237,9 @@ class Registry:
         heartbeats keeps its ids. Otherwise, an attacker could take over an agent by delaying the owner's heartbeats.
         """
         homes = [node_id for node_id in self.table.index.homes_of(agent_id) if self.table.nodes[node_id].routable]
-        return next(filter(self.table.is_present, homes), homes[0] if homes else None)
+        if not homes:
+            return None
+        return next(filter(self.table.is_present, homes), homes[0])
 
     def capable(self, capability: str) -> list[tuple[int, str, int]]:
         """Internal. Return the active agents that have a capability, as sorted (agent id, node id, weight) tuples.
@@ -250,8 +252,17 @@ class Registry:
             if why := self.table.why_missing():
                 error.args = (f"{error}; {why}",)
             raise
-        found = [entry for entry in found if self.home_of(entry[0]) == entry[1]] or found
-        return [entry for entry in found if UNREACHABLE_KEY not in self.agents_of(entry[1])[entry[0]].metadata] or found
+        # If several nodes have registered one id, prefer the node that receives its messages.
+        owners = [
+            (agent_id, node_id, weight) for agent_id, node_id, weight in found if self.home_of(agent_id) == node_id
+        ]
+        found = owners or found
+        reachable = [
+            (agent_id, node_id, weight)
+            for agent_id, node_id, weight in found
+            if UNREACHABLE_KEY not in self.agents_of(node_id)[agent_id].metadata
+        ]
+        return reachable or found
 
     def is_offered(self, name: str | tuple[str, str]) -> bool:
         """Internal. Whether any agent offers ``name``, which is either a capability or a (topic, queue name) pair."""

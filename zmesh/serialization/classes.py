@@ -16,11 +16,14 @@ from zmesh.serialization.mismatch import Mismatch, shown, warn_once
 from zmesh.serialization.resolver import CACHED_TYPES, resolve, specialized
 from zmesh.serialization.wire import CLASS_KEY, UNDECLARED, field_names
 
-MAX_CLASS_NAMES: Final = 32  # of an instance and its base classes
-MAX_SHOWN_FIELDS: Final = 50  # in a warning
+# A payload names at most this many classes for an instance: its own, and its bases.
+MAX_CLASS_NAMES: Final = 32
+# A warning names at most this many fields.
+MAX_SHOWN_FIELDS: Final = 50
 _FRAMEWORK_BASES: Final = ("msgspec:Struct", "pydantic.main:BaseModel")
 _SCRIPTS: Final = ("__main__", "__mp_main__")
-Members = Iterable[list[str]]  # the lineage of each class in a sender's type
+# The ``lineage`` of each class in a sender's type.
+Members = Iterable[list[str]]
 
 
 def full_name(cls: type) -> str:
@@ -35,8 +38,8 @@ def is_framework_base(cls: type) -> bool:
 @lru_cache(CACHED_TYPES)
 def lineage(cls: Any) -> tuple[str, ...]:
     """The full names of a class and of its bases that can be an annotation, the nearest first."""
-    bases = [each for each in cls.__mro__[1:] if field_names(each) is not None or hasattr(each, "_fields")]
-    own_bases = [each for each in bases if not is_framework_base(each)]
+    bases = [base for base in cls.__mro__[1:] if field_names(base) is not None or hasattr(base, "_fields")]
+    own_bases = [base for base in bases if not is_framework_base(base)]
     return tuple(dict.fromkeys(map(full_name, [cls, *own_bases])))[:MAX_CLASS_NAMES]
 
 
@@ -44,13 +47,14 @@ def names_in(data: dict[Any, Any]) -> list[str]:
     """The classes that a map names, the most specific first. Version 0.5.0 and JSON callers send no modules."""
     given = data.get(CLASS_KEY)
     entries = given[: MAX_CLASS_NAMES + 1] if isinstance(given, list) else [given]
-    names = [each for each in entries if isinstance(each, str) and not each.startswith(UNDECLARED)]
+    names = [entry for entry in entries if isinstance(entry, str) and not entry.startswith(UNDECLARED)]
     return [name for name in names if ":" in name] or names
 
 
 def has_name(cls: type, name: str) -> bool:
     """Whether a class has this name, in whatever module."""
-    short_name = name.rpartition(":")[2].rpartition(".")[2]
+    _, _, qualified_name = name.rpartition(":")
+    _, _, short_name = qualified_name.rpartition(".")
     return short_name in (cls.__name__, generic_origin(cls).__name__)
 
 
@@ -58,9 +62,10 @@ def family(base: type) -> list[type]:
     """A class and its loaded subclasses, at any depth."""
     found = [base]
     seen = {id(base)}
+    # The list grows while it is traversed.
     for cls in found:
         direct: list[type] = type.__subclasses__(cls)
-        subclasses = [each for each in direct if id(each) not in seen]
+        subclasses = [subclass for subclass in direct if id(subclass) not in seen]
         seen.update(map(id, subclasses))
         found += subclasses
     return found
@@ -76,23 +81,30 @@ def nearest_loaded(declared: type, names: Iterable[str]) -> tuple[type, int] | N
     # A later class replaces an earlier one of its name: ``slots=True`` and reloading both leave the old one behind.
     loaded = {full_name(cls): generic_origin(cls) for cls in family(declared)} | {full_name(declared): declared}
     has_moved = full_name(declared) not in names and not is_framework_base(declared)
-    for at, name in enumerate(names):
+    for position, name in enumerate(names):
         if name in loaded:
-            return loaded[name], at
+            return loaded[name], position
         module, _, qualified_name = name.rpartition(":")
-        namesakes = [cls for cls in loaded.values() if qualified_name == (cls.__qualname__ if module else cls.__name__)]
+        if module:
+            namesakes = [cls for cls in loaded.values() if cls.__qualname__ == qualified_name]
+        else:
+            namesakes = [cls for cls in loaded.values() if cls.__name__ == qualified_name]
         if not (has_moved or module in _SCRIPTS):
             namesakes = [cls for cls in namesakes if cls.__module__ in _SCRIPTS]
         if len(namesakes) == 1:
-            return namesakes[0], at
+            return namesakes[0], position
         if has_moved and has_name(declared, name):
-            return declared, at
-    return (declared, len(names)) if names and is_framework_base(declared) else None
+            return declared, position
+    if names and is_framework_base(declared):
+        return declared, len(names)
+    return None
 
 
 def is_other_member(declared: type, names: list[str], members: Members) -> bool:
     """Whether the sender's type has the declared class among its ``members``, but the named class is not that one."""
-    return bool(names) and not nearest_loaded(declared, names) and any(nearest_loaded(declared, m) for m in members)
+    if not names or nearest_loaded(declared, names):
+        return False
+    return any(nearest_loaded(declared, member) for member in members)
 
 
 @lru_cache(CACHED_TYPES)
@@ -118,7 +130,10 @@ def describe_loss(name: str, arrives_as: type, dropped: Iterable[object], reason
 
 
 def warn_of_undeclared_attributes(value: object) -> None:
-    """A subclass without its base's decorator can set attributes in its own ``__init__``, but only fields are sent."""
+    """Warn of attributes that are not sent because they are no fields.
+
+    A subclass that lacks its base's decorator can set such attributes in its own ``__init__``.
+    """
     cls = type(value)
     if "__init__" not in vars(cls) or vars(cls).keys() & {"__dataclass_fields__", "__attrs_attrs__"}:
         return
@@ -128,7 +143,7 @@ def warn_of_undeclared_attributes(value: object) -> None:
 
 def are_twins(one: Record, other: Record) -> bool:
     """Whether the maps of two classes have the same keys, and no tag or ``Literal`` tells them apart."""
-    if any(each.flavor is Flavor.TYPED_DICT or each.is_array or each.is_root for each in (one, other)):
+    if any(record.flavor is Flavor.TYPED_DICT or record.is_array or record.is_root for record in (one, other)):
         return False
     return one.cls is not other.cls and one.written_keys == other.written_keys and not one.contradicts(other)
 
@@ -156,4 +171,5 @@ def _project(cls: type) -> str:
     if package == "zmesh" or package in sys.stdlib_module_names:
         return package
     path = getattr(sys.modules.get(package), "__file__", None) or ""
+    # Installed packages are in site-packages or dist-packages.
     return package if "-packages" in path else ""

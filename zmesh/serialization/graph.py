@@ -21,28 +21,40 @@ from zmesh.base.lazy import cached_property
 from zmesh.serialization.constraints import Constraint
 from zmesh.serialization.mismatch import Step
 
+# A type, with all the values that appear in its place. A list of orders has one column for each field of an order.
 Column = tuple["Type", Collection[Any]]
 
-ARGUMENTS_MODULE: Final = "zmesh.arguments"  # of the generated classes that hold the arguments of a function
+# The module name of the generated classes that hold the arguments of a function.
+ARGUMENTS_MODULE: Final = "zmesh.arguments"
 
 # Traits. A type has one if it or any type within it has it, so that a traversal can skip the parts that lack it.
-UNTYPED: Final = "untyped"  # Any, or something of which only pydantic knows the contents
-CLASSES: Final = "classes"  # instances with fields
-RECORDS: Final = "records"  # instances with fields, or a TypedDict
-CLASS_DEFAULTS: Final = "class defaults"  # a dataclass with a default that msgspec leaves in the class
+# ``Any``, or a class of which only pydantic knows the contents.
+UNTYPED: Final = "untyped"
+# A class with fields.
+CLASSES: Final = "classes"
+# A class with fields, or a ``TypedDict``.
+RECORDS: Final = "records"
+# A dataclass with a default that msgspec leaves in the class.
+CLASS_DEFAULTS: Final = "class defaults"
 TIMES: Final = "times"
 FLOATS: Final = "floats"
 DECIMALS: Final = "decimals"
 ARRAYS: Final = "arrays"
 PYDANTIC: Final = "pydantic"
-CONSTRAINTS: Final = "constraints"  # that pydantic does not check
+# Constraints that pydantic does not check.
+CONSTRAINTS: Final = "constraints"
 PYDANTIC_CONSTRAINTS: Final = "pydantic constraints"
-VALIDATORS: Final = "validators"  # metadata with which pydantic may change a value
-STRICT: Final = "strict"  # a plain value that pydantic must not coerce
-OVERLAPS: Final = "overlaps"  # a union in which two members can be encoded alike
-ALIAS_CLASH: Final = "alias clash"  # a model in which one field's alias is another field's name
+# Metadata with which pydantic may change a value.
+VALIDATORS: Final = "validators"
+# A plain value that pydantic must not coerce.
+STRICT: Final = "strict"
+# A union in which two members can be encoded alike.
+OVERLAPS: Final = "overlaps"
+# A model in which one field's alias is another field's name.
+ALIAS_CLASH: Final = "alias clash"
 RECURSIVE: Final = "recursive"
-NOT_FOR_MSGSPEC: Final = "not for msgspec"  # msgspec would ignore something. Models hide this trait: they use a hook
+# Anything that msgspec would ignore. A model hides this trait of its fields, because a hook decodes it.
+NOT_FOR_MSGSPEC: Final = "not for msgspec"
 
 # The shapes of plain data, named as in msgspec's errors.
 SHAPES: Final[Mapping[type, str]] = {
@@ -50,7 +62,7 @@ SHAPES: Final[Mapping[type, str]] = {
     bool: "bool",
     int: "int",
     float: "float",
-    decimal.Decimal: "float",  # a number in JSON, with all its digits
+    decimal.Decimal: "float",  # A JSON number is read as a Decimal to keep all its digits.
     str: "str",
     bytes: "bytes",
     list: "array",
@@ -78,7 +90,12 @@ _SCALAR_SHAPES: Final[Mapping[type, set[str]]] = {
 
 
 class Type:
-    """A node of a resolved type."""
+    """A node of a resolved type.
+
+    An annotation is resolved once into a graph of these nodes, with one subclass for each kind of type. Encoders,
+    validators and schemas then walk that graph, and need not inspect ``typing`` objects. There are two ways to walk a
+    value along it: ``children`` visits one value with its path, and ``part_columns`` visits many values quickly.
+    """
 
     def __init__(self, annotation: Any, *traits: str) -> None:
         self.annotation = annotation
@@ -132,7 +149,9 @@ class Scalar(Type):
 
     def __init__(self, annotation: Any, cls: type, choices: tuple[Any, ...] = ()) -> None:
         trait = {float: FLOATS, decimal.Decimal: DECIMALS, datetime.datetime: TIMES, datetime.time: TIMES}.get(cls)
-        super().__init__(annotation, *filter(None, [trait]))
+        super().__init__(annotation)
+        if trait is not None:
+            self.traits.add(trait)
         self.cls = cls
         self.choices = choices
 
@@ -145,19 +164,19 @@ class Scalar(Type):
         """The choices, or the members of an enum, as they are encoded. Empty if the type has no such list."""
         is_listed = issubclass(self.cls, enum.Enum) and not issubclass(self.cls, enum.Flag)
         choices: Iterable[Any] = self.cls if is_listed else self.choices  # type: ignore[assignment]  # an enum's class is iterable
-        return [each.value if isinstance(each, enum.Enum) else each for each in choices]
+        return [choice.value if isinstance(choice, enum.Enum) else choice for choice in choices]
 
     @cached_property
     def shapes(self) -> frozenset[str]:
         if self.encoded_choices:
-            return frozenset(SHAPES.get(type(each), "str") for each in self.encoded_choices)
+            return frozenset(SHAPES.get(type(choice), "str") for choice in self.encoded_choices)
         if issubclass(self.cls, enum.Flag):
             return frozenset({"int"})
         return frozenset(_SCALAR_SHAPES.get(self.cls) or {SHAPES.get(self.cls, "str")})
 
     def is_class_of(self, value: object) -> bool:
         if self.choices:
-            return any(type(each) is type(value) and each == value for each in self.choices)
+            return any(type(choice) is type(value) and choice == value for choice in self.choices)
         return type(value) is self.cls or (issubclass(self.cls, PurePath) and isinstance(value, self.cls))
 
 
@@ -208,7 +227,7 @@ class Container(Type):
         return is_sequence and isinstance(value, self.declared)
 
     def children(self, value: Any) -> Iterator[tuple[Step, Type, Any]]:
-        return ((at, self.item, item) for at, item in enumerate(value))
+        return ((index, self.item, item) for index, item in enumerate(value))
 
     def part_columns(self, values: Collection[Any], trait: str) -> Iterator[Column]:
         lists: list[Any] = [value for value in values if isinstance(value, self.cls)]
@@ -279,19 +298,23 @@ class Flavor(enum.Enum):
 
 class RecordField(NamedTuple):
     name: str
-    key: str  # its name when it is encoded
+    # The field's name when it is encoded.
+    key: str
     type: Type
     is_required: bool = True
     default: Any = msgspec.NODEFAULT
     factory: Callable[[], Any] | None = None
-    aliases: tuple[tuple[str | int, ...], ...] = ()  # the paths at which pydantic looks for it
+    # The paths at which pydantic looks for the field.
+    aliases: tuple[tuple[str | int, ...], ...] = ()
 
 
 class Record(Type):
     """A class with fields, or a ``TypedDict``."""
 
     def __init__(self, annotation: Any, cls: Any, flavor: Flavor) -> None:
-        super().__init__(annotation, RECORDS, *([] if flavor is Flavor.TYPED_DICT else [CLASSES]))
+        super().__init__(annotation, RECORDS)
+        if flavor is not Flavor.TYPED_DICT:
+            self.traits.add(CLASSES)
         self.cls = cls
         self.flavor = flavor
         self.fields: list[RecordField] = []
@@ -302,7 +325,8 @@ class Record(Type):
         self.is_array: bool = flavor is Flavor.NAMED_TUPLE or getattr(config, "array_like", False)
         self.forbids_unknown: bool = extra == "forbid" or getattr(config, "forbid_unknown_fields", False)
         self.keeps_unknown: bool = extra == "allow"
-        self.is_root: bool = getattr(cls, "__pydantic_root_model__", False)  # it is encoded as its one field
+        # A root model of pydantic is encoded as its only field.
+        self.is_root: bool = getattr(cls, "__pydantic_root_model__", False)
         if self.keeps_unknown:
             self.traits.add(UNTYPED)
 
@@ -320,12 +344,15 @@ class Record(Type):
         """All keys that mean something in its map."""
         aliases = [path[0] for field in self.fields for path in field.aliases]
         names = [field.name for field in self.fields if self.flavor is Flavor.MODEL]
-        return frozenset([*(field.key for field in self.fields), *names, *aliases, *filter(None, [self.tag_field])])
+        return self.written_keys.union(names, aliases)
 
     @cached_property
     def written_keys(self) -> frozenset[str]:
         """The keys of the map that a Python sender writes for an instance."""
-        return frozenset([*(field.key for field in self.fields), *filter(None, [self.tag_field])])
+        keys = [field.key for field in self.fields]
+        if self.tag_field:
+            keys.append(self.tag_field)
+        return frozenset(keys)
 
     @cached_property
     def constants(self) -> dict[str, list[Any]]:
@@ -388,7 +415,8 @@ class Alternatives(Type):
     def __init__(self, annotation: Any, members: list[Type]) -> None:
         super().__init__(annotation)
         self.members = members
-        self.is_discriminated = False  # by pydantic, with ``Field(discriminator=...)``
+        # Whether pydantic chooses the member, because of ``Field(discriminator=...)``.
+        self.is_discriminated = False
 
     def parts(self) -> Iterable[Type]:
         return self.members
@@ -445,7 +473,9 @@ class Constrained(Wrapper):
     """A type with constraints that pydantic does not check, or with ``notes`` for its schema."""
 
     def __init__(self, annotation: Any, inner: Type, constraints: list[Constraint], notes: dict[str, Any]) -> None:
-        super().__init__(annotation, *([CONSTRAINTS] if constraints else []))
+        super().__init__(annotation)
+        if constraints:
+            self.traits.add(CONSTRAINTS)
         self.inner = inner
         self.constraints = constraints
         self.notes = notes
@@ -459,7 +489,9 @@ class Delegated(Wrapper):
     """
 
     def __init__(self, annotation: Any, inner: Type, constraints: list[Constraint] | None = None) -> None:
-        super().__init__(annotation, PYDANTIC, *([PYDANTIC_CONSTRAINTS] if constraints else []))
+        super().__init__(annotation, PYDANTIC)
+        if constraints:
+            self.traits.add(PYDANTIC_CONSTRAINTS)
         self.inner = inner
         self.constraints = constraints
         self.is_model = isinstance(inner, Record) and inner.flavor is Flavor.MODEL
@@ -474,7 +506,8 @@ class Delegated(Wrapper):
             return None
         try:
             adapter = pydantic.TypeAdapter(self.annotation)
-            adapter.core_schema.get("type")  # raises for a name that is not defined
+            # pydantic reports an undefined name only when the schema is first used.
+            adapter.core_schema.get("type")
         except (pydantic.PydanticUserError, NameError, TypeError, RecursionError):
             return None
         return adapter
@@ -489,8 +522,11 @@ def all_types(root: Type, enters: Callable[[Type], bool] = lambda _: True) -> li
     """The type and those within it, at any depth. The parts of a type are skipped unless ``enters`` accepts it."""
     found = [root]
     seen = {root}
-    for each in found:
-        for part in each.parts() if enters(each) else ():
+    # The list grows while it is traversed.
+    for kind in found:
+        if not enters(kind):
+            continue
+        for part in kind.parts():
             if part not in seen:
                 seen.add(part)
                 found.append(part)
@@ -502,7 +538,7 @@ def is_instance(kind: Type, value: object) -> bool:
     core = kind.core
     if isinstance(core, Alternatives):
         return any(is_instance(member, value) for member in core.members)
-    return core.is_class_of(value) and all(is_instance(each, part) for _, each, part in core.children(value))
+    return core.is_class_of(value) and all(is_instance(part_type, part) for _, part_type, part in core.children(value))
 
 
 def members_for(members: list[Type], value: object) -> list[Type]:

@@ -5,8 +5,9 @@ from __future__ import annotations
 from functools import lru_cache
 from typing import Final
 
-SHOWN_CHARS: Final = 60  # of a wrong value or key, in an error
-SHOWN_CHOICES: Final = 20  # of an enum, in an error
+# An error shows at most this much of a wrong value or key, and this many choices of an enum.
+SHOWN_CHARS: Final = 60
+SHOWN_CHOICES: Final = 20
 REMEMBERED_WARNINGS: Final = 1024
 MISSING: Final = "missing"
 UNKNOWN: Final = "unknown"
@@ -14,7 +15,8 @@ SERIALIZABLE_TYPES: Final = (
     "use plain values, lists, dicts, dataclasses, msgspec Structs, pydantic models or numpy arrays"
 )
 
-Step = str | int | tuple[object]  # the name of a field, an index, or the key of a dict in a tuple
+# One step of a path: a field's name, an index, or a dict's key. The key is wrapped in a tuple to tell it apart.
+Step = str | int | tuple[object]
 
 
 class Mismatch(Exception):
@@ -29,8 +31,11 @@ class Mismatch(Exception):
         """The same error, as seen from the value that contains the wrong one."""
         if isinstance(step, str):
             start = step[:SHOWN_CHARS]
+        elif isinstance(step, int):
+            start = f"[{step}]"
         else:
-            start = f"[{step if isinstance(step, int) else shown(step[0])}]"
+            (key,) = step
+            start = f"[{shown(key)}]"
         dot = "." if self.path and not self.path.startswith("[") else ""
         return Mismatch(start + dot + self.path, self.problem)
 
@@ -38,14 +43,16 @@ class Mismatch(Exception):
 @lru_cache(REMEMBERED_WARNINGS)
 def warn_once(text: str) -> None:
     """Log that a value arrives changed. It is not a Python warning, which a filter could turn into a failed call."""
-    import logging  # clients start faster without it
+    # The import is deferred, so that clients start faster.
+    import logging
 
     logging.getLogger("zmesh.functions").warning("%s", text)
 
 
 def shown(value: object) -> str:
     """A value for an error message. The time that this takes does not depend on the value's size."""
-    import reprlib  # only errors need it
+    # The import is deferred, because only errors need it.
+    import reprlib
 
     if isinstance(value, dict | list) and len(value) > SHOWN_CHARS:
         return f"{len(value):,} items"
@@ -53,8 +60,10 @@ def shown(value: object) -> str:
         short = reprlib.Repr()
         short.maxlevel = 3
         text = short.repr(value)
+    elif isinstance(value, str | bytes):
+        text = repr(value[: SHOWN_CHARS + 1])
     else:
-        text = repr(value[: SHOWN_CHARS + 1] if isinstance(value, str | bytes) else value)
+        text = repr(value)
     return text if len(text) <= SHOWN_CHARS else f"{text[:SHOWN_CHARS]}..."
 
 

@@ -30,10 +30,13 @@ class Proxy(Protocol):
 class NetworkPath(Struct, frozen=True):
     """How connections to a peer are made. When it changes, they are all replaced."""
 
-    relay: str = ""  # the member that forwards them; the peer's host is then a name that only the proxy knows
+    # The member that forwards the connections. The peer's host is then a name that only the proxy knows.
+    relay: str = ""
     proxy: Proxy | None = None
-    epoch: int = 0  # counts the changes of this node's network
-    is_hidden: bool = False  # this node cannot be dialled: a router may forget its connections while they are idle
+    # This number grows with each change of this node's network.
+    epoch: int = 0
+    # This node cannot be dialled, so a router may forget its connections while they are idle.
+    is_hidden: bool = False
 
 
 DIRECT: Final = NetworkPath()
@@ -44,7 +47,8 @@ class PeerAddress(Struct, frozen=True):
 
     endpoint: str
     curve_public: bytes
-    tls: tuple[str, int] | None = None  # the host and port at which it accepts frames over TLS, if it does
+    # The host and port at which the peer accepts frames over TLS, if it does.
+    tls: tuple[str, int] | None = None
     path: NetworkPath = DIRECT
 
 
@@ -91,7 +95,7 @@ class Transport(Protocol):
 
 
 class FrameReceiver(Protocol):
-    """Receives the frames of an ``Inbound``. This is the data plane."""
+    """Receives the frames of an ``Inbound``. The data plane implements it."""
 
     statistics: Counters
 
@@ -117,7 +121,7 @@ class Inbound(Protocol):
 
 
 class SubscriberReceiver(Protocol):
-    """Handles subscriptions of peers. These are the groups of a node."""
+    """Handles the subscriptions of peers. The node's groups implement it."""
 
     def subscribed(self, node_id: str, topic: bytes) -> bool:
         """Handle a subscription of the peer authenticated as ``node_id``. Returns whether it is allowed."""
@@ -166,7 +170,8 @@ class Transports(Protocol):
     peer publishes. The clocks are here so that a simulation replaces time and network together.
     """
 
-    pid: int  # of the node's process; a simulation has a constant, because the number appears in messages
+    # The id of the node's process. A simulation uses a constant, because the number appears in messages.
+    pid: int
 
     def clock(self) -> float:
         """The monotonic clock, in seconds."""
@@ -203,22 +208,28 @@ class Transports(Protocol):
 # and ``popitem`` are each one step of the interpreter. The dictionary is never iterated or replaced.
 
 Key = TypeVar("Key", str, bytes)
-Loads = tuple[tuple[int, int], ...]  # agent ids, and the load of each
+# Pairs of an agent's id and its load.
+Loads = tuple[tuple[int, int], ...]
 
 
 class SharedPlaneState:
-    """The peers that sent anything on the data plane since the control thread last checked."""
+    """What the event loop and the control thread share without a lock: signs of life, loads and revocations."""
 
     def __init__(self) -> None:
-        # Only the event loop writes these.
-        self.names: dict[str, None] = {}  # nodes that sent to this one
-        self.keys: dict[bytes, None] = {}  # keys (Z85) of nodes that published: ZeroMQ does not name a publisher
-        self.idle_interval_s = 1.0  # of the node: see ``zmesh.base.process.timers``
-        self.idle_check_at: float | None = None  # the time of any one idle check, by ``time.monotonic``
-        self.loop_ticks = 0  # the event loop increments it at least once per idle interval, unless a handler blocks it
+        # The event loop writes the fields up to ``own_loads``. This one has the nodes that have sent a frame.
+        self.names: dict[str, None] = {}
+        # The keys (Z85) of the nodes that have published a message. ZeroMQ does not name a publisher.
+        self.keys: dict[bytes, None] = {}
+        # The interval of the node's checks while it is idle. See ``zmesh.base.process.timers``.
+        self.idle_interval_s = 1.0
+        # The time of any one idle check, by ``time.monotonic``.
+        self.idle_check_at: float | None = None
+        # The event loop increments this at least once per idle interval, unless a handler blocks it.
+        self.loop_ticks = 0
         # The loads of agents. Each value is replaced as a whole.
         self.own_loads: Loads = ()
-        self.loads: dict[str, Loads] = {}  # by node; only the control thread writes it
+        # The loads of other nodes' agents, by node. Only the control thread writes them.
+        self.loads: dict[str, Loads] = {}
         # Nodes that were members and are revoked: their frames are dropped. Only the control thread writes it.
         self.expelled: dict[str, None] = {}
 
@@ -235,7 +246,8 @@ def _drained(heard: dict[Key, None]) -> list[Key]:
     # Take only as many as there are now: the event loop may add keys faster than this removes them.
     taken: list[Key] = []
     for _ in range(len(heard)):
-        taken.append(heard.popitem()[0])
+        key, _ = heard.popitem()
+        taken.append(key)
     return taken
 
 

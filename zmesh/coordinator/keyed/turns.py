@@ -22,11 +22,16 @@ from zmesh.base.model import AgentMessage
 from zmesh.base.process.tasks import Tasks
 from zmesh.errors import RequestTimeout
 
-PROBE_S: Final = 0.2  # until the first probe for a request
-PROBE_GROWTH: Final = 4  # of the pause between probes; the first one nearly always finds the cycle
-MAX_CYCLE: Final = 64  # agents
-MAX_BRANCHES: Final = 64  # waits of one turn that a probe follows; the others send probes of their own
-MAX_SEEN: Final = 1024  # probes that a turn remembers
+# A request's first probe is sent after this time.
+PROBE_S: Final = 0.2
+# The pause between probes grows by this factor, because the first probe nearly always finds the cycle.
+PROBE_GROWTH: Final = 4
+# The length of the longest cycle that is detected, in agents.
+MAX_CYCLE: Final = 64
+# A probe follows at most this many waits of one turn. The others send probes of their own.
+MAX_BRANCHES: Final = 64
+# How many probes a turn remembers, so as not to follow one twice.
+MAX_SEEN: Final = 1024
 
 T = TypeVar("T")
 
@@ -45,7 +50,8 @@ class WaitEdge(msgspec.Struct, array_like=True, frozen=True):
     """An agent that waits for the next one."""
 
     agent: AgentKey
-    is_certain: bool  # False if the request is from a task of the agent that its turn may not wait for
+    # False if the request comes from a background task of the agent, which its turn may not wait for.
+    is_certain: bool
 
 
 Cycle = list[WaitEdge]
@@ -55,7 +61,8 @@ class DeadlockProbe(msgspec.Struct, array_like=True, frozen=True):
     """Asks whether the agent of a key waits, directly or not, for the first agent of the path."""
 
     key: str
-    number: int  # with the first agent, it identifies the probe
+    # This number and the first agent of the path identify the probe.
+    number: int
     path: Cycle
 
 
@@ -91,8 +98,10 @@ class Turn:
         self.agent = agent
         self.message = message
         self.began_at = now
-        self.task: asyncio.Task[Any] | None = None  # set when the agent's code begins
-        self.ends_at: float | None = None  # when it is abandoned
+        # The task is set when the agent's code begins to run.
+        self.task: asyncio.Task[Any] | None = None
+        # When the turn will be abandoned, if it has not ended.
+        self.ends_at: float | None = None
         self.is_interrupted = False
         self.is_abandoned = False
         self.is_over = False
@@ -113,14 +122,15 @@ class Turn:
                 error = None
                 try:
                     yield waits_for
-                except BaseException as raised:  # noqa: BLE001  # all exceptions are passed on to the agent
+                except BaseException as raised:  # noqa: BLE001  # All exceptions are passed on to the agent.
                     error = raised
                 if self.is_abandoned:
                     raise TurnAbandoned
         except StopIteration as done:
             return done.value
         finally:
-            if not isinstance(error, GeneratorExit):  # the garbage collector runs in another context
+            # ``GeneratorExit`` comes from the garbage collector, in a context where the token is not valid.
+            if not isinstance(error, GeneratorExit):
                 TURN.reset(token)
 
     def run(self, work: Awaitable[T]) -> Awaitable[T]:
@@ -143,7 +153,8 @@ class Turn:
         """Give the agent's code no further step. Its ``finally`` blocks run now, as far as they do not wait."""
         self.is_abandoned = True
         if self._steps is not None:
-            with suppress(Exception, asyncio.CancelledError):  # it has been reported as hung already
+            # The agent has already been reported as hung, so a further error adds nothing.
+            with suppress(Exception, asyncio.CancelledError):
                 self._steps.close()
         if self.task is not None:
             self.task.cancel()
@@ -171,7 +182,7 @@ class Turn:
         return next((cycle for cycle in cycles if cycle), [])
 
 
-# In the code of a keyed agent, and in the tasks that it starts.
+# The current turn. It is set in the code of a keyed agent, and inherited by the tasks that the agent starts.
 TURN: Final[ContextVar[Turn | None]] = ContextVar("zmesh_turn", default=None)
 
 
@@ -179,8 +190,9 @@ class Wait:
     """A keyed request that an agent has made in its turn."""
 
     def __init__(self, turn: Turn, key: str, scope: asyncio.Timeout, send: SendProbe, *, is_awaited: bool) -> None:
-        """Made by the task that requests, within ``scope``, which ends the request if it is in a cycle."""
-        self.cycle: Cycle = []  # the last one found
+        """Create the wait in the requesting task. ``scope`` surrounds the request, and is expired to break a cycle."""
+        # The last cycle that a probe has found, beginning with this agent.
+        self.cycle: Cycle = []
         self._turn = turn
         self._key = key
         self._scope = scope
@@ -197,7 +209,7 @@ class Wait:
         return self in self._turn.waits and not self._turn.is_over
 
     async def search(self) -> None:
-        """Send probes, ever more rarely, for as long as the request is open."""
+        """Send probes with exponential backoff, for as long as the request is open."""
         loop = asyncio.get_running_loop()
         pause_s = PROBE_S
         while self._is_open:
@@ -215,8 +227,8 @@ class Wait:
         if not cycle or not self._is_open:
             return []
         self.cycle = cycle[len(path) :] + cycle[: len(path)]
-        is_victim = step.agent == min(each.agent for each in cycle)
-        if is_victim and all(each.is_certain for each in cycle) and not self._scope.expired():
+        is_victim = step.agent == min(edge.agent for edge in cycle)
+        if is_victim and all(edge.is_certain for edge in cycle) and not self._scope.expired():
             self._scope.reschedule(asyncio.get_running_loop().time())
         return cycle
 
@@ -263,7 +275,7 @@ def _awaits(waiting: object, task: object) -> bool:
     """Whether a task is known to wait for another: it is that one, awaits it, or gathers it.
 
     An agent may also start a task that asks the agent itself, and not wait for it. That is no cycle. ``asyncio`` has
-    no public way to distinguish the two, so where its attributes say nothing, the request keeps its time.
+    no public way to distinguish the two. So if its attributes show no wait, the request runs until its own timeout.
     """
     return task in awaited_futures(waiting)
 

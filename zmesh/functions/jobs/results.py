@@ -19,26 +19,35 @@ from zmesh.serialization.wire import CLASS_MARK
 from zmesh.state.protocol.chunks import MAX_CHUNKS, checked_size
 from zmesh.state.protocol.kv_store import KIB, VALUE_BYTES
 
-RESULT_JSON: Final = "json"  # follows the prefix of a job's data
-MAX_INLINE_BYTES: Final = VALUE_BYTES - KIB  # of JSON that is stored without chunks
-MAX_JSON_BYTES: Final = 32 * MAX_INLINE_BYTES  # before compression; bounds what a reader decompresses
-# Of a result with its JSON. They share a transaction of at most 1 MiB with the job's status, timeline and log.
+# The key of the JSON, below the prefix of a job's data.
+RESULT_JSON: Final = "json"
+# JSON of up to this size is stored without chunks.
+MAX_INLINE_BYTES: Final = VALUE_BYTES - KIB
+# Larger JSON is never compressed, which bounds what a reader has to decompress.
+MAX_JSON_BYTES: Final = 32 * MAX_INLINE_BYTES
+# The limits on a result and its JSON together. They share a transaction of at most 1 MiB with the job's status,
+# timeline and log.
 MAX_UNCOMPRESSED_BYTES: Final = 768 * 1024
 MAX_COMPRESSED_BYTES: Final = 928 * 1024
 MAX_ERROR_CHARS: Final = 4096
 # The first byte of the stored JSON says what follows.
 PLAIN: Final = b"j"
 COMPRESSED: Final = b"z"
-ERROR: Final = b"e"  # "TYPE: TEXT", which a call in JSON would raise
+# "TYPE: TEXT" follows, the error that a call in JSON would raise.
+ERROR: Final = b"e"
 
 
 class StoredResult(NamedTuple):
     packed: bytes
-    json: bytes | None  # for the key ``RESULT_JSON``; None if ``packed`` converts to the same JSON
+    # The value of the key ``RESULT_JSON``, or None if ``packed`` converts to the same JSON.
+    json: bytes | None
 
 
 def encode_result(signature: Signature, value: object) -> StoredResult:
-    """Raises ``TypeError`` and ``MessageTooLarge``, but not for the JSON: Python programs can still read the result."""
+    """Encode a job's result in both forms. Raises ``TypeError`` and ``MessageTooLarge``.
+
+    If only the JSON fails, its error is stored instead of raised, because Python programs can still read the result.
+    """
     packed = checked_size(signature.write_result(value, as_json=False), f"the result of {signature.name}")
     if signature.has_untyped_json(value):
         return StoredResult(packed, None)

@@ -22,10 +22,14 @@ from zmesh.state.protocol.kv_store import Delete, Get, KeyValue, Txn
 from zmesh.state.strong.store import StrongStore
 
 logger = logging.getLogger("zmesh.jobs")
-STORE_TIMEOUT_S: Final = TIMEOUT_S  # for one request to the Raft store
-MAX_TXN_OPERATIONS: Final = 112  # etcd accepts somewhat fewer than the mesh's own store
-FULL_DISK_BACKOFF: Final = Backoff(5.0, 30.0)  # each write that does not fit disturbs all users of the store
-STALLED_S: Final = 5.0  # for how long a write may fail without an incident, as during an election
+# The timeout of one request to the Raft store.
+STORE_TIMEOUT_S: Final = TIMEOUT_S
+# This limit suits etcd, which accepts somewhat fewer operations than the mesh's own store.
+MAX_TXN_OPERATIONS: Final = 112
+# Retries are rare, because each write that does not fit disturbs all users of the store.
+FULL_DISK_BACKOFF: Final = Backoff(5.0, 30.0)
+# A write may fail for this long without an incident, as it does during an election.
+STALLED_S: Final = 5.0
 T = TypeVar("T")
 R = TypeVar("R")
 
@@ -42,10 +46,12 @@ class StalledWrites:
 
     def __init__(self, incidents: IncidentLog) -> None:
         self._incidents = incidents
-        self._counts = Counter[str]()  # the stalled writes, by function
+        # The number of stalled writes of each function.
+        self._counts = Counter[str]()
         self._full_disk_lock = asyncio.Lock()
         self._full_disk_pause_s = 0.0
-        self._next_attempt_at = 0.0  # of a write that did not fit
+        # When the writes that did not fit may be retried.
+        self._next_attempt_at = 0.0
 
     async def retry_write(
         self,

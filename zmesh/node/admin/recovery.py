@@ -24,14 +24,18 @@ from zmesh.security.auditing.log import AuditEvent
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.policy.rules import ANYTHING, Act
 
-if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+# These modules are loaded on first use: see ``zmesh/state/lazy_start.py``.
+if TYPE_CHECKING:
     from zmesh.state.state import StateHost
     from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle
 
 POLL_S: Final = 0.25
-DOUBT_S: Final = 5.0  # for voters whose nodes are up to open their files, or to be found dead
-SURVEY_S: Final = 2.0  # for a node to describe its replicas, before the nodes that are up are listed again
-READ_S: Final = 1.0  # for a read that shows whether the store works
+# How long to wait for a missing voter whose machine seems to be up. It either opens its files, or is found dead.
+DOUBT_S: Final = 5.0
+# How long a node may take to describe its replicas. Then the survey starts again, with the nodes that are still up.
+SURVEY_TIMEOUT_S: Final = 2.0
+# The timeout of the read that tests whether the store works.
+READ_TIMEOUT_S: Final = 1.0
 NOTHING_TO_RECOVER: Final = (
     "no running node has a replica of the Raft store: start a machine that had one. If all replicas are lost, "
     "restore a backup with 'zmesh state restore FILE --strong'"
@@ -109,7 +113,11 @@ class RecoveryService:
 
     async def _choose_source(self) -> tuple[str, ReplicaState, list[str]]:
         """The node to recover on, its replica, and the names of all replicas. Raises ``UsageError``."""
-        from zmesh.state.protocol.recovery import check_one_store, recovered_at_ms  # see ``lazy_start.py``
+        from zmesh.state.protocol.recovery import check_one_store, recovered_at_ms  # See ``lazy_start.py``.
+
+        def recency(replica: tuple[str, ReplicaState]) -> tuple[int, int, int]:
+            _, state = replica
+            return recovered_at_ms(state.group_id), state.last_term, state.last_index
 
         doubt_until = self._runtime.clock() + DOUBT_S
         while True:
@@ -121,16 +129,15 @@ class RecoveryService:
                     "the Raft store works, because a majority of its voters is reachable: there is nothing to recover"
                 )
             answers = await asyncio.gather(*(self._survey(record, names) for record, names in hosts))
-            if None in answers:  # that node may have the best log, or may have died a moment ago
+            # A node that has not answered may have the best log, or may have died a moment ago.
+            if None in answers:
                 await asyncio.sleep(POLL_S)
                 continue
-            found = [each for answer in answers for each in answer or ()]
+            found = [replica for answer in answers for replica in answer or ()]
             if not found:
                 raise UsageError(NOTHING_TO_RECOVER)
             check_one_store((node_id, state.group_id) for node_id, state in found)
-            host, source = max(
-                found, key=lambda each: (recovered_at_ms(each[1].group_id), each[1].last_term, each[1].last_index)
-            )
+            host, source = max(found, key=recency)
             survivors = [state.name for _, state in found if state.group_id == source.group_id]
             # If a voter's machine is up, one of its nodes may be about to open the file, or may have died a moment ago.
             up = {machine_of(record.node_id) for record in self._registry.table.present_records()}
@@ -146,7 +153,7 @@ class RecoveryService:
 
     def _trusted_hosts(self) -> list[tuple[NodeRecord, list[str]]]:
         """The nodes that run replicas and may hold the store, each with the members that it may speak for."""
-        from zmesh.state.strong.placement import ReplicaPlacement, may_hold_store  # see ``zmesh/state/lazy_start.py``
+        from zmesh.state.strong.placement import ReplicaPlacement, may_hold_store  # See ``lazy_start.py``.
 
         access = self._runtime.access
         placement = ReplicaPlacement(self._registry.records_up(), access)
@@ -158,7 +165,7 @@ class RecoveryService:
 
     async def _is_store_usable(self) -> bool:
         with suppress(MinorityPartition):
-            await self._state_host().strong.client.read((), READ_S)
+            await self._state_host().strong.client.read((), READ_TIMEOUT_S)
             return True
         return False
 
@@ -170,7 +177,7 @@ class RecoveryService:
                 "recovery: upgrade it, or stop it"
             )
         with suppress(TimeoutError, PeerLost):
-            async with asyncio.timeout(SURVEY_S):
+            async with asyncio.timeout(SURVEY_TIMEOUT_S):
                 states = await self._ask(record.node_id, None)
                 return [(record.node_id, state) for state in states if state.name in members]
         return None
@@ -206,7 +213,8 @@ class RecoveryService:
         lifecycles = self._state_host().lifecycles
         if source is not None:
             await self._recover_from(caller, source, lifecycles)
-        return [state for each in lifecycles.values() if (state := await each.describe()) is not None]
+        states = [await lifecycle.describe() for lifecycle in lifecycles.values()]
+        return [state for state in states if state is not None]
 
     async def _recover_from(
         self, caller: str, source: ReplicaState, lifecycles: Mapping[str, ReplicaLifecycle]

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 from zmesh.base.incidents import IncidentKind
 from zmesh.base.process.tasks import query_each
@@ -40,17 +40,25 @@ from zmesh.security.propagation import Unreached
 
 logger = logging.getLogger("zmesh.audit")
 
-WITNESSES: Final = 2  # nodes that countersign a log each time, so that one may be lost
+# Two nodes countersign each checkpoint, so that one of them may be lost.
+WITNESSES: Final = 2
 ANSWER_S: Final = 5.0
-ANSWER_BYTES: Final = 15 * 1024  # less than ``INLINE_BYTES``, since it is one record
-MIN_INTERVAL_S: Final = 10.0  # between two signatures for one node, so that it cannot fill the logs of others
-MAX_SIGNED: Final = 6  # signatures that are remembered for one log
-MAX_LOGS: Final = 10_000  # logs with remembered signatures, some 5 KB each
-MAX_EPHEMERAL_LOGS: Final = 128  # of those, the logs of ephemeral machines, so that they displace no others
-EPHEMERAL: Final = "an ephemeral machine"  # the detail of an entry about such a log
+# An answer is one record, so it must be smaller than ``INLINE_BYTES``.
+ANSWER_BYTES: Final = 15 * 1024
+# The minimum interval between two signatures for one node, so that it cannot fill the logs of others.
+MIN_INTERVAL_S: Final = 10.0
+# How many signatures are remembered for one log.
+MAX_SIGNED: Final = 6
+# For how many logs signatures are remembered. Each log takes about 5 KB.
+MAX_LOGS: Final = 10_000
+# The logs of ephemeral machines have a lower limit, so that they displace no others.
+MAX_EPHEMERAL_LOGS: Final = 128
+# An entry about such a log has this detail.
+EPHEMERAL: Final = "an ephemeral machine"
 
 
-WriteEntry = Callable[..., None]  # ``Auditor.record``
+# The type of ``Auditor.record``.
+WriteEntry = Callable[..., None]
 
 
 class Witness:
@@ -114,10 +122,11 @@ class Witness:
         return [name for *_, name in chosen[:WITNESSES]]
 
     async def _have_signed_by(self, node_id: str, end: LogEnd, signed_reset: SignedLogReset | None) -> bool:
-        if signed_reset is not None:  # the witness may have been away
+        # The witness may have been offline when the log was reset.
+        if signed_reset is not None:
             await self.send_reset(node_id, signed_reset)
         report = await self._ask(node_id, lambda ticket: AskCountersignature(ticket, end.log, end.number, end.hash))
-        for checkpoint, proof in self._read(report.proofs if report else (), self._runtime.node_id):
+        for checkpoint, proof in self._valid_checkpoints(report.proofs if report else (), self._runtime.node_id):
             if LogEnd(checkpoint.log, checkpoint.number, checkpoint.hash) == end and checkpoint.witness == node_id:
                 self._write_entry(AuditEvent.COUNTERSIGNED, node_id, f"entry {end.number}", proof=proof)
                 return True
@@ -132,8 +141,8 @@ class Witness:
 
     def others(self) -> list[str]:
         """The other nodes that are up and can be witnesses."""
-        records = [each for each in self._registry.records_up() if each.has_policies and not each.client]
-        return [each.node_id for each in records if each.node_id != self._runtime.node_id]
+        records = [record for record in self._registry.records_up() if record.has_policies and not record.client]
+        return [record.node_id for record in records if record.node_id != self._runtime.node_id]
 
     async def remembered(
         self, node_id: str, among: Sequence[str] | None = None, log: str | None = None
@@ -144,9 +153,10 @@ class Witness:
         """
         names = [name for name in (self.others() if among is None else among) if name != node_id]
         own = await self._own_reset()
-        proof, ended = (own.proof, own.reset.ended) if own is not None else (b"", ())
+        proof = b"" if own is None else own.proof
+        ended = () if own is None else own.reset.ended
         reports = await query_each(
-            lambda name: self._ask(name, lambda t: AskCheckpoints(t, node_id, proof)),
+            lambda name: self._ask(name, lambda ticket: AskCheckpoints(ticket, node_id, proof)),
             names,
             self._runtime.with_min_wait(ANSWER_S),
             lambda _name: None,
@@ -154,8 +164,9 @@ class Witness:
         found = [
             checkpoint
             for report in filter(None, reports)
-            for checkpoint, _ in self._read(report.proofs, node_id, log)
-            if report.refusal is not None or checkpoint.log not in ended  # an earlier version cannot forget them
+            for checkpoint, _ in self._valid_checkpoints(report.proofs, node_id, log)
+            # Earlier versions, whose ``refusal`` is None, know no resets, and so still report logs that have ended.
+            if report.refusal is not None or checkpoint.log not in ended
         ]
         return found, [name for name, report in zip(names, reports, strict=True) if report is not None]
 
@@ -179,12 +190,15 @@ class Witness:
 
     async def _own_reset(self) -> SignedLogReset | None:
         identity = self._home.identity
-        with suppress(KeystoreError):  # a client without the key; a node reports it when it writes
+        # A client may lack the key. A node reports such an error when it writes to the log.
+        with suppress(KeystoreError):
             if (files := self._home.audit) is not None:
                 return await in_thread(log_reset_of, files, identity.mesh_id, identity.authority_public)
         return None
 
-    def _read(self, proofs: Sequence[bytes], node_id: str, log: str | None = None) -> list[tuple[Checkpoint, bytes]]:
+    def _valid_checkpoints(
+        self, proofs: Sequence[bytes], node_id: str, log: str | None = None
+    ) -> list[tuple[Checkpoint, bytes]]:
         identity = self._home.identity
         found = []
         for proof in proofs:
@@ -200,7 +214,7 @@ class Witness:
     async def _ask(
         self, node_id: str, question: Callable[[int], ControlMessage], timeout_s: float = ANSWER_S
     ) -> CheckpointReport | None:
-        """None if the node does not answer."""
+        """Send a request to a witness. Return None if it does not answer."""
         try:
             async with asyncio.timeout(self._runtime.with_min_wait(timeout_s)):
                 return await self._rpc.call(node_id, question, CheckpointReport)
@@ -219,11 +233,13 @@ class Witness:
     async def _answer(
         self, reply_to: Outbox, ticket: int, node_id: str, end: LogEnd | None, reset_proof: bytes = b""
     ) -> None:
+        """Countersign ``end`` or, if that is None, send the remembered signatures of the node's log."""
         files = self._files
         refusal = await self._receive_reset(reset_proof, reply_to.origin.node_id) if reset_proof else None
         proofs: list[bytes] = []
         if files is not None:
-            async with self._signing:  # one at a time, since each depends on the earlier ones
+            # Signatures are made one at a time, because each is checked against the earlier ones.
+            async with self._signing:
                 signed = await self._load(files)
                 key = self._registry.table.fingerprint_of(node_id)
                 proofs = signed.proofs(node_id, key) if end is None else self._countersign(signed, node_id, key, end)
@@ -249,7 +265,7 @@ class Witness:
         return ""
 
     async def _check_right(self, signed: SignedLogReset) -> None:
-        """Raises ``Refused``. The signer may be gone, so its certificate decides."""
+        """Raise ``Refused`` unless an administrator has signed. The signer may be gone, so its certificate decides."""
         identity = self._home.identity
         access = self._runtime.access
         by = signed.reset.by
@@ -301,10 +317,10 @@ class Witness:
         self._signed_at[node_id] = now
         identity = self._home.identity
         proof = countersign(identity, node_id, end, self._runtime.wall_ms())
-        is_brief = is_ephemeral(self._registry.certificate_of(node_id))
+        is_ephemeral_machine = is_ephemeral(self._registry.certificate_of(node_id))
         checkpoint = read_checkpoint(proof, identity.mesh_id, identity.authority_public)
-        signed.add(key, checkpoint, proof, is_ephemeral=is_brief)
-        detail = EPHEMERAL if is_brief else ""
+        signed.add(key, checkpoint, proof, is_ephemeral=is_ephemeral_machine)
+        detail = EPHEMERAL if is_ephemeral_machine else ""
         self._write_entry(AuditEvent.WITNESSED, node_id, f"entry {end.number}", key=key, proof=proof, detail=detail)
         return [proof]
 
@@ -316,6 +332,18 @@ class Witness:
         return self._signed
 
 
+class _LogName(NamedTuple):
+    node_id: str
+    # The fingerprint of the node's key.
+    key: str
+    log: str
+
+
+class _Countersignature(NamedTuple):
+    checkpoint: Checkpoint
+    proof: bytes
+
+
 class SignedLogs:
     """This node's signatures of other nodes' logs: the newest one for each log, and some older ones.
 
@@ -324,26 +352,29 @@ class SignedLogs:
     """
 
     def __init__(self) -> None:
-        self._logs: dict[tuple[str, str, str], list[tuple[Checkpoint, bytes]]] = {}  # by node, its key, and the log
-        self._contradicted: dict[tuple[str, str, str], None] = {}
-        self._ephemeral: dict[tuple[str, str, str], None] = {}  # such logs, the one that was signed last at the end
-        self.begun: dict[str, None] = {}  # logs that were started by an accepted reset
+        self._logs: dict[_LogName, list[_Countersignature]] = {}
+        # The logs for which a contradiction has been reported.
+        self._contradicted: dict[_LogName, None] = {}
+        # The logs of ephemeral machines, the least recently signed first.
+        self._ephemeral: dict[_LogName, None] = {}
+        # The ids of the logs that were started by an accepted reset.
+        self.begun: dict[str, None] = {}
 
     def end(self, reset: LogReset) -> list[str]:
         """Forget the logs that have ended. Returns the nodes that they were signed for."""
         if len(self.begun) >= MAX_LOGS:
             del self.begun[next(iter(self.begun))]
         self.begun[reset.log] = None
-        ended = [name for name in self._logs if name[2] in reset.ended]
+        ended = [name for name in self._logs if name.log in reset.ended]
         for name in ended:
             del self._logs[name]
-        nodes = list(dict.fromkeys(name[0] for name in ended))
-        self._contradicted = {name: None for name in self._contradicted if name[0] not in nodes}
+        nodes = list(dict.fromkeys(name.node_id for name in ended))
+        self._contradicted = {name: None for name in self._contradicted if name.node_id not in nodes}
         return nodes
 
     def add(self, key: str, checkpoint: Checkpoint, proof: bytes, *, is_ephemeral: bool = False) -> None:
         """Remember a signature. The older the signatures are, the larger are the gaps between those that are kept."""
-        name = checkpoint.node, key, checkpoint.log
+        name = _LogName(checkpoint.node, key, checkpoint.log)
         if is_ephemeral:
             self._ephemeral.pop(name, None)
             self._ephemeral[name] = None
@@ -354,11 +385,13 @@ class SignedLogs:
         if name not in self._logs and len(self._logs) >= MAX_LOGS:
             self._logs.pop(next(iter(self._logs)))
         signed = self._logs.setdefault(name, [])
-        signed.append((checkpoint, proof))
+        signed.append(_Countersignature(checkpoint, proof))
         if len(signed) > MAX_SIGNED:
+            # Keep the first and the last. Drop the one that leaves the smallest gap, relative to its age.
+            numbers = [signature.checkpoint.number for signature in signed]
             inner = range(1, len(signed) - 1)
-            gaps = {at: (signed[at + 1][0].number - signed[at - 1][0].number) / (len(signed) - at) for at in inner}
-            del signed[min(inner, key=gaps.__getitem__)]
+            gaps = {index: (numbers[index + 1] - numbers[index - 1]) / (len(signed) - index) for index in inner}
+            del signed[min(inner, key=lambda index: gaps[index])]
 
     def logs_of(self, machine: str) -> list[str]:
         return [log for node_id, _, log in self._logs if machine_of(node_id) == machine]
@@ -369,36 +402,46 @@ class SignedLogs:
         The nodes of a machine write to one log, and a program that had its end signed may never run again. So the
         answer for a machine's name also has the latest signatures for its further nodes.
         """
-        found = [proof for name, signed in self._logs.items() if name[:2] == (node_id, key) for _, proof in signed]
-        further = [each for name, signed in self._logs.items() if name[0].startswith(f"{node_id}/") for each in signed]
-        further.sort(key=lambda each: each[0].at_ms)
-        found = [*found, *(proof for _, proof in further[-MAX_SIGNED:])][-MAX_CHECKPOINTS:]
+        own: list[_Countersignature] = []
+        further: list[_Countersignature] = []
+        for name, signed in self._logs.items():
+            if name.node_id == node_id and name.key == key:
+                own += signed
+            elif name.node_id.startswith(f"{node_id}/"):
+                further += signed
+        further.sort(key=lambda signature: signature.checkpoint.at_ms)
+        chosen = own + further[-MAX_SIGNED:]
+        found = [signature.proof for signature in chosen[-MAX_CHECKPOINTS:]]
         while sum(map(len, found)) > ANSWER_BYTES:
             del found[0]
         return found
 
     def contradiction(self, node_id: str, key: str, end: LogEnd) -> tuple[Checkpoint, bytes] | None:
         """A signature that contradicts this end of a log, because it cannot be for an earlier end of the same log."""
-        for checkpoint, proof in reversed(self._logs.get((node_id, key, end.log), ())):
+        if same_log := self._logs.get(_LogName(node_id, key, end.log)):
+            checkpoint, proof = same_log[-1]
             is_other = checkpoint.number == end.number and checkpoint.hash != end.hash
             if checkpoint.number > end.number or is_other:
                 return checkpoint, proof
             return None
-        others = (signed[-1] for name, signed in self._logs.items() if name[:2] == (node_id, key))
+        # The log is new to this node. If the same node has had another log, that one was replaced.
+        others = (signed[-1] for name, signed in self._logs.items() if name.node_id == node_id and name.key == key)
         return next(others, None)
 
     def record_contradiction(self, node_id: str, key: str, log: str) -> bool:
         """Remember a contradiction. Returns whether it is new."""
-        is_new = (node_id, key, log) not in self._contradicted and len(self._contradicted) < MAX_LOGS
+        name = _LogName(node_id, key, log)
+        is_new = name not in self._contradicted and len(self._contradicted) < MAX_LOGS
         if is_new:
-            self._contradicted[node_id, key, log] = None
+            self._contradicted[name] = None
         return is_new
 
 
 def _read_signed(files: AuditFiles, mesh_id: str, authority_public: bytes) -> SignedLogs:
     signed = SignedLogs()
     try:
-        for entry in chain(files.earlier_entries(), files.entries()):  # signatures outlast this machine's own log
+        # Signatures stay valid after a reset of this machine's own log, so its earlier logs are read too.
+        for entry in chain(files.earlier_entries(), files.entries()):
             try:
                 if entry.event is AuditEvent.WITNESSED:
                     checkpoint = read_checkpoint(entry.proof, mesh_id, authority_public)

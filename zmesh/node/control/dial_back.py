@@ -22,10 +22,12 @@ from zmesh.node.control.one_way import MAX_UNREACHED
 from zmesh.registry.protocol.handshake import MAX_DETAIL, MAX_HINTS, DialBack, HandshakeRequest, RelayQuestion
 from zmesh.transport.relay.thread import RelayThread
 
-# between two searches for a direct path to a node that is reached through a relay
+# The backoff between two searches for a direct path to a node that is reached through a relay.
 DIRECT_RETRY: Final = Backoff(1.0, 10.0)
-CONNECT_S: Final = 2.5  # for a connection of such a search: nobody waits for it, and a first packet may be lost
-BUSY_TIMES: Final = 3  # then it is no busy node, but a proxy that accepts every connection
+# The connection timeout of such a search. It is generous, because nobody waits, and the first packet may be lost.
+CONNECT_S: Final = 2.5
+# An address that accepts connections, but fails to answer this many checks in a row, is taken for a proxy.
+MAX_BUSY_CHECKS: Final = 3
 
 
 class DialBackService:
@@ -53,13 +55,17 @@ class DialBackService:
         self._incidents = context.incidents
         self._clock = context.clock
         self._lateness = context.lateness
-        self._direct_checks: dict[str, tuple[float, int]] = {}  # by relayed node: the next check, and the attempts
-        self._failures: dict[str, tuple[int, str]] = {}  # the last nodes that cannot be dialled: incarnation, and why
-        self._busy: dict[str, int] = {}  # how many checks in a row were not answered in time
-        self._offset = 0  # of this node's port for relaying, once it is open
+        # For each relayed node, the time of the next search and the number of attempts so far.
+        self._direct_checks: dict[str, tuple[float, int]] = {}
+        # The nodes that recently could not be dialled, each with its incarnation and the reason.
+        self._failures: dict[str, tuple[int, str]] = {}
+        # How many checks in a row each node has not answered in time.
+        self._busy: dict[str, int] = {}
+        # The offset of the relay port from this node's first port. It is 0 until that port is open.
+        self._relay_port_offset = 0
 
     def answer(self, request: HandshakeRequest, reply: Callable[[DialBack], None]) -> None:
-        """Answer the question of an admitted node, now or later."""
+        """Answer the question of an admitted node, now or later. An inconclusive check reports no failure."""
         contact = request.contact
         offers = self._membership.record.relay_part == RelayPart.OFFERS
         if request.question == RelayQuestion.RELAY:
@@ -67,7 +73,7 @@ class DialBackService:
             return
 
         if self._membership.is_dialling_newcomer(contact.node_id):
-            # It asks only because this node is slow, and hundreds of checks would make this node slower.
+            # The newcomer asks only because this node is slow, and hundreds of checks would make this node slower.
             reply(DialBack(offers_relay=offers))
             return
 
@@ -78,7 +84,7 @@ class DialBackService:
                 reply(DialBack(offers_relay=offers))
                 return
             times = self._busy.pop(contact.node_id, 0) + 1
-            if result.may_be_busy and times < BUSY_TIMES and len(self._busy) < MAX_UNREACHED:
+            if result.may_be_busy and times < MAX_BUSY_CHECKS and len(self._busy) < MAX_UNREACHED:
                 self._busy[contact.node_id] = times
                 reply(DialBack(offers_relay=offers))
                 return
@@ -88,7 +94,7 @@ class DialBackService:
                 self._failures[contact.node_id] = contact.incarnation, result.failure
             if len(self._failures) > MAX_UNREACHED:
                 del self._failures[next(iter(self._failures))]
-            self._use(contact, result)
+            self._dial_if_reachable(contact, result)
             hints = tuple(itertools.islice(self._relays_for(contact), MAX_HINTS)) if result.failure else ()
             reply(DialBack(result.failure[:MAX_DETAIL], hints, offers))
 
@@ -96,7 +102,10 @@ class DialBackService:
             reply(DialBack(offers_relay=offers))
 
     def why_not_dialled(self, contact: Contact) -> str:
-        """Cause and remedy, if this node has no path to one that lists relays, or has asked to be dialled; else ""."""
+        """Explain why this node has no path to another one, and what to do about it.
+
+        The result is empty unless that node lists relays, or a dial-back to it has failed.
+        """
         incarnation, failure = self._failures.get(contact.node_id, (0, ""))
         own = self._membership.record
         first = contact.introduction_port
@@ -113,8 +122,8 @@ class DialBackService:
             remedy = (
                 "this node is not a relay: restart it without --no-relay, or start another node that both can reach"
             )
-        elif self._offset:
-            port = own.introduction_port + self._offset
+        elif self._relay_port_offset:
+            port = own.introduction_port + self._relay_port_offset
             remedy = f"it cannot reach this node's relay: open port {port} in this machine's firewall"
         else:
             remedy = "it has no relay: start a node that both can reach"
@@ -126,7 +135,7 @@ class DialBackService:
     def _open_port(self) -> int:
         offset = self._thread.open_port()
         own = self._membership.record.node_id
-        self._offset = offset
+        self._relay_port_offset = offset
         if not offset:
             reason = (
                 "this node cannot act as a relay, because its relay ports (5 to 8 above its first port) are in use: "
@@ -140,16 +149,22 @@ class DialBackService:
         members = self._membership.view.members
         own = self._membership.record
         used = [via.relay for via in (*relays_of(contact), *own.via)]
-        for node_id in dict.fromkeys(itertools.chain(used, (each.node_id for each in relaying(self._membership)))):
+        offered = (record.node_id for record in relaying(self._membership))
+        for node_id in dict.fromkeys(itertools.chain(used, offered)):
             route = self._links.route_of(node_id)
-            is_direct = not self._membership.view.is_small_mesh if route is None else not route.path.relay
+            # A small mesh has a route to every reachable member. In a large one, a missing route says nothing.
+            is_direct = not self._membership.view.is_small_mesh
+            if route is not None:
+                is_direct = not route.path.relay
             if node_id in members and node_id not in (own.node_id, contact.node_id) and is_direct:
                 yield members[node_id].contact
 
     def find_direct_path(self, contact: Contact) -> None:
         """Search for a direct path to a node that lists relays."""
         self._direct_checks[contact.node_id] = self._clock() + CONNECT_S, 0
-        self._checks.join(contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._use, contact))
+        self._checks.join(
+            contact, max(CONNECT_S, self._settings.probe_wait_s), partial(self._dial_if_reachable, contact)
+        )
 
     def confirm_path(self, contact: Contact) -> bool:
         """Keep the direct route to a node with relays, unless a check fails. Returns False if none can run now.
@@ -160,14 +175,14 @@ class DialBackService:
         def checked(result: DialResult) -> None:
             member = self._membership.view.members.get(contact.node_id)
             if result.address is not None:
-                self._use(contact, result)
+                self._dial_if_reachable(contact, result)
             elif member is not None:
                 self._handshakes.introduce(member.contact)
 
         is_local = contact.machine == self._membership.record.machine
         return not is_local and self._checks.join(contact, max(CONNECT_S, self._settings.probe_wait_s), checked)
 
-    def _use(self, contact: Contact, result: DialResult) -> None:
+    def _dial_if_reachable(self, contact: Contact, result: DialResult) -> None:
         if result.address is not None and relays_of(contact):
             self._handshakes.dial(*result.address, persistent=False)
 
@@ -186,7 +201,7 @@ class DialBackService:
                 del self._direct_checks[node_id]
             elif self._lateness.defers("retry"):
                 return
-            elif self._checks.join(member.contact, CONNECT_S, partial(self._use, member.contact)):
+            elif self._checks.join(member.contact, CONNECT_S, partial(self._dial_if_reachable, member.contact)):
                 self._direct_checks[node_id] = now + CONNECT_S + DIRECT_RETRY.pause_s(attempts + 1), attempts + 1
 
 

@@ -1,6 +1,6 @@
 """Checks whether a node can be dialled directly: for one that asks, and for one that is reached through a relay.
 
-An open port is not enough, since another machine may have the same private address. So the node must answer an
+An open port is not enough, since another machine may have the same private address. So the node must answer a
 handshake there, and then its other three ports must be open too.
 """
 
@@ -25,9 +25,11 @@ from zmesh.registry.protocol.handshake import DIAL_TIMEOUT_S, HandshakeRequest, 
 from zmesh.registry.protocol.messages import ProbeOutcome
 from zmesh.transport.interfaces import ControlAddress
 
-MAX_CHECKS: Final = 16  # at the same time
-LATE_GRACE_S: Final = 0.02  # after a deadline: this thread may have been stalled, and not read the answers
-SHOWN: Final = 3  # addresses in one message
+# The limit on concurrent checks.
+MAX_CHECKS: Final = 16
+# A check waits this long beyond its deadline, in case this thread was stalled and has not read the answers yet.
+LATE_GRACE_S: Final = 0.02
+MAX_SHOWN_ADDRESSES: Final = 3
 
 Address = tuple[str, int]
 
@@ -37,7 +39,8 @@ class DialResult(Struct, frozen=True):
 
     address: Address | None
     failure: str = ""
-    may_be_busy: bool = False  # something has accepted a connection there, and has not answered in time
+    # Something has accepted a connection, but has not answered the handshake in time.
+    may_be_busy: bool = False
 
 
 class _DialCheck(Struct, eq=False):
@@ -45,7 +48,8 @@ class _DialCheck(Struct, eq=False):
     wait_s: float
     deadline: float
     callbacks: list[Callable[[DialResult], None]]
-    errors: dict[Address, str] = field(default_factory=dict)  # of each address, if nothing more happens
+    # The error that is reported for each address, unless it makes further progress.
+    errors: dict[Address, str] = field(default_factory=dict)
     pending: set[Address] = field(default_factory=set)
     is_late: bool = False
 
@@ -67,16 +71,21 @@ class DirectChecks:
         self._resolver = Resolver()
         self._checks: dict[str, _DialCheck] = {}
         self._numbers = itertools.count(1)
+        # The check of each open handshake, by the handshake's number.
         self._of_dial: dict[int, _DialCheck] = {}
-        self._of_probe: dict[str, tuple[_DialCheck, Address, int]] = {}  # and the port, counted from the first
+        # The check of each open probe, with its address and the offset of the probed port.
+        self._of_probe: dict[str, tuple[_DialCheck, Address, int]] = {}
 
     def check(self, contact: Contact, wait_s: float, done: Callable[[DialResult], None]) -> bool:
         """Begin a check, in which each connection may take ``wait_s``. Returns False if too many are running."""
         earlier = self._checks.get(contact.node_id)
-        if (len(self._checks) if earlier is None else len(earlier.callbacks)) >= MAX_CHECKS:
+        if earlier is None and len(self._checks) >= MAX_CHECKS:
+            return False
+        if earlier is not None and len(earlier.callbacks) >= MAX_CHECKS:
             return False
         callbacks = [done]
-        if earlier is not None:  # it may have begun before the path existed
+        # A running check is restarted, because it may have begun before the path existed.
+        if earlier is not None:
             callbacks = [*earlier.callbacks, done]
             self._close(earlier)
         check = self._checks[contact.node_id] = _DialCheck(contact, wait_s, self._clock() + wait_s, callbacks)
@@ -92,7 +101,7 @@ class DirectChecks:
         return True
 
     def join(self, contact: Contact, wait_s: float, done: Callable[[DialResult], None]) -> bool:
-        """As ``check``, but a running check of the same contact continues: one that always restarts never ends."""
+        """Like ``check``, but share a running check of the same contact. Repeated restarts would never finish."""
         running = self._checks.get(contact.node_id)
         if running is None or running.contact != contact:
             return self.check(contact, wait_s, done)
@@ -116,43 +125,49 @@ class DirectChecks:
             self._close(check)
 
     def _expect(self, check: _DialCheck, address: Address, error: str, wait_s: float) -> None:
+        """Wait for the next step at an address. ``error`` is reported if that step times out."""
         check.pending.add(address)
         check.errors[address] = error
         check.is_late = False
         check.deadline = max(check.deadline, self._clock() + wait_s)
 
     def _look_up(self, check: _DialCheck, address: Address) -> None:
+        name, port = address
+
         def looked_up(found: tuple[str, ...], error: str) -> None:
             if self._checks.get(check.contact.node_id) is check:
                 for host in found:
-                    self._probe(check, (host, address[1]), 0)
+                    self._probe(check, (host, port), 0)
                 self._fail(check, address, error)
 
         self._expect(check, address, "the DNS lookup timed out", self._answer_s)
-        self._resolver.resolve(address[0], lambda *result: self._reactor.call(partial(looked_up, *result)))
+        self._resolver.resolve(name, lambda *result: self._reactor.call(partial(looked_up, *result)))
 
-    def _probe(self, check: _DialCheck, address: Address, number: int) -> None:
+    def _probe(self, check: _DialCheck, address: Address, port_offset: int) -> None:
         key = str(next(self._numbers))
-        port = address[1] + number
-        self._expect(check, address, f"port {port} does not respond" if number else "no response", check.wait_s)
-        self._of_probe[key] = check, address, number
-        self._probes.probe(key, ControlAddress(address[0], min(port, 65_535), b""))
+        host, first_port = address
+        port = first_port + port_offset
+        error = f"port {port} does not respond" if port_offset else "no response"
+        self._expect(check, address, error, check.wait_s)
+        self._of_probe[key] = check, address, port_offset
+        self._probes.probe(key, ControlAddress(host, min(port, 65_535), b""))
 
     def _probed(self, key: str, outcome: ProbeOutcome) -> None:
         if key not in self._of_probe:
             return
-        check, address, number = self._of_probe.pop(key)
+        check, address, port_offset = self._of_probe.pop(key)
         if outcome is ProbeOutcome.REFUSED:
-            self._fail(check, address, f"port {address[1] + number} is closed")
+            _, first_port = address
+            self._fail(check, address, f"port {first_port + port_offset} is closed")
         elif outcome is ProbeOutcome.SILENT:
             self._fail(check, address, "no route to host")
-        elif not number:
+        elif not port_offset:
             dial = next(self._numbers)
             self._of_dial[dial] = check
             self._expect(check, address, DialFailure.SILENT.value, self._answer_s)
             self._dials.open(dial, *address)
-        elif number + 1 < PORTS_PER_NODE:
-            self._probe(check, address, number + 1)
+        elif port_offset + 1 < PORTS_PER_NODE:
+            self._probe(check, address, port_offset + 1)
         else:
             self._end(check, address)
 
@@ -165,7 +180,8 @@ class DirectChecks:
             answer = None
         if isinstance(answer, Welcome) and answer.contact.node_id == check.contact.node_id:
             if check.pending == {address}:
-                check.deadline = 0.0  # nothing else is awaited, so the next probe sets the deadline
+                # Nothing else is awaited, so the next probe alone sets the deadline.
+                check.deadline = 0.0
             self._probe(check, address, 1)
         elif isinstance(answer, Rejection) and answer.code != "self":
             self._fail(check, address, f"the handshake was refused ({answer.code})")
@@ -180,7 +196,9 @@ class DirectChecks:
     def _fail(self, check: _DialCheck, address: Address, error: str) -> None:
         check.pending.discard(address)
         check.errors[address] = error
-        if not any(each is check for each in self._of_dial.values()) and all(is_numeric(h) for h, _ in check.pending):
+        has_handshake = check in self._of_dial.values()
+        if not has_handshake and all(is_numeric(host) for host, _ in check.pending):
+            # Only probes are left, which get less time than handshakes and lookups.
             check.deadline = min(check.deadline, self._clock() + check.wait_s)
         self._end_if_hopeless(check)
 
@@ -192,21 +210,21 @@ class DirectChecks:
         if self._checks.get(check.contact.node_id) is not check:
             return  # It has ended, or the callback of another check has restarted it.
         self._close(check)
-        errors = [f"at {endpoint_of(*each)} {error}" for each, error in check.errors.items() if error]
-        error = ", ".join(errors[:SHOWN]) or "it advertises no address"
+        errors = [f"at {endpoint_of(*tried)} {error}" for tried, error in check.errors.items() if error]
+        error = ", ".join(errors[:MAX_SHOWN_ADDRESSES]) or "it advertises no address"
         may_be_busy = DialFailure.SILENT.value in check.errors.values()
         for done in check.callbacks:
             done(DialResult(None, error, may_be_busy) if address is None else DialResult(address))
 
     def _close(self, check: _DialCheck) -> None:
         del self._checks[check.contact.node_id]
-        for dial in [dial for dial, each in self._of_dial.items() if each is check]:
+        for dial in [dial for dial, owner in self._of_dial.items() if owner is check]:
             del self._of_dial[dial]
             self._dials.close(dial)
-        for key in [key for key, (each, _, _) in self._of_probe.items() if each is check]:
+        for key in [key for key, (owner, _, _) in self._of_probe.items() if owner is check]:
             del self._of_probe[key]
             self._probes.cancel(key)
 
 
 def _ignore(_dial: int, _reason: str) -> None:
-    """Names are looked up before they are dialled."""
+    """Ignore a failed lookup. None can happen, because ``DirectChecks`` resolves names before it dials."""

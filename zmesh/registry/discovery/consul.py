@@ -1,4 +1,4 @@
-"""A Consul as a ``Catalog``, by its HTTP API: https://developer.hashicorp.com/consul/api-docs.
+"""Discovery through Consul's HTTP API: https://developer.hashicorp.com/consul/api-docs.
 
 A node registers with a Consul agent, as an instance of the service ``zmesh``. Every few seconds it reports to the agent
 that it is alive (a TTL check). Its announcement is in the instance's ``Meta``.
@@ -24,12 +24,16 @@ from zmesh.registry.discovery.catalogs import ANSWER_S, LEASE_S, Listing
 logger = logging.getLogger("zmesh.discovery")
 
 SERVICE: Final = "zmesh"
-DEREGISTER_AFTER: Final = "1m"  # the minimum that Consul accepts; until then, killed nodes are listed as critical
+# Consul lists a killed node as critical for this long, which is the minimum that it accepts.
+DEREGISTER_AFTER: Final = "1m"
 MAX_META_CHARACTERS: Final = 512
-MAX_DIGITS: Final = 20  # of an index
-MAX_ANSWER_BYTES: Final = 64 * 1024 * 1024  # enough for 50,000 nodes
-WAIT_S: Final = 30.0  # how long one query waits for changes; Consul adds up to a sixteenth
-PAUSE_S: Final = 0.5  # between two queries, since Consul asks its clients to limit their rate
+MAX_INDEX_DIGITS: Final = 20
+# An answer of this size is enough for 50,000 nodes.
+MAX_ANSWER_BYTES: Final = 64 * 1024 * 1024
+# How long a blocking query waits for changes. Consul adds a jitter of up to a sixteenth.
+WAIT_S: Final = 30.0
+# The pause between two queries. Consul asks its clients to limit their rate.
+PAUSE_S: Final = 0.5
 FORBIDDEN: Final = 403
 NOT_FOUND: Final = 404
 SERVER_ERROR: Final = 500
@@ -58,7 +62,8 @@ class ConsulCatalog:
         self._url = address.url
         self._answer_s = max(ANSWER_S, least_wait_s)
         token = address.token or os.environ.get("CONSUL_HTTP_TOKEN", "")
-        token = token.strip()  # a token from a file ends with a newline
+        # A token that comes from a file ends with a newline.
+        token = token.strip()
         self._headers = {"X-Consul-Token": token} if token else {}
         self._session = HttpSession(address.url, address.tls)
         self._id = ""
@@ -98,7 +103,7 @@ class ConsulCatalog:
                 return
 
     async def listings(self) -> AsyncGenerator[Listing, None]:
-        """See ``Catalog``. Each query waits for changes after the ``index`` of the last answer.
+        """Yield the registered nodes after each change. A query blocks until the last answer's ``index`` changes.
 
         An answer with the same index can still differ, if the agent has lost its data in between.
         """
@@ -106,7 +111,9 @@ class ConsulCatalog:
         last = b""
         while True:
             query = {"passing": "true", "index": str(index), "wait": f"{WAIT_S:.0f}s"}
-            timeout_s = WAIT_S * 17 / 16 + self._answer_s if index else self._answer_s
+            timeout_s = self._answer_s
+            if index:
+                timeout_s += WAIT_S * 17 / 16
             headers, data = await self._ask("GET", f"health/service/{SERVICE}", timeout_s, query)
             index = index_after(index, headers.get("X-Consul-Index", ""))
             if data != last:
@@ -159,14 +166,15 @@ def failure_of(url: str, status: int, data: bytes) -> NetworkError:
     text = data[:MAX_SHOWN].decode(errors="replace").strip()
     if status == FORBIDDEN or "Permission denied" in text or "ACL not found" in text:
         return Refused(f"{url} says: {text}: {PERMISSION}")
-    if status == NOT_FOUND or (status == SERVER_ERROR and "does not have associated TTL" in text):  # before Consul 1.11
+    # Before version 1.11, Consul reports an unknown check as a server error.
+    if status == NOT_FOUND or (status == SERVER_ERROR and "does not have associated TTL" in text):
         return _Unknown(f"{url} says: {text}")
     return PeerError(f"{url} says: {status} {text}")
 
 
 def index_after(before: int, header: str) -> int:
     """The index for the next query: 0, which requests everything, if the server has restarted its count."""
-    index = int(header) if header.isascii() and header.isdigit() and len(header) <= MAX_DIGITS else 0
+    index = int(header) if header.isascii() and header.isdigit() and len(header) <= MAX_INDEX_DIGITS else 0
     return index if index >= before else 0
 
 

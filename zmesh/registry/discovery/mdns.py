@@ -43,19 +43,24 @@ __all__ = ["SERVICE_TYPE", "MdnsDiscovery"]
 
 SERVICE_TYPE = "_zmesh._tcp.local."
 TXT_VERSION = b"1"
-ASK_AGAIN = Backoff(8.0, 3600.0)  # after the first four queries, which the browser sends within some seconds
-ALONE_CHECK_S = 10.0  # between two checks whether this mesh is still alone
-RESOLVE_TIMEOUT_MS = 3000.0  # for the rest of an announcement that arrived in parts
+# The backoff between queries. It applies after the first four, which the browser sends within some seconds.
+ASK_AGAIN = Backoff(8.0, 3600.0)
+# How often to check whether another machine has joined this mesh.
+ALONE_CHECK_S = 10.0
+# How long to wait for the rest of an announcement that arrives in parts.
+RESOLVE_TIMEOUT_MS = 3000.0
 MAX_DIGITS = 19
 
-FIRST_PAUSE_S = 1.0  # after a change of the links, which may need a moment
+# The first query after a change of the network links waits this long, because they may not work at once.
+FIRST_PAUSE_S = 1.0
 
-# the flags of a query, a type and a class (RFC 1035, sections 3.2 and 4.1.1)
+# The flags of a query, a record type and a record class (RFC 1035, sections 3.2 and 4.1.1).
 QUERY = 0
 PTR = 12
 INTERNET = 1
 
-_FAILURES = (OSError, RuntimeError, TimeoutError, zeroconf.Error)  # zeroconf raises RuntimeError without an interface
+# Zeroconf raises ``RuntimeError`` if there is no network interface.
+_FAILURES = (OSError, RuntimeError, TimeoutError, zeroconf.Error)
 
 
 class MdnsDiscovery:
@@ -104,7 +109,8 @@ class MdnsDiscovery:
         self._tasks = tasks
         self._announcing: asyncio.Task[Any] | None = None
         self._query_task: asyncio.Task[Any] | None = None
-        self._changing = asyncio.Lock()  # ``start``, ``update_hosts`` and ``stop`` exclude one another
+        # This lock serializes starting, updating and stopping.
+        self._changing = asyncio.Lock()
         self._state = "not started"
 
     @property
@@ -126,7 +132,7 @@ class MdnsDiscovery:
             if self._zeroconf is None:
                 await self._attempt(self._open)
             else:
-                await self._attempt(self._move)
+                await self._attempt(self._update_announcement)
                 self._restart_queries(FIRST_PAUSE_S)
 
     async def update_pairing_port(self, port: int) -> None:
@@ -135,7 +141,7 @@ class MdnsDiscovery:
             self._pairing_port = port
             self._changes += 1
             if self._zeroconf is not None:
-                await self._attempt(self._move)
+                await self._attempt(self._update_announcement)
 
     async def stop(self) -> None:
         """Withdraw the announcement and close every socket. Idempotent; takes about a quarter of a second."""
@@ -168,7 +174,7 @@ class MdnsDiscovery:
         self._restart_queries(ASK_AGAIN.first_s)
         self._state = f"announcing on {', '.join(interfaces)}"
 
-    async def _move(self) -> None:
+    async def _update_announcement(self) -> None:
         if self._zeroconf is None:
             return
         interfaces = self._interfaces()
@@ -217,7 +223,8 @@ class MdnsDiscovery:
         return AsyncServiceInfo(
             SERVICE_TYPE,
             f"{label}.{SERVICE_TYPE}",
-            server=f"{label}.local.",  # not the machine's host name, which another program may announce
+            # The machine's own host name is avoided, because another program may announce it.
+            server=f"{label}.local.",
             port=self._port,
             parsed_addresses=addresses,
             properties={
@@ -230,7 +237,7 @@ class MdnsDiscovery:
                 b"alone": b"1" if self._is_alone() else b"0",
                 b"door": str(self._pairing_port).encode(),
                 b"client": b"1" if self._is_client else b"0",
-                # otherwise, others miss a change back to a state that they still have in their cache
+                # Without this counter, others would miss a return to a state that they still have in their cache.
                 b"change": str(self._changes).encode(),
             },
         )
@@ -243,10 +250,14 @@ class MdnsDiscovery:
                 await self.update_pairing_port(self._pairing_port)
 
     def _announce(self, repetitions: Awaitable[Any]) -> None:
-        """Zeroconf repeats an announcement for half a second, even if a newer one has replaced it meanwhile."""
+        """Track the task that repeats an announcement, and cancel the previous one.
+
+        Zeroconf repeats an announcement for half a second, even if a newer one has replaced it meanwhile.
+        """
         if self._announcing is not None:
             self._announcing.cancel()
-        self._announcing = asyncio.ensure_future(repetitions)  # it is a task of zeroconf already
+        # Zeroconf has already made this a task, so no new one is created.
+        self._announcing = asyncio.ensure_future(repetitions)
 
     def _restart_queries(self, pause_s: float) -> None:
         """Query other nodes, after this pause and then with exponential backoff."""
@@ -270,7 +281,8 @@ class MdnsDiscovery:
         """Zeroconf calls this on the event loop, with keyword arguments."""
         if state_change.name == "Removed":
             self._announcements.forget(name)
-        elif name not in self._resolving:  # a running lookup will see this change
+        elif name not in self._resolving:
+            # If a lookup were running already, it would see this change too.
             self._resolving.add(name)
             self._tasks.spawn(self._resolve(zeroconf, name), "mDNS look-up")
 

@@ -39,7 +39,8 @@ from zmesh.base.records import (
     Unsigned,
 )
 
-MAX_PAUSE: Final = 3  # With eight neighbours, each heartbeat then still reaches two of them.
+# The limit on ``Heartbeat.pause``. With eight neighbours, each heartbeat then still reaches two of them.
+MAX_PAUSE: Final = 3
 
 _S = TypeVar("_S", Alive, Left, Accusation)
 
@@ -65,15 +66,18 @@ class Heartbeat(Struct, array_like=True, frozen=True, tag=32):
     """A sign of life, with the digest of the sender's view. Numbered, so that the receiver can count lost ones."""
 
     incarnation: Count
-    number: Annotated[int, Meta(ge=-1, le=(1 << 63) - 1)]  # -1: not counted
+    # A heartbeat with the number -1 is not counted.
+    number: Annotated[int, Meta(ge=-1, le=(1 << 63) - 1)]
     digest: Unsigned
     wants_answer: bool = False
-    # (agent id, load) of its busiest agents: docs/design/05-routing.md
+    # The id and the load of each of the sender's busiest agents (docs/design/05-routing.md).
     loads: Annotated[
         tuple[tuple[Unsigned, Annotated[int, Meta(ge=0, le=MAX_LOAD)]], ...], Meta(max_length=MAX_LOADS)
     ] = ()
-    rulings: Unsigned = 0  # digest of the rulings that the sender knows; 0 if it knows none
-    pause: Annotated[int, Meta(ge=0, le=MAX_PAUSE)] = 0  # how many of the next heartbeats skip this receiver
+    # The digest of the rulings that the sender knows, or 0 if it knows none.
+    rulings: Unsigned = 0
+    # How many of the next heartbeats skip this receiver.
+    pause: Annotated[int, Meta(ge=0, le=MAX_PAUSE)] = 0
 
 
 class HeartbeatAnswer(Struct, array_like=True, frozen=True, tag=33):
@@ -88,13 +92,15 @@ class Hello(Struct, array_like=True, frozen=True, tag=34):
 
     alive: Alive
     digest: Unsigned
-    size: Count  # members of the view; 0: the sender is alone and wants to join
+    # The number of members in the view. 0 means that the sender is alone, and wants to join.
+    size: Count
 
 
 class Proposal(Struct, array_like=True, frozen=True, tag=35):
     """Asks a view leader to put these statements into the next view."""
 
-    rank: Annotated[int, Meta(ge=0, le=8)]  # how many other leaders should act first
+    # How many other leaders should get the chance to act first.
+    rank: Annotated[int, Meta(ge=0, le=8)]
     statements: Annotated[tuple[Statement, ...], Meta(max_length=MAX_STATEMENTS)]
 
 
@@ -126,8 +132,10 @@ class ViewNotice(Struct, array_like=True, frozen=True, tag=38):
 class ViewRequest(Struct, array_like=True, frozen=True, tag=39):
     """Asks for the difference between the sender's view and the receiver's."""
 
-    digest: Unsigned  # of the sender's view
-    alive: Alive | None = None  # the sender, if the receiver may not know it
+    # The digest of the sender's view.
+    digest: Unsigned
+    # The sender introduces itself if the receiver may not know it.
+    alive: Alive | None = None
 
 
 class ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
@@ -142,14 +150,16 @@ class ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
 class JoinRefusal(Struct, array_like=True, frozen=True, tag=41):
     """Tells a node that it may not join."""
 
-    code: ReasonCode  # "duplicate_name" or "superseded"
-    incarnation: Count  # of the node that has the name
+    # The code is "duplicate_name" or "superseded".
+    code: ReasonCode
+    # The incarnation of the node that holds the name.
+    incarnation: Count
 
 
 class RecordRequest(Struct, array_like=True, frozen=True, tag=42):
     """Asks for these records. The answer is empty for those that the receiver does not have."""
 
-    # node names, and the hashes that the nodes state
+    # Each node's name, with the hash that it has announced for its record.
     requested: Annotated[tuple[tuple[Name, RecordHash], ...], Meta(max_length=MAX_FETCHED)]
 
 
@@ -162,9 +172,11 @@ class Records(Struct, array_like=True, frozen=True, tag=43):
 class RulingUpdate(Struct, array_like=True, frozen=True, tag=44):
     """New rulings of the authority. Only for nodes whose heartbeats have a digest of rulings."""
 
-    digest: Unsigned  # of all rulings known to the sender
+    # The digest of all rulings that the sender knows.
+    digest: Unsigned
     rulings: Annotated[tuple[RulingData, ...], Meta(max_length=MAX_RULINGS)]
-    wants_answer: bool = False  # the sender has sent all its rulings, and asks for those that it lacks
+    # The sender has included all its rulings, and asks for those that it lacks.
+    wants_answer: bool = False
 
 
 class SuspicionNotice(Struct, array_like=True, frozen=True, tag=45):
@@ -211,8 +223,8 @@ class SendToAll(Struct, frozen=True):
 class ProbeOutcome(enum.Enum):
     """The result of a bare TCP connection to a node's control port."""
 
-    OPEN = "open"  # accepted: the machine runs, and the process has not ended
-    REFUSED = "refused"  # the machine runs, and no process listens: the node's process has ended
+    OPEN = "open"  # The connection was accepted, so the node's process still exists.
+    REFUSED = "refused"  # The machine runs, but nothing listens, so the node's process has ended.
     SILENT = "silent"
 
 
@@ -228,7 +240,8 @@ class NotifyMember(Struct, frozen=True):
     kind: MemberEventKind
     alive: Alive
     reason: str = ""
-    has_ended: bool = False  # see ``MemberEvent``
+    # Whether the member's process is known to have ended. See ``MemberEvent``.
+    has_ended: bool = False
 
 
 class NotifyRecord(Struct, frozen=True):

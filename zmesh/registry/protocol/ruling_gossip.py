@@ -19,8 +19,11 @@ from zmesh.registry.protocol.failure_detector import FailureDetector
 from zmesh.registry.protocol.messages import RulingsChanged, RulingUpdate
 from zmesh.registry.protocol.view import MembershipState, NodeKind
 
-EXCHANGE: Final = Backoff(1.0, 64.0)  # between two exchanges with one neighbour that bring nothing new
+# The backoff between exchanges with a neighbour whose digest keeps differing.
+EXCHANGE: Final = Backoff(1.0, 64.0)
 MAX_TRACKED: Final = 1024
+# This value of a neighbour's ``rulings`` equals no digest, so it never passes for being in sync.
+OUT_OF_SYNC: Final = -1
 
 
 class RulingStore(Protocol):
@@ -70,8 +73,9 @@ class RulingExchange:
         self._remove = remove
         self._detector = detector
         self._store = store
-        self.digests: dict[str, int] = {}  # by neighbour that supports rulings: its digest
-        # by neighbour: the time of the last exchange, and the backoff after it
+        # The digest of each neighbour that supports rulings.
+        self.digests: dict[str, int] = {}
+        # For each neighbour, the time of the last exchange, and the backoff after it.
         self._exchanged: dict[str, tuple[float, float]] = {}
         self._has_reported_own = False
 
@@ -84,7 +88,7 @@ class RulingExchange:
         """Process the digest in a numbered heartbeat; 0 comes from a node of an earlier version."""
         neighbour = self._detector.get(sender)
         if neighbour is not None:
-            neighbour.rulings = digest if digest in (0, self._store.digest) else -1
+            neighbour.rulings = digest if digest in (0, self._store.digest) else OUT_OF_SYNC
         if not digest:
             self.digests.pop(sender, None)
             return
@@ -94,11 +98,11 @@ class RulingExchange:
         if digest == self._store.digest:
             self._exchanged.pop(sender, None)
         elif self._may_exchange(sender):
-            self.state.send(sender, RulingUpdate(self._store.digest, self._store.data(), True))
+            self.state.send(sender, RulingUpdate(self._store.digest, self._store.data(), wants_answer=True))
 
     def _may_exchange(self, sender: str) -> bool:
-        at, wait_s = self._exchanged.get(sender, (-EXCHANGE.longest_s, 0.0))
-        if self.state.now - at < wait_s:
+        exchanged_at, wait_s = self._exchanged.get(sender, (-EXCHANGE.longest_s, 0.0))
+        if self.state.now - exchanged_at < wait_s:
             return False
         if len(self._exchanged) >= MAX_TRACKED:
             self._exchanged.clear()
@@ -118,7 +122,7 @@ class RulingExchange:
         if not rulings:
             return
         for neighbour in self._detector:
-            neighbour.rulings = -1
+            neighbour.rulings = OUT_OF_SYNC
         state = self.state
         own_id = self.state.own.node_id
         audience = state.view.ring_neighbours(own_id) if source else state.view.neighbours(own_id)
@@ -129,21 +133,22 @@ class RulingExchange:
         state.effects.append(RulingsChanged())
 
     def _reads_rulings(self, node_id: str) -> bool:
-        """The first versions do not. A neighbour that sends this node no heartbeats shows it by its record."""
+        """Whether a neighbour's version supports rulings, as its record or the digest in its heartbeats shows."""
         neighbour = self._detector.get(node_id)
         is_recent = neighbour is not None and neighbour.kind in (NodeKind.SERVER, NodeKind.CLIENT)
         return is_recent or bool(self.digests.get(node_id))
 
     def _apply_revocations(self) -> None:
         state = self.state
-        own_end = self._store.revocation_of(state.own.certificate)
-        if own_end and not self._has_reported_own:
-            state.report(IncidentKind.REVOKED, source=state.own.node_id, reason=own_end)
-        self._has_reported_own = bool(own_end)
+        own_revocation = self._store.revocation_of(state.own.certificate)
+        if own_revocation and not self._has_reported_own:
+            state.report(IncidentKind.REVOKED, source=state.own.node_id, reason=own_revocation)
+        self._has_reported_own = bool(own_revocation)
         for node_id, certificate in list(state.excluded.items()):
             if not self._store.revocation_of(certificate):
                 del state.excluded[node_id]
-        known = {**state.lost, **state.view.members}  # another machine may have taken a lost node's name by now
+        # A member overrides a lost node of the same name, because another machine may have taken that name.
+        known = {**state.lost, **state.view.members}
         for node_id, alive in known.items():
             if node_id != state.own.node_id and self._store.revocation_of(alive.certificate):
                 self.exclude(node_id, alive.certificate)

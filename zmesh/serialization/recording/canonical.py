@@ -32,7 +32,8 @@ _MAP: Final = 17
 _INSTANCE: Final = 18
 _INTEGER: Final = 19
 _NAMED: Final = 20
-_TEXT_MODULES: Final = ("fractions", "ipaddress")  # of classes whose ``str`` has their whole value
+# For the classes of these modules, ``str`` returns the whole value.
+_TEXT_MODULES: Final = ("fractions", "ipaddress")
 _CONSTANT_FACTORIES: Final = (list, dict, set, frozenset, tuple, str, bytes, int, float, bool, deque)
 # A value of these types is its own form.
 _UNCHANGED: Final = wire.ATOMS - {int, float}
@@ -55,12 +56,15 @@ def canonical(value: object, *, keeps_defaults: bool = False) -> bytes:
 
 
 def qualified_name(work: Any) -> str:
-    """As in ``mail.Client.send``. A script has the name that it would have as a module."""
-    if inspect.ismethod(work):  # two classes may inherit it from one
+    """Return a name such as ``mail.Client.send``. A script has the name that it would have as a module."""
+    if inspect.ismethod(work):
+        # Name the class that the method is called on, because two classes may inherit the same method.
         owner = work.__self__
-        return f"{qualified_name(owner if isinstance(owner, type) else type(owner))}.{work.__name__}"
+        owner_class = owner if isinstance(owner, type) else type(owner)
+        return f"{qualified_name(owner_class)}.{work.__name__}"
     named = work if hasattr(work, "__qualname__") else type(work)
-    name: str = named.__qualname__.rpartition("<locals>.")[2]  # the function around it may be renamed freely
+    # The name of an enclosing function is left out, so that it may be renamed freely.
+    name: str = named.__qualname__.rpartition("<locals>.")[2]
     module = getattr(named, "__module__", None)
     if module in ("__main__", "__mp_main__"):
         script = sys.modules[module]
@@ -69,6 +73,7 @@ def qualified_name(work: Any) -> str:
 
 
 def _form(value: Any, keeps_defaults: bool = False) -> Any:
+    """Convert a value to plain data whose encoding is canonical."""
     cls = type(value)
     if cls is float and value.is_integer():
         value = int(value)
@@ -78,7 +83,7 @@ def _form(value: Any, keeps_defaults: bool = False) -> Any:
     if cls in wire.ATOMS:
         return value
     if cls is list or cls is tuple:
-        return [each if type(each) in _UNCHANGED else _form(each, keeps_defaults) for each in value]
+        return [item if type(item) in _UNCHANGED else _form(item, keeps_defaults) for item in value]
     if isinstance(value, enum.Enum):
         return _form(value.value, keeps_defaults)
     if cls is dict or isinstance(value, Mapping):
@@ -95,7 +100,8 @@ def _instance_form(cls: type, fields: dict[str, Any], keeps_defaults: bool) -> m
     defaults = {} if keeps_defaults else dict(defaults_of(cls))
     forms = {name: _form(part, keeps_defaults) for name, part in fields.items()}
     changed = [[name, form] for name, form in forms.items() if not _is_default(form, defaults.get(name))]
-    return msgspec.msgpack.Ext(_INSTANCE, _encode([cls.__name__.partition("[")[0], _unordered(_MAP, changed)]))
+    class_name, _, _ = cls.__name__.partition("[")
+    return msgspec.msgpack.Ext(_INSTANCE, _encode([class_name, _unordered(_MAP, changed)]))
 
 
 def _other_form(value: Any, keeps_defaults: bool) -> Any:
@@ -104,15 +110,20 @@ def _other_form(value: Any, keeps_defaults: bool) -> Any:
     if is_field_info(value):
         return _form(wire.plain(value), keeps_defaults)
     name = _name_of(value)
-    return value if name is None else msgspec.msgpack.Ext(_NAMED, _encode(_form(name, keeps_defaults)))
+    if name is None:
+        return value
+    return msgspec.msgpack.Ext(_NAMED, _encode(_form(name, keeps_defaults)))
 
 
 def _name_of(value: Any) -> tuple[Any, ...] | None:
     """What identifies a value that a call could not send. A step's arguments are never decoded, so that is enough."""
     if isinstance(value, datetime.tzinfo):
-        zone = getattr(value, "key", None) or getattr(value, "zone", None)  # of zoneinfo, or of pytz
+        # A zone of zoneinfo has a ``key``, and one of pytz a ``zone``.
+        zone = getattr(value, "key", None) or getattr(value, "zone", None)
         offset = value.utcoffset(None)
-        return ("zone", zone or offset) if zone or offset is not None else None
+        if not zone and offset is None:
+            return None
+        return "zone", zone or offset
     if isinstance(value, re.Pattern):
         return "pattern", value.pattern, value.flags
     if isinstance(value, partial):
@@ -140,7 +151,8 @@ def _unordered(code: int, forms: Iterable[Any]) -> msgspec.msgpack.Ext:
 def _is_default(form: Any, default: Callable[[], Any] | None) -> bool:
     try:
         return default is not None and _encode(form) == _encode(_form(default()))
-    except (TypeError, ValueError):  # a default that cannot be serialized
+    except (TypeError, ValueError):
+        # The default cannot be serialized.
         return False
 
 
@@ -150,7 +162,8 @@ def defaults_of(cls: Any) -> Iterator[tuple[str, Callable[[], Any]]]:
         if is_field_info(default):
             factory = default.default_factory
             default = msgspec.NODEFAULT if default.is_required() else default.default
-        elif type(default).__name__ == "Factory":  # of msgspec or attrs
+        elif type(default).__name__ == "Factory":
+            # Both msgspec and attrs wrap a default factory in a class of this name.
             factory = default.factory
         if factory is not None:
             if _is_constant(factory):
@@ -160,36 +173,40 @@ def defaults_of(cls: Any) -> Iterator[tuple[str, Callable[[], Any]]]:
 
 
 def _declared_defaults(cls: Any) -> Iterator[tuple[str, Any, Any]]:
-    none = msgspec.NODEFAULT
+    """Yield the name, the default and the default factory of the fields of a class."""
+    no_default = msgspec.NODEFAULT
     if wire.is_model(cls):
         yield from ((name, field, None) for name, field in cls.model_fields.items())
     elif issubclass(cls, msgspec.Struct):
         pairs = zip(reversed(cls.__struct_fields__), reversed(cls.__struct_defaults__), strict=False)
         yield from ((name, default, None) for name, default in pairs)
     elif _is_named_tuple(cls):
-        yield from ((name, cls._field_defaults.get(name, none), None) for name in cls._fields)
+        yield from ((name, cls._field_defaults.get(name, no_default), None) for name in cls._fields)
     elif hasattr(cls, "__attrs_attrs__"):
         nothing = sys.modules["attr"].NOTHING
-        yield from (
-            (each.name, none if each.default is nothing else each.default, None) for each in cls.__attrs_attrs__
-        )
+        for attribute in cls.__attrs_attrs__:
+            default = no_default if attribute.default is nothing else attribute.default
+            yield attribute.name, default, None
     else:
         dataclasses = sys.modules["dataclasses"]
         for field in dataclasses.fields(cls):
             factory = None if field.default_factory is dataclasses.MISSING else field.default_factory
-            yield field.name, none if field.default is dataclasses.MISSING else field.default, factory
+            default = no_default if field.default is dataclasses.MISSING else field.default
+            yield field.name, default, factory
 
 
 def _is_constant(factory: Any) -> bool:
     """Whether a factory can be called without an effect, and always makes the same value. ``date.today`` does not."""
     if factory in _CONSTANT_FACTORIES:
         return True
-    if isinstance(factory, type):  # a class with fields, such as nested options
+    # A class with fields, such as nested options, is constant if all its defaults are.
+    if isinstance(factory, type):
         has_fields = hasattr(factory, "__dataclass_fields__") or hasattr(factory, "__attrs_attrs__")
         if not (
             has_fields or issubclass(factory, msgspec.Struct) or _is_named_tuple(factory) or wire.is_model(factory)
         ):
             return False
         return len(list(defaults_of(factory))) == len(list(_declared_defaults(factory)))
-    code = getattr(factory, "__code__", None)  # such as ``lambda: ["new"]``
+    # A function is constant if it uses no names and no arguments, like ``lambda: ["new"]``.
+    code = getattr(factory, "__code__", None)
     return code is not None and not (code.co_names or code.co_freevars or code.co_argcount)

@@ -21,9 +21,11 @@ import msgspec
 from zmesh.errors import UsageError
 from zmesh.serialization.wire import is_model
 
-CHUNK_BYTES: Final = 1024  # of a buffer: the least that is recorded for a change
+# A buffer is compared in chunks of this size, so a change records at least one chunk.
+CHUNK_BYTES: Final = 1024
 CACHED_CLASSES: Final = 1024
 SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
+# The classes of these packages are treated as immutable values, unless they are containers or have fields.
 VALUE_PACKAGES: Final = ("datetime", "decimal", "fractions", "ipaddress", "numpy", "pathlib", "pydantic", "uuid")
 ABSENT: Final = object()
 
@@ -35,9 +37,9 @@ class ObjectKind(enum.Enum):
     MAPPING = enum.auto()
     SET = enum.auto()
     BUFFER = enum.auto()
-    INSTANCE = enum.auto()  # of a class with fields
+    INSTANCE = enum.auto()  # The object's class has declared fields, as a dataclass does.
     IMMUTABLE = enum.auto()
-    OTHER = enum.auto()  # no data, but something like a client
+    OTHER = enum.auto()  # The object may be no data at all, such as a database client.
 
 
 @lru_cache(CACHED_CLASSES)
@@ -53,7 +55,8 @@ def _kind_of_class(cls: Any) -> ObjectKind:
             return kind
     if has_fields(cls):
         return ObjectKind.INSTANCE
-    return ObjectKind.IMMUTABLE if cls.__module__.partition(".")[0] in VALUE_PACKAGES else ObjectKind.OTHER
+    package, _, _ = cls.__module__.partition(".")
+    return ObjectKind.IMMUTABLE if package in VALUE_PACKAGES else ObjectKind.OTHER
 
 
 def kind_of(value: object) -> ObjectKind:
@@ -67,14 +70,20 @@ def has_fields(cls: Any) -> bool:
 
 
 def has_contents(value: Any) -> bool:
-    """An instance of an ordinary class has them only if all its attributes are data, unlike those of a client."""
-    if type(value) in (dict, list):  # the usual case, which is several times faster this way
+    """Whether a value has contents that can be tracked.
+
+    An instance of an ordinary class has them only if all its attributes are data, unlike those of a database client.
+    """
+    # This shortcut makes the usual case several times faster.
+    if type(value) in (dict, list):
         return True
     kind = kind_of(value)
     if kind is ObjectKind.OTHER:
         return not callable(value) and hasattr(value, "__dict__") and is_data(contents_of(value))
     if kind is ObjectKind.BUFFER:
-        return value.c_contiguous if isinstance(value, memoryview) else not (_is_array(value) and value.dtype.hasobject)
+        if isinstance(value, memoryview):
+            return value.c_contiguous
+        return not (_is_array(value) and value.dtype.hasobject)
     return kind is not ObjectKind.IMMUTABLE
 
 
@@ -89,12 +98,15 @@ def _is_array(buffer: object) -> bool:
 
 @lru_cache(CACHED_CLASSES)
 def _names_of(cls: Any, descriptor: Any) -> tuple[str, ...]:
-    return tuple(name for base in cls.__mro__ for name, each in vars(base).items() if isinstance(each, descriptor))
+    return tuple(name for base in cls.__mro__ for name, member in vars(base).items() if isinstance(member, descriptor))
 
 
 def contents_of(value: Any) -> Contents:
-    """A thread may be changing the value, so each container is copied in one call."""
-    if type(value) is dict or (kind := kind_of(value)) is ObjectKind.MAPPING:
+    """Copy the contents of a value. A thread may be changing it, so each container is copied in one call."""
+    if type(value) is dict:
+        return dict(value)
+    kind = kind_of(value)
+    if kind is ObjectKind.MAPPING:
         return dict(value)
     if kind is ObjectKind.SEQUENCE:
         return list(value)
@@ -157,7 +169,7 @@ def objects_in(contents: Contents, only: Container[int] | None = None) -> list[t
 
 
 def token_of(part: object) -> object:
-    """Equal for equal scalars, and otherwise only for the same object."""
+    """Return a token for comparing parts: by value if they are scalars, and otherwise by identity."""
     # 0.0 and -0.0 are equal, but are different values.
     if type(part) is float:
         return float, part.hex()
@@ -173,12 +185,20 @@ def is_same(first: Contents, second: Contents) -> bool:
 
 
 class ContentsCheckpoint:
-    """The contents that some values, and the data within them, had at one time. ``only`` limits it to these ids."""
+    """The contents that some values, and the data within them, had at one time.
+
+    Instead of a deep copy, the checkpoint keeps a shallow copy of each mutable object. So it can tell which objects
+    have changed, restore them in place, or build a copy of a value as it was. ``only`` limits it to the objects with
+    these ids.
+    """
 
     def __init__(self, values: Iterable[Any], only: set[int] | None = None) -> None:
-        self._saved: dict[int, tuple[Any, Contents]] = {}  # by the id of the object
-        self._earlier: dict[int, Any] = {}  # what ``as_it_was`` has returned
-        self._copies: list[tuple[Any, Any, Contents]] = []  # each with its original, and its first contents
+        # Each object with its saved contents, by the object's id.
+        self._saved: dict[int, tuple[Any, Contents]] = {}
+        # The results of ``as_it_was``, by the id of the original.
+        self._earlier: dict[int, Any] = {}
+        # Each copy that ``as_it_was`` has made, with its original and the copy's initial contents.
+        self._copies: list[tuple[Any, Any, Contents]] = []
         pending = [value for value in values if only is None or id(value) in only]
         for value in pending:
             if id(value) not in self._saved and kind_of(value) is not ObjectKind.OTHER and has_contents(value):
@@ -187,8 +207,8 @@ class ContentsCheckpoint:
                 pending += [part for _, part in objects_in(contents, only)]
 
     def has_changed(self, *, ignore: Callable[[object], bool]) -> bool:
-        """From now on, the checkpoint leaves the ignored objects alone."""
-        self._saved = {key: each for key, each in self._saved.items() if not ignore(each[0])}
+        """Whether any object differs from its saved contents. The ignored objects are dropped for good."""
+        self._saved = {key: (value, saved) for key, (value, saved) in self._saved.items() if not ignore(value)}
         return not all(is_same(saved, contents_of(value)) for value, saved in self._saved.values())
 
     def roll_back(self, *, ignore: Callable[[object], bool]) -> None:
@@ -201,8 +221,10 @@ class ContentsCheckpoint:
         if id(value) not in self._saved or isinstance(value, memoryview):
             return value
         if id(value) not in self._earlier:
-            self._earlier[id(value)] = value  # in case it contains itself
-            contents = self._saved[id(value)][1].copy()
+            # This provisional entry ends the recursion if the value contains itself.
+            self._earlier[id(value)] = value
+            _, saved = self._saved[id(value)]
+            contents = saved.copy()
             for key, part in objects_in(contents):
                 contents[key] = self.as_it_was(part)
             if not is_same(contents, contents_of(value)):
@@ -223,7 +245,8 @@ class ContentsCheckpoint:
             duplicate, original, before = self._copies.pop()
             after = contents_of(duplicate)
             if not is_same(before, after):
-                merged = _merged(before, after, self._saved[id(original)][1], contents_of(original))
+                _, saved = self._saved[id(original)]
+                merged = _merged(before, after, saved, contents_of(original))
                 if merged is None:
                     raise UsageError(
                         f"the step {step_name} has changed a {type(original).__name__} in its arguments, and the job "
@@ -235,6 +258,7 @@ class ContentsCheckpoint:
 def _merged(before: Any, after: Any, saved: Any, current: Any) -> Any:
     """Apply the change from ``before`` to ``after`` to contents that were ``saved``. Returns None for a conflict."""
     if isinstance(before, list):
+        # Only items that were appended can be merged.
         return current + after[len(before) :] if is_same(before, after[: len(before)]) else None
     for key in before | after:
         part = after.get(key, ABSENT)

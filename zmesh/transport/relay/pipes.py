@@ -13,17 +13,22 @@ from zmesh.base.process.forks import close_direct, direct_descriptors
 from zmesh.base.process.portability import keep_alive, limit_unacknowledged, set_no_delay
 from zmesh.transport.zeromq import BEHIND_NAT_KEEPALIVE, UNACKED_MS
 
-CHUNK_BYTES: Final = 256 * 1024  # at one read, and so the maximum that one direction of a pipe holds
-MAX_HELD_BYTES: Final = 32 * 1024 * 1024  # by all pipes, for ends that do not read; beyond it, reads are small
+# The size of one read, which is also the most that one direction of a pipe holds.
+CHUNK_BYTES: Final = 256 * 1024
+# When all pipes together hold this much for slow receivers, reads shrink to ``SMALL_CHUNK_BYTES``.
+MAX_HELD_BYTES: Final = 32 * 1024 * 1024
 SMALL_CHUNK_BYTES: Final = 4096
 SWEEP_S: Final = 5.0
-IDLE_SWEEPS: Final = 120  # ten minutes without a byte end a pipe; its users connect again when they need to
-CLOSING_SWEEPS: Final = 2  # the same after one end has closed
-ACCEPT_PAUSE_S: Final = 0.2  # after a failure, as when there are no free descriptors
+# A pipe is closed after ten idle minutes. Its users connect again when they need to.
+IDLE_SWEEPS: Final = 120
+# The idle limit of a pipe of which one end has closed.
+CLOSING_SWEEPS: Final = 2
+# How long accepting pauses after a failure, such as a lack of file descriptors.
+ACCEPT_PAUSE_S: Final = 0.2
 
 
 class _Owned(socket.socket):
-    """A task that is cancelled before its first step cannot release its socket."""
+    """A socket that closes when it is collected. A task that is cancelled before it starts cannot close it."""
 
     def __del__(self) -> None:
         close_direct(self)
@@ -75,7 +80,10 @@ def send_now(connection: socket.socket, data: bytes) -> None:
 
 
 async def accept_all(listener: socket.socket, take: Callable[[socket.socket, str], Awaitable[None] | None]) -> None:
-    """Give each connection of a listener, and its address, to ``take``. Closes the listener when cancelled."""
+    """Pass each accepted connection and its host to ``take``, and close the listener when cancelled.
+
+    ``take`` may return an awaitable, to delay the next connection.
+    """
     loop = asyncio.get_running_loop()
     try:
         while True:
@@ -84,7 +92,9 @@ async def accept_all(listener: socket.socket, take: Callable[[socket.socket, str
             except OSError:
                 await asyncio.sleep(ACCEPT_PAUSE_S)
                 continue
-            if (pause := take(own(connection), str(address[0]).removeprefix("::ffff:"))) is not None:
+            host = str(address[0]).removeprefix("::ffff:")
+            pause = take(own(connection), host)
+            if pause is not None:
                 await pause
     finally:
         close_direct(listener)
@@ -138,7 +148,8 @@ class Pipes:
         """End the pipes that have been idle for too long."""
         for pipe in list(self._pipes):
             pipe.idle_sweeps += 1
-            if pipe.idle_sweeps > (CLOSING_SWEEPS if pipe.is_closing else IDLE_SWEEPS):
+            limit = CLOSING_SWEEPS if pipe.is_closing else IDLE_SWEEPS
+            if pipe.idle_sweeps > limit:
                 self.end(pipe)
         if self._sweep_timer is not None:
             self._sweep_timer.cancel()
@@ -156,9 +167,11 @@ class Pipe:
     def __init__(self, pipes: Pipes, one: socket.socket, other: socket.socket) -> None:
         self._pipes = pipes
         self._ends = (one, other)
-        self._unsent: dict[socket.socket, bytes] = {}  # by the end that has no room for it
+        # The data that waits for room in each end's send buffer.
+        self._unsent: dict[socket.socket, bytes] = {}
         self.idle_sweeps = 0
-        self.is_closing = False  # one end has sent all that it has
+        # Whether one end has finished sending.
+        self.is_closing = False
         pipes.loop.add_reader(one.fileno(), self._forward, one, other)
         pipes.loop.add_reader(other.fileno(), self._forward, other, one)
 
@@ -180,7 +193,7 @@ class Pipe:
             pipes.loop.add_writer(sink.fileno(), self._send_rest, source, sink)
 
     def _send(self, sink: socket.socket, data: bytes | memoryview) -> bool:
-        """Returns whether a remainder waits for room in the socket's buffer."""
+        """Send as much as the socket takes. Return whether a remainder has to wait."""
         try:
             sent = sink.send(data)
         except BlockingIOError:
@@ -202,13 +215,14 @@ class Pipe:
             self._pipes.loop.add_reader(source.fileno(), self._forward, source, sink)
 
     def _pass_on_end(self, source: socket.socket, sink: socket.socket) -> None:
-        """Closing the sink at once would drop data in flight to it, such as a node's leave message."""
+        """Forward the end of a stream as a half-close. A full close would drop data such as a leave message."""
         if self.is_closing:
             self._pipes.end(self)
             return
         self.is_closing = True
         self._pipes.loop.remove_reader(source.fileno())
-        with suppress(OSError):  # it has ended too, which its reader is about to see
+        # If the sink has ended too, its reader is about to notice that.
+        with suppress(OSError):
             sink.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:

@@ -21,18 +21,24 @@ from zmesh.base.process.tasks import Tasks
 from zmesh.transport.relay.pipes import Pipes, accept_all, own, released_on_failure
 
 LOOPBACK: Final = "127.0.0.1"
-MAX_CALLS: Final = 16  # at one local port, pending or joined: any process of this machine can connect there
-FAILED_S: Final = 0.25  # before a connection whose call has failed is closed, since ZeroMQ tries again at once
-UNUSED_S: Final = 30.0  # between two sweeps: a socket of ZeroMQ is connected, or tries that every few seconds
+# The limit on the pending and open calls of one local port. Any process of this machine can connect there.
+MAX_CALLS: Final = 16
+# A connection whose call has failed is closed only after this delay, because ZeroMQ reconnects at once.
+FAILURE_DELAY_S: Final = 0.25
+# The interval between two sweeps. A ZeroMQ socket that needs a port is connected, or tries to connect more often.
+UNUSED_S: Final = 30.0
 
-Called = tuple[socket.socket, tuple[Hashable, ...]]  # a connection to a relayed node, and its pipe's owners
+# A connection to a relayed node, and the owners of its pipe.
+Called = tuple[socket.socket, tuple[Hashable, ...]]
 
 
 class _PortForward(Struct, eq=False):
     target: tuple[str, int]
     listener: socket.socket
     port: int
-    is_used: bool = True  # since the last sweep
+    # Whether the port has been used since the last sweep.
+    is_used: bool = True
+    # The number of pending calls.
     calling: int = 0
     accepting: asyncio.Task[None] | None = None
 
@@ -57,8 +63,10 @@ class PortForwards:
         with self._lock:
             if (forward := self._open.get((host, port))) is None:
                 listener = own(socket.create_server((LOOPBACK, 0)))
-                forward = self._open[host, port] = _PortForward((host, port), listener, listener.getsockname()[1])
-                with suppress(RuntimeError):  # the node has left
+                _, local_port = listener.getsockname()
+                forward = self._open[host, port] = _PortForward((host, port), listener, local_port)
+                # The loop is closed if the node has left.
+                with suppress(RuntimeError):
                     self._pipes.loop.call_soon_threadsafe(self._start, forward)
             forward.is_used = True
             return forward.port
@@ -69,15 +77,17 @@ class PortForwards:
         self._sweep_timer = self._sweep_timer or self._pipes.loop.call_later(UNUSED_S, self.sweep)
 
     def sweep(self) -> None:
-        """Close those that were not used since the last sweep."""
+        """Close the ports that were not used since the last sweep."""
         with self._lock:
             for target, forward in list(self._open.items()):
                 has_calls = forward.calling > 0 or forward in self._pipes.of_owner
                 if forward.accepting is not None and not (forward.is_used or has_calls):
                     del self._open[target]
                     forward.accepting.cancel()
-                    forward.accepting = None  # its traceback refers to the forward, which would be a reference cycle
-                forward.is_used = has_calls  # its socket may be about to connect again
+                    # The task's traceback refers to the forward, which would be a reference cycle.
+                    forward.accepting = None
+                # A port with calls survives the next sweep too, because its socket may be about to reconnect.
+                forward.is_used = has_calls
         self._sweep_timer = self._pipes.loop.call_later(UNUSED_S, self.sweep) if self._open else None
 
     def _accept(self, forward: _PortForward, connection: socket.socket, _address: str) -> None:
@@ -94,7 +104,7 @@ class PortForwards:
                 try:
                     called, owners = await self._call(*forward.target)
                 except OSError:
-                    await asyncio.sleep(FAILED_S)
+                    await asyncio.sleep(FAILURE_DELAY_S)
                     raise
                 self._pipes.join(connection, called, self, forward, *owners)
         finally:

@@ -26,12 +26,15 @@ class JobQueue:
     def __init__(self, context: WorkerContext) -> None:
         store = context.store
         settings = context.settings
-        self.jobs: dict[str, KeyValue] = {}  # by job id
+        # The store's entry of each unfinished job, by job id.
+        self.jobs: dict[str, KeyValue] = {}
         self.other_keys: dict[str, bytes] = {}
         self.workers: set[str] = set()
         self.worker_by_job: dict[str, str] = {}
-        self.declined: dict[str, JobRecord] = {}  # by job id
-        self.dropped: dict[str, tuple[str, ...]] = {}  # each worker's ``Demand.dropped``
+        # The jobs that a worker could not run, by job id.
+        self.declined: dict[str, JobRecord] = {}
+        # The ids of the jobs that each worker has dropped. See ``Demand.dropped``.
+        self.dropped: dict[str, tuple[str, ...]] = {}
         self.ready = ReadyQueue()
         self._keys = store.keys
         self._wall_ms = store.runtime.wall_ms
@@ -46,7 +49,10 @@ class JobQueue:
 
     async def run(self, loaded: asyncio.Event) -> None:
         try:
-            await race(self._scheduler.run(loaded), *([self.key_limiter.run()] if self.key_limiter else []))
+            if self.key_limiter is None:
+                await race(self._scheduler.run(loaded))
+            else:
+                await race(self._scheduler.run(loaded), self.key_limiter.run())
         finally:
             self._delayed.close()
             if self._rate_limiter is not None:
@@ -67,6 +73,7 @@ class JobQueue:
         return max(0.0, (min(self._delayed.next_ms, self._scheduler.next_ms) - self._wall_ms()) / 1000)
 
     def update_job(self, job_id: str, entry: KeyValue) -> JobRecord | None:
+        """Apply a change to a job's key, and return the job's record. An entry with version 0 is a deletion."""
         if entry.version:
             self.jobs[job_id] = entry
         else:
@@ -146,7 +153,10 @@ class JobQueue:
         """Reserve the limits for a ready job. This needs ``has_permit``, and ``release`` must follow."""
         entry = self.jobs[job_id]
         permit = None if self._rate_limiter is None else self._rate_limiter.reserve()
-        key, gate_below = ("", 0) if self.key_limiter is None else self.key_limiter.terms_of(job_id)
+        key = ""
+        gate_below = 0
+        if self.key_limiter is not None:
+            key, gate_below = self.key_limiter.terms_of(job_id)
         return Offer(job_id, entry.value, entry.mod_revision, permit, key, gate_below)
 
     def release(self, offer: Offer, concurrency_key: str = "") -> None:

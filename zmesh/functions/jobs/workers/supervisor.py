@@ -27,8 +27,10 @@ from zmesh.messaging.rpc.slots import Slots
 from zmesh.node_interface import NodeParts
 
 logger = logging.getLogger("zmesh.jobs")
-CLEANUP_S: Final = 1.0  # for cancelled jobs to clean up, before their node leaves
-CLEANUP_WAITS: Final = 10  # that time is waited in parts: cancelling thousands of jobs blocks the loop a few times
+# How long cancelled jobs may clean up before their node leaves.
+CLEANUP_S: Final = 1.0
+# That time is split into this many waits, because cancelling thousands of jobs blocks the event loop a few times.
+CLEANUP_WAITS: Final = 10
 
 
 class WorkerSupervisor:
@@ -43,21 +45,25 @@ class WorkerSupervisor:
         self._node = node
         self._runtime = node.plane.runtime
         self._processes = processes_of(node.coordination)
-        self._tasks = Tasks(self._runtime.incidents)  # not the node's: leaving must not wait for a job that hangs
+        # These tasks are separate from the node's, because leaving must not wait for a job that hangs.
+        self._tasks = Tasks(self._runtime.incidents)
 
-        # By the id of the function's agent.
+        # The key is the id of the function's agent. There are no workers or tasks while the node is drained.
         self._contexts: dict[int, WorkerContext] = {}
-        self._worker_tasks: dict[int, asyncio.Task[None]] = {}  # empty while the node is drained
-        self._workers: dict[int, Worker] = {}  # likewise
+        self._worker_tasks: dict[int, asyncio.Task[None]] = {}
+        self._workers: dict[int, Worker] = {}
 
-        self._hand_overs: dict[Worker, asyncio.Task[None]] = {}  # of workers that are stopping
+        # The workers that are stopping, each with the task that hands its jobs over.
+        self._hand_overs: dict[Worker, asyncio.Task[None]] = {}
         self._worker_numbers = count(1)
         channel = DispatchChannel(node.state_host.channel, self._processes, self._runtime.access)
         self._shared = SharedByWorkers(self._processes, store_of, channel)
         self._stalled_writes = StalledWrites(self._runtime.incidents)
         self._clock_watcher = ClockWatcher(self._runtime)
-        self._shutdown_grace_s: float | None = None  # set when the node's grace period begins
-        escape_logs()  # the loggers of jobs did not exist yet when the node was created
+        # This field is set when the node's grace period begins.
+        self._shutdown_grace_s: float | None = None
+        # The loggers of jobs did not exist yet when the node was created.
+        escape_logs()
         self._runtime.access.on_policy.append(self.nodes_changed)
         self._is_draining = add_drainable(node.coordination, self)
         with without_deadline():
@@ -95,20 +101,23 @@ class WorkerSupervisor:
             self._workers[agent_id] = context.server.job_worker = worker
             try:
                 await worker.run()
-            except (PeerLost, NotJoined):  # the node has left
+            except (PeerLost, NotJoined):
+                # The node has left the mesh.
                 return
             except NetworkError as error:
                 reason = f"this node cannot accept jobs of {function}: {error}"
                 self._runtime.incidents.begin(
                     IncidentKind.JOBS_WAITING, source=incident_source(function), reason=reason
                 )
-            else:  # the node has a new incarnation
+            else:
+                # The node has a new incarnation, which needs a new worker at once.
                 continue
             finally:
                 if worker not in self._hand_overs:
                     worker.close()
             waited_s = await context.store.strong.wait_after_refusal(waited_s)
-            worker.close()  # revoking its lease was refused too
+            # Close the worker again, because the store has also refused to revoke its lease.
+            worker.close()
 
     def _is_healthy(self, agent_id: int) -> bool:
         return agent_id in self._node.plane.mailboxes and self._node.agent_manager.health.is_well(agent_id)
@@ -138,7 +147,7 @@ class WorkerSupervisor:
         self._hand_overs[worker] = self._tasks.spawn(self._hand_over(worker, worker_task), "job handover")
 
     async def _hand_over(self, worker: Worker, worker_task: asyncio.Task[None]) -> None:
-        """The worker keeps its dispatcher meanwhile, so that its jobs can still be cancelled."""
+        """Hand a worker's jobs over, and close it. It keeps its dispatcher until then, so jobs can be cancelled."""
         try:
             await worker.hand_over(self._shutdown_grace_s or self._node.config.grace_period_s, waits_for_threads=True)
         finally:
@@ -155,7 +164,8 @@ class WorkerSupervisor:
     @property
     def unfinished(self) -> int:
         """The number of jobs on this node. A stopping worker counts as at least one, until it has unregistered."""
-        least = 1 if self._shutdown_grace_s is None else 0  # a shutdown must not wait for an unavailable store
+        # A shutdown does not wait for a worker to unregister, because the store may be unavailable.
+        least = 1 if self._shutdown_grace_s is None else 0
         stopping = sum(max(least, worker.unfinished) for worker in self._hand_overs)
         running = sum(worker.unfinished for worker in self._workers.values())
         return stopping + running
@@ -180,7 +190,8 @@ class WorkerSupervisor:
         self.drain()
         self._contexts.clear()
         workers = list(self._hand_overs)
-        grace_s = STEP_GRACE_S if self._shutdown_grace_s is None else 0.0  # steps have had their grace period
+        # After a graceful shutdown, running steps have had their grace period already.
+        grace_s = STEP_GRACE_S if self._shutdown_grace_s is None else 0.0
         hand_overs = [self._tasks.spawn(worker.hand_over(grace_s, waits_for_threads=False)) for worker in workers]
         try:
             if hand_overs:
