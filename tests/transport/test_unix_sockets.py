@@ -24,7 +24,7 @@ from zmesh.security import Identity
 from zmesh.security.crypto.handshake import PROOF_BYTES
 from zmesh.security.crypto.keys import z85_decode
 from zmesh.transport.connections import RETRY
-from zmesh.transport.unix_sockets import ACCEPT_AGAIN_S, HANDSHAKE_S, LISTEN_AGAIN_S, MAGIC, WELCOME, abstract_name
+from zmesh.transport.unix_sockets import ACCEPT_AGAIN_S, HANDSHAKE_TIMEOUT_S, LISTEN_AGAIN_S, MAGIC, WELCOME, abstract_name
 from zmesh.transport.zeromq import NoMoreFiles
 
 NOBODY = 65_534  # a user without rights
@@ -154,7 +154,7 @@ async def test_the_deadline_of_a_handshake_ends_only_connections_that_have_not_f
         _, told = await a.direct_to(b)
         with dialling(b) as silent:
             silent.setblocking(False)
-            await a.clock.advance(HANDSHAKE_S - MOMENT_S)
+            await a.clock.advance(HANDSHAKE_TIMEOUT_S - MOMENT_S)
             with pytest.raises(BlockingIOError):
                 silent.recv(100)
             await a.clock.advance(2 * MOMENT_S)

@@ -171,12 +171,16 @@ async def list_jobs(
     elif function is not None and all_counts and not counts:
         yield Report("", [f"{function!r} has no jobs{nearest(function, [counted.function for counted in all_counts])}"])
     elif not listed:
-        line = f"no {state} jobs" if state else "no jobs"
-        if has_period:
-            line += " were spawned in that period"
-        elif not state:
-            line += ": start one with 'zmesh call --spawn FUNCTION'"
-        yield Report("", [line], beside_output=True)
+        yield Report("", [_no_jobs_line(state, has_period=has_period)], beside_output=True)
+
+
+def _no_jobs_line(state: JobState | str | None, *, has_period: bool) -> str:
+    line = f"no {state} jobs" if state else "no jobs"
+    if has_period:
+        line += " were spawned in that period"
+    elif not state:
+        line += ": start one with 'zmesh call --spawn FUNCTION'"
+    return line
 
 
 def _one_function(positional: str | None, named: str | None) -> str | None:

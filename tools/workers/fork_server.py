@@ -21,7 +21,8 @@ from zmesh.base.process.portability import adopt_orphans, wait_for_input
 from zmesh.tools.hash_seed import HashSeed
 from zmesh.tools.subprocesses import limit_wait_for_pools, start_guard
 
-ORPHAN_TIMEOUT_S: Final = 5.0  # after the supervisor has gone, for workers to stop before they are killed
+# When the supervisor has gone, its workers get this long to stop before they are killed.
+ORPHAN_TIMEOUT_S: Final = 5.0
 ORPHAN_POLL_S: Final = 0.02
 PRELOADED: Final = (
     "zmesh.api",
@@ -41,7 +42,8 @@ def main(descriptor: int) -> int:
     # the programs that a worker starts.
     for signum in (signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGCHLD):
         signal.signal(signum, _ignore)
-    HashSeed()  # removes the seed from the environment
+    # The constructor removes the seed from the environment.
+    HashSeed()
     adopt_orphans()
     _preload()
     stabilize_set_literals()
@@ -68,14 +70,21 @@ def _preload() -> None:
     gc.disable()
     for name in PRELOADED:
         importlib.import_module(name)
-    importlib.import_module("zmesh").event_loop_name()  # imports uvloop
-    gc.freeze()  # a collection in a worker would copy the pages that all workers share
+    # This call imports uvloop.
+    importlib.import_module("zmesh").event_loop_name()
+    # Without this, a garbage collection in a worker would copy the pages that all workers share.
+    gc.freeze()
     gc.enable()
 
 
 def _serve(supervisor: socket.socket) -> socket.socket | None:
-    """In a new worker, this returns its channel. In the fork server, it returns None when the supervisor has gone."""
-    channels: dict[int, socket.socket] = {}  # by the id of the worker's process
+    """Fork a worker for each request.
+
+    In a new worker, this function returns the worker's channel. In the fork server, it returns None when the supervisor
+    has gone.
+    """
+    # Each worker's channel, by its process id.
+    channels: dict[int, socket.socket] = {}
     wakeup, wakeup_writer = socket.socketpair()
     with wakeup, wakeup_writer:
         wakeup_writer.setblocking(False)
@@ -111,14 +120,15 @@ def _report_exits(channels: dict[int, socket.socket]) -> None:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if pid == 0:
             return
-        if pid not in channels:  # a guard, or an orphan of the user's code
+        # Other children are guard processes, and adopted orphans of the user's code.
+        if pid not in channels:
             continue
         with channels.pop(pid) as channel, contextlib.suppress(OSError):
             channel.sendall(b"\n" + encode(Exited(os.waitstatus_to_exitcode(status))))
 
 
 def _end_orphans(channels: dict[int, socket.socket]) -> None:
-    """Workers stop by themselves when their channel closes, unless their event loop is blocked."""
+    """Kill the workers that do not exit in time. They stop when their channel closes, unless they are blocked."""
     deadline = time.monotonic() + ORPHAN_TIMEOUT_S
     while channels and time.monotonic() < deadline:
         time.sleep(ORPHAN_POLL_S)

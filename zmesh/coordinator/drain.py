@@ -29,13 +29,16 @@ from zmesh.registry.registry import Registry
 from zmesh.security.policy.enforcer import explain_refusal
 from zmesh.security.policy.rules import ANYTHING, Act
 
-if TYPE_CHECKING:  # see ``zmesh/state/lazy_start.py``
+# This module is loaded on first use: see ``zmesh/state/lazy_start.py``.
+if TYPE_CHECKING:
     from zmesh.coordinator.coordination import Coordination
 
 logger = logging.getLogger("zmesh.coordinator.coordinator")
 
-ANSWER_S: Final = 5.0  # for the reply of another node, in addition to its time to finish
-CONNECTING_S: Final = 2.0  # how long a leaving node waits for the connections that its last frames need
+# How long to wait for another node's reply, in addition to the time that it gets for draining.
+ANSWER_S: Final = 5.0
+# How long a leaving node waits for the connections that its last frames need.
+CONNECTING_S: Final = 2.0
 CONNECTING_STEP_S: Final = 0.005
 
 
@@ -87,7 +90,7 @@ class Drainer:
         self._unfinished_work = unfinished_work
         self._announce = announce
         self._settling_s = settling_s
-        self._since: float | None = None
+        self._maintenance_since: float | None = None
         self._draining: dict[asyncio.Future[None], None] = {}
         self._is_announced = False
         plane.runtime.access.on_suspension.append(self._update)
@@ -96,13 +99,17 @@ class Drainer:
         """Announce that this node wants no new work, or that it wants work again. Raises ``UsageError``."""
         if is_on not in (True, False):
             raise UsageError(f"maintenance must be True or False, not {is_on!r:.100}")
-        if is_on is not (self._since is not None):
-            self._since = self._runtime.loop.time() if is_on else None
+        was_on = self._maintenance_since is not None
+        if is_on is not was_on:
+            self._maintenance_since = self._runtime.loop.time() if is_on else None
             self._update()
 
     def _update(self) -> None:
-        """A node that refuses everything because its audit log fails is in maintenance too: nobody must choose it."""
-        is_on = self._since is not None or self._runtime.access.is_suspended
+        """Announce the start or the end of maintenance.
+
+        A node that refuses everything because its audit log fails is in maintenance too, so that nobody chooses it.
+        """
+        is_on = self._maintenance_since is not None or self._runtime.access.is_suspended
         if is_on is not self._is_announced:
             self._is_announced = is_on
             self._announce(is_on)
@@ -118,9 +125,10 @@ class Drainer:
             raise UsageError(f"timeout_s={timeout_s} must be finite and not negative")
         self.set(True)
         loop = self._runtime.loop
-        settled = loop.time() if self._since is None else self._since + self._settling_s
+        settled = loop.time() if self._maintenance_since is None else self._maintenance_since + self._settling_s
         done: asyncio.Future[None] = loop.create_future()
-        sent: dict[Link, int] = {}  # by link: the number up to which the peer must acknowledge records
+        # For each link, the number up to which the peer must acknowledge records.
+        sent: dict[Link, int] = {}
 
         def check(now: float) -> float:
             left = self.unfinished()
@@ -128,7 +136,8 @@ class Drainer:
             if loop.time() < settled or has_answers or left.handlers or left.queued or left.work:
                 sent.clear()
                 return now
-            if not sent:  # only now: shared state keeps sending, so there would always be unacknowledged records
+            # Wait only for the records sent so far. Shared state keeps sending, so some are always unacknowledged.
+            if not sent:
                 sent.update((link, link.next_record) for link in self._links.all())
             is_acknowledged = all(
                 link.sending.acked >= number or not link.is_reachable for link, number in sent.items()
@@ -168,11 +177,9 @@ class Drainer:
             async with asyncio.timeout(wait_s):
                 report = await self._rpc.call(node_id, lambda ticket: AskDrain(ticket, is_on, timeout_ms), DrainReport)
         except TimeoutError:
-            late = (
-                f", but may still start draining: 'zmesh drain {node_id} --end' puts it back into service"
-                if is_on
-                else ""
-            )
+            late = ""
+            if is_on:
+                late = f", but may still start draining: 'zmesh drain {node_id} --end' puts it back into service"
             raise RequestTimeout(f"node {node_id} did not answer within {wait_s:g} s{late}") from None
         if report.refusal:
             raise Refused(report.refusal)
@@ -215,7 +222,7 @@ class Drainer:
 
 
 async def _wait_for_connections(plane: DataPlane, registry: Registry) -> None:
-    """A short program may leave before the connections for its first messages are made."""
+    """Wait for the connections that are being made. A short program may leave before its first ones are open."""
     for link in plane.links.all():
         while link.awaits_connection(plane.runtime.clock() - CONNECTING_S):
             if registry.table.is_gone(link.node_id):
@@ -233,13 +240,16 @@ async def flush_links(plane: DataPlane, registry: Registry, timeout_s: float) ->
             await _wait_for_connections(plane, registry)
             for link in links:
                 if link.unacknowledged and link.is_reachable and not registry.table.is_gone(link.node_id):
-                    with suppress(NetworkError):  # the other peers are still waited for
+                    # If one peer is lost, the others are still waited for.
+                    with suppress(NetworkError):
                         await plane.requests.unless_dead(link, link.answers.wait_until_sent())
                         await plane.requests.unless_dead(link, link.acknowledged(link.next_record - 1))
     except TimeoutError:
-        pass  # the remaining records are counted below, and the links report them when they close
+        # The remaining records are counted below, and the links report them when they close.
+        pass
     deadline = plane.runtime.clock() + min(timeout_s, plane.runtime.with_min_wait(CONNECTING_S))
-    for link in links:  # else a peer would report as lost what a short program has received
+    # Send the last acknowledgements too. Otherwise a peer would report received messages as lost.
+    for link in links:
         while (
             link.owes_acknowledgement and not registry.table.is_gone(link.node_id) and plane.runtime.clock() < deadline
         ):

@@ -14,8 +14,9 @@ from typing import Final, TypeVar
 from zmesh.base.backoff import Backoff
 from zmesh.errors import MinorityPartition, NetworkError
 
-QUICK_BACKOFF: Final = Backoff(0.05, 0.5)  # for jobs
-STEADY_BACKOFF: Final = Backoff(0.5, 0.5)  # for singletons and keyed agents
+# Jobs use the quick backoff. Singletons and keyed agents retry at a steady interval.
+QUICK_BACKOFF: Final = Backoff(0.05, 0.5)
+STEADY_BACKOFF: Final = Backoff(0.5, 0.5)
 T = TypeVar("T")
 
 

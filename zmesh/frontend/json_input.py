@@ -15,10 +15,13 @@ import msgspec
 
 from zmesh.serialization.json_syntax import describe_json_error
 
-MAX_LEVELS: Final = 500  # of a value that is shown: each takes one of the 1,000 calls that Python allows
+# A value is shown down to this depth. Each level takes one of the 1,000 nested calls that Python allows.
+MAX_LEVELS: Final = 500
 TOO_DEEP: Final = "nested too deeply"
-MAX_OUTLINE_CHARS: Final = 256 * 1024  # an outline of this length takes about 50 ms
+# The outline of a text of this length takes about 50 ms.
+MAX_OUTLINE_CHARS: Final = 256 * 1024
 
+# A token is a string, an opening bracket, a closing bracket, or the text between those.
 _TOKENS: Final = re.compile(r'"(?:[^"\\]|\\.)*+"?|[\[{]|[\]}]|[^"\[\]{}]+', re.DOTALL)
 
 
@@ -35,7 +38,8 @@ def for_json(value: object) -> Any:
             parent[key] = f"({TOO_DEEP} to be shown)"
             continue
         copy = parent[key] = dict(part) if isinstance(part, dict) else list(part)
-        pending += [(copy, each, level + 1) for each in (copy if isinstance(copy, dict) else range(len(copy)))]
+        keys = copy.keys() if isinstance(copy, dict) else range(len(copy))
+        pending += [(copy, inner_key, level + 1) for inner_key in keys]
     return msgspec.to_builtins(top[0])
 
 
@@ -47,9 +51,11 @@ def outline(text: str | bytes) -> dict[str, Any]:
     """
     if len(text) > MAX_OUTLINE_CHARS:
         return {}
+    if not isinstance(text, str):
+        text = text.decode(errors="replace")
     level = 0
     kept = []
-    for token in _TOKENS.findall(text if isinstance(text, str) else text.decode(errors="replace")):
+    for token in _TOKENS.findall(text):
         if token in "[{":
             level += 1
         if level < 2:
@@ -66,7 +72,7 @@ def outline(text: str | bytes) -> dict[str, Any]:
 T = TypeVar("T")
 
 # A whole pair of surrogates, a single one, or any other escape, so that an escaped backslash is skipped with its pair.
-_ESCAPES: Final = re.compile(r"\\(?:u[dD][89abAB]..\\u[dD][c-fC-F]..|(u[dD][89a-fA-F]..)|.)")
+_ESCAPES: Final = re.compile(r"\\(?:u[dD][89abAB]..\\u[dD][c-fC-F]..|(?P<lone>u[dD][89a-fA-F]..)|.)")
 
 
 def decode_json(decode: Callable[[str | bytes], T], text: str | bytes) -> T:
@@ -86,7 +92,7 @@ def _replacing_lone_surrogates(decode: Callable[[str | bytes], T], text: str | b
         return decode(text)
     except msgspec.DecodeError:
         given = text if isinstance(text, str) else text.decode(errors="surrogateescape")
-        repaired = _ESCAPES.sub(lambda match: r"\ufffd" if match[1] else match[0], given)
+        repaired = _ESCAPES.sub(lambda match: r"\ufffd" if match["lone"] else match.group(), given)
         if repaired == given:
             raise
         return decode(repaired.encode(errors="surrogateescape"))

@@ -21,13 +21,15 @@ from zmesh.errors import ExpectedError, HandlerFailed, UsageError
 from zmesh.serialization.encoding import pack, unpack
 
 Classes = tuple[type[Exception], ...]
-MAX_CLASSES: Final = 32  # in the ancestry of one exception
+# At most this many classes of an exception's ancestry are sent.
+MAX_CLASSES: Final = 32
 
 
 class Details(msgspec.Struct, array_like=True):
     """An exception beyond its name and text. Each value is packed by itself, and is missing if it cannot be."""
 
-    classes: list[tuple[str, str]]  # module and name, from its own class up
+    # The module and the name of the exception's class and of its bases, the most specific first.
+    classes: list[tuple[str, str]]
     args: bytes | None = None
     attributes: dict[str, bytes] = {}
 
@@ -50,35 +52,43 @@ def own_error(failure: HandlerFailed, listed: Classes) -> Exception:
         return failure
     try:
         details = msgspec.msgpack.decode(failure.details, type=Details)
-    except (msgspec.MsgspecError, ValueError):  # a worker in another language need not send any
+    except (msgspec.MsgspecError, ValueError):
+        # A worker in another language need not send details.
         details = Details([])
     for kind in _matching(listed, [*details.classes[:MAX_CLASSES], ("", failure.error_type)]):
-        with suppress(TypeError):  # a class of an extension module that only its own constructor can make
-            error = with_text(kind, partial(_filled, details=details, text=failure.error_text), failure.error_text)
-            if hasattr(failure, "__notes__"):  # the traceback of a job. ``add_note`` fails on a frozen dataclass
+        # Some classes of extension modules can be created only by their own constructor.
+        with suppress(TypeError):
+            error = with_text(kind, partial(_rebuild, details=details, text=failure.error_text), failure.error_text)
+            # The notes carry the traceback of a job. ``add_note`` would fail on a frozen dataclass.
+            if hasattr(failure, "__notes__"):
                 vars(error)["__notes__"] = list(failure.__notes__)
             return error
     return failure
 
 
 def _matching(listed: Classes, names: list[tuple[str, str]]) -> Iterator[type[Exception]]:
+    """Yield the listed class or loaded subclass for each of these names that has one."""
     known = list(listed)
     for kind in known:
-        known += [each for each in kind.__subclasses__() if each not in known and not is_substitute(each)]
-    for module, name in names:  # the module only decides between namesakes: a stub or a script has another one
+        known += [
+            subclass for subclass in kind.__subclasses__() if subclass not in known and not is_substitute(subclass)
+        ]
+    # The module only decides between classes of the same name, because a stub or a script has another module.
+    for module, name in names:
         named = [kind for kind in known if kind.__name__ == name and not issubclass(kind, StopIteration)]
         yield from sorted(named, key=lambda kind: kind.__module__ != module)[:1]
 
 
 def with_text(kind: type[Exception], build: Callable[[type[Exception]], Exception], text: str) -> Exception:
-    """``build(kind)``, or the same of a subclass if that is needed for the error to have this text."""
+    """Build an error whose ``str`` is ``text``. If ``kind`` gives another one, use a subclass of the same name."""
     error = build(kind)
-    if text_of(error).startswith(text):  # a long text arrives cut
+    # A long text arrives truncated, so only its beginning is compared.
+    if text_of(error).startswith(text):
         return error
-    # Its text needs a value that could not be serialized.
-    substitute = next(filter(is_substitute, kind.__subclasses__()), None) or type(
-        kind.__name__, (kind,), {"__str__": _remote_text, "__module__": kind.__module__}
-    )
+    # The class builds its text from a value that could not be serialized.
+    substitute = next(filter(is_substitute, kind.__subclasses__()), None)
+    if substitute is None:
+        substitute = type(kind.__name__, (kind,), {"__str__": _remote_text, "__module__": kind.__module__})
     error = build(substitute)
     object.__setattr__(error, "_told_text", text)
     return error
@@ -96,21 +106,24 @@ def blank(kind: type[Exception], args: tuple[Any, ...]) -> Exception:
     """An instance without attributes. Raises ``TypeError`` for a class that only its constructor can make."""
     built_in: Any = kind
     while built_in.__module__ != "builtins":
-        built_in = built_in.__base__  # of several bases, the one that decides the layout
+        # Among several bases, ``__base__`` is the one that determines the memory layout.
+        built_in = built_in.__base__
     error: Exception = built_in.__new__(kind)
     object.__setattr__(error, "args", args)
     return error
 
 
-def _filled(kind: type[Exception], details: Details, text: str) -> Exception:
+def _rebuild(kind: type[Exception], details: Details, text: str) -> Exception:
     args: Any = (text,)
-    with suppress(UsageError):
-        args = args if details.args is None else unpack(details.args, tuple)
+    if details.args is not None:
+        with suppress(UsageError):
+            args = unpack(details.args, tuple)
     error = blank(kind, args)
     hints = attribute_hints(kind)
     for name, packed in details.attributes.items():
         if name.startswith("__") or callable(getattr(kind, name, None)):
             continue
+        # Try the attribute's declared type first, and then read it without a type.
         for hint in (hints.get(name, Any), Any):
             with suppress(UsageError, AttributeError, TypeError, ValueError, OverflowError):
                 object.__setattr__(error, name, unpack(packed, hint))
@@ -128,14 +141,14 @@ def attribute_hints(kind: type[BaseException]) -> dict[str, Any]:
 
 
 def attributes_of(error: BaseException) -> Iterator[tuple[str, object]]:
-    """Those of the instance, and slots such as the ``errno`` of an ``OSError``."""
+    """Yield an error's attributes, including slots such as the ``errno`` of an ``OSError``."""
     yield from ((name, value) for name, value in vars(error).items() if not name.startswith("__"))
     for kind in type(error).__mro__:
         for name, member in vars(kind).items():
             if isinstance(member, MemberDescriptorType) and not name.startswith("__") and hasattr(error, name):
                 value = getattr(error, name)
                 is_built_in = kind.__module__ == "builtins"
-                # There, None stands for "not set", and ``obj`` is whatever object an AttributeError is about.
+                # In a built-in class, None means "not set", and ``obj`` is the object that an AttributeError is about.
                 if not (is_built_in and (value is None or name == "obj")):
                     yield name, value
 

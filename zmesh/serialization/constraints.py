@@ -14,24 +14,29 @@ from typing import Any, Final, NamedTuple
 
 from zmesh.serialization.mismatch import Mismatch, shown
 
-FLOAT_TOLERANCE: Final = 1e-9  # of a multiple, as a fraction of its factor
+# A float counts as a multiple if its remainder is within this fraction of the factor.
+FLOAT_TOLERANCE: Final = 1e-9
 
 
 class _Rule(NamedTuple):
-    classes: tuple[type, ...]  # the values to which it applies
+    # The rule applies only to instances of these classes.
+    classes: tuple[type, ...]
     test: Callable[[Any, Any], object]
     wording: str
 
 
 def _is_multiple(value: Any, factor: Any) -> bool:
-    """As in pydantic, the float 0.3 is a multiple of 0.1."""
+    """Whether a number is a multiple of another. As in pydantic, the float 0.3 is a multiple of 0.1."""
     if isinstance(value, float):
         return math.isclose(math.remainder(value, factor), 0, abs_tol=abs(factor) * FLOAT_TOLERANCE)
     return bool(value % factor == 0)
 
 
 def _has_zone(value: Any, wanted: Any) -> bool:
-    """``wanted`` is True for any time zone and False for none. Of a certain zone, only the offset is transmitted."""
+    """Whether a time has the wanted zone. True stands for any zone, and False for none.
+
+    For a specific zone, only the UTC offset is compared, because nothing else is transmitted.
+    """
     if isinstance(wanted, bool):
         return (value.tzinfo is not None) is wanted
     if isinstance(wanted, str):
@@ -54,7 +59,8 @@ _RULES: Final = {
     "tz": _Rule((datetime.datetime, datetime.time), _has_zone, "in the time zone {}"),
     "func": _Rule((object,), lambda value, predicate: predicate(value), "for which {} is true"),
 }
-_NOTES: Final = frozenset({"Unit", "DocInfo", "Doc"})  # classes of annotated-types that constrain nothing
+# These classes of annotated-types constrain nothing.
+_NOTES: Final = frozenset({"Unit", "DocInfo", "Doc"})
 
 
 class Constraint(NamedTuple):
@@ -64,18 +70,21 @@ class Constraint(NamedTuple):
     bound: Any
 
     def applies_to(self, cls: type) -> bool:
-        """In ``Annotated[int | None, Meta(ge=1)]``, the constraint is for the ``int`` alone."""
+        """Whether the constraint concerns this class. In ``Annotated[int | None, Meta(ge=1)]``, it skips None."""
         return cls is not type(None) and issubclass(cls, _RULES[self.name].classes)
 
     def check(self, value: object) -> None:
-        """Raises ``Mismatch``."""
+        """Raise ``Mismatch`` if the value violates the constraint."""
         rule = _RULES[self.name]
-        is_mixed = isinstance(value, decimal.Decimal) and isinstance(self.bound, float)
-        bound = decimal.Decimal(repr(self.bound)) if is_mixed else self.bound  # the float 0.1 is more than 0.1
+        bound = self.bound
+        if isinstance(value, decimal.Decimal) and isinstance(bound, float):
+            # Compare with the bound as it was written. The float 0.1 is slightly more than Decimal("0.1").
+            bound = decimal.Decimal(repr(bound))
         try:
             if not self.applies_to(type(value)) or rule.test(value, bound):
                 return
-        except (TypeError, ValueError, ArithmeticError, LookupError):  # such as a naive time against an aware bound
+        except (TypeError, ValueError, ArithmeticError, LookupError):
+            # A value that cannot be compared is a violation, such as a naive time against an aware bound.
             pass
         if self.name == "tz" and isinstance(self.bound, bool):
             wording = "with a time zone" if self.bound else "without a time zone"
@@ -88,6 +97,7 @@ def constraints_of(note: object) -> list[Constraint]:
     """The constraints of a ``Meta``, or of one piece of metadata of annotated-types or pydantic."""
     if type(note).__name__ == "Timezone":
         zone = note.tz  # type: ignore[attr-defined]  # annotated-types is optional
+        # ``Timezone(None)`` demands a naive time, and ``Timezone(...)`` any zone.
         return [Constraint("tz", {None: False, ...: True}.get(zone, zone))]
     return [Constraint(name, getattr(note, name)) for name in _RULES if getattr(note, name, None) is not None]
 
@@ -95,7 +105,7 @@ def constraints_of(note: object) -> list[Constraint]:
 def is_foreign(note: object) -> bool:
     """Whether metadata is for pydantic or from annotated-types. msgspec would ignore it."""
     cls = note if isinstance(note, type) else type(note)
-    libraries = {each.__module__.partition(".")[0] for each in cls.__mro__}
+    libraries = {base.__module__.partition(".")[0] for base in cls.__mro__}
     return bool(libraries & {"pydantic", "annotated_types"}) or _is_group(note) or _has_core_schema(note)
 
 
@@ -115,7 +125,8 @@ def is_plain_constraint(note: object) -> bool:
     if type(note).__name__ == "_PydanticGeneralMetadata":
         try:
             re.compile(getattr(note, "pattern", None) or "")
-        except re.error:  # pydantic has another syntax
+        except re.error:
+            # The pattern uses syntax that only pydantic's regex engine knows.
             return False
         return all(name in _RULES or value is None for name, value in vars(note).items())
     if type(note).__name__ in _NOTES:

@@ -62,15 +62,17 @@ __all__ = [
 
 T = TypeVar("T")
 
-EXPLAINED_BYTES: Final = 1024 * 1024  # a larger payload is not decoded a second time to show its wrong value
+# A payload above this size is not decoded a second time just to show its wrong value in the error.
+EXPLAINED_BYTES: Final = 1024 * 1024
 UNREADABLE: Final = (Mismatch, msgspec.DecodeError, RecursionError, ValueError, TypeError, OverflowError)
 # Marks a stored value as packed, because shared state has no label for its encoding.
 # This is the start of a MessagePack map that only wraps a value, so ``zmesh.unpack`` reads marked values too.
 PACKED_MARK: Final = write({wire.CLASS_KEY: [], wire.VALUE_KEY: None})[:-1]
 
 _JSON: Final = Encoding.JSON  # An attribute of an enumeration is slow to look up.
-_AT: Final = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$(.*)`)?", re.DOTALL)  # how msgspec ends its errors
-_FIELD: Final = re.compile(r"Object (missing required|contains unknown) field `(.*)`", re.DOTALL)
+# These patterns parse msgspec's errors, which end with the path of the wrong value.
+_ERROR_WITH_PATH: Final = re.compile(r"(.*?)(?: - at `(?:key` in `)?\$(.*)`)?", re.DOTALL)
+_FIELD_ERROR: Final = re.compile(r"Object (missing required|contains unknown) field `(.*)`", re.DOTALL)
 
 
 @exported_from("zmesh")
@@ -146,7 +148,9 @@ def payload_as_json(payload: Payload, encoding: int) -> bytes:
 
     Opaque bytes become a base64 string, like any other ``bytes`` value.
     """
-    return as_json(bytes(payload), is_json=encoding == _JSON) if encoding else write(payload, as_json=True)
+    if encoding:
+        return as_json(bytes(payload), is_json=encoding == _JSON)
+    return write(payload, as_json=True)
 
 
 def message_writer(reader: Reader, *, as_json: bool) -> Callable[[Any], bytes]:
@@ -169,9 +173,10 @@ def reduce_to_declared(kind: Type, value: object, *, as_json: bool = True, warns
 
 
 def warn_of_guesses(reader: Reader, value: object, advice: str) -> None:
-    """Earlier versions packed no names, and neither does a sender that has loaded only one of two twins.
+    """Warn if a decoded value has an instance whose class was guessed between two with the same fields.
 
-    ``advice`` is formatted with the names of the two classes.
+    That happens when the payload names no class. Earlier versions packed no names, and neither does a sender that has
+    loaded only one of the two classes. ``advice`` is formatted with the names of both.
     """
     for union, column in graph.columns(reader.type, (value,), graph.OVERLAPS):
         for cls in set(map(type, column)):
@@ -183,25 +188,30 @@ def warn_of_guesses(reader: Reader, value: object, advice: str) -> None:
 
 
 class Writer:
-    """Encodes values of one type, so that they arrive with their classes. Any thread may use it."""
+    """Encodes values of one type, so that they arrive with their classes. Any thread may use it.
+
+    Usually the receiver's annotation determines every class, and msgspec encodes the value as it is. Class names are
+    added only where it does not: for a subclass, or for members of a union that look alike. The constructor works out
+    once which of these cases the type allows, so that simple types pay for none of them.
+    """
 
     def __init__(self, kind: Type) -> None:
         self._type = kind
         types = graph.all_types(kind)
-        records = [each for each in types if isinstance(each, Record) and each.flavor is not Flavor.TYPED_DICT]
-        self._classes = [graph.generic_origin(each.cls) for each in records]
+        records = [part for part in types if isinstance(part, Record) and part.flavor is not Flavor.TYPED_DICT]
+        self._classes = [graph.generic_origin(part.cls) for part in records]
         # A subclass can be defined at any time, so each value needs this check. For one class, it is a single C call.
         self._find_subclass: Callable[[], object] = lambda: any(map(type.__subclasses__, self._classes))
         if len(self._classes) == 1:
             self._find_subclass = partial(type.__subclasses__, self._classes[0])
         self._has_typed_dicts = any(
-            isinstance(each, Record) and each.flavor is Flavor.TYPED_DICT and each.cls is not dict for each in types
+            isinstance(part, Record) and part.flavor is Flavor.TYPED_DICT and part.cls is not dict for part in types
         )
         self._has_serializers = any(map(declared.has_own_serializer, _outside_models(kind)))
         has_times = bool(kind.traits & {graph.TIMES, graph.UNTYPED})
         self._encode = wire.write_msgpack if has_times else wire.write_in_utc
         self._has_overlaps = graph.OVERLAPS in kind.traits
-        self._has_clock_times = any(isinstance(each, graph.Scalar) and each.cls is datetime.time for each in types)
+        self._has_clock_times = any(isinstance(part, graph.Scalar) and part.cls is datetime.time for part in types)
         may_name = graph.RECORDS in kind.traits or self._has_overlaps
         # For the hot path: writes MessagePack, and raises ``Mismatch`` or ``UNWRITABLE``. ``write`` says what is wrong.
         self.quickly: Callable[[Any], bytes] = self._with_names if may_name else self._encode
@@ -209,7 +219,7 @@ class Writer:
             self.quickly = self.write
 
     def write(self, value: object, as_json: bool = False, *, declared_only: bool = False, warns: bool = True) -> bytes:
-        """Raises ``Mismatch``. Pass ``warns=False`` for JSON that is discarded if it lacks any field."""
+        """Encode a value. Raises ``Mismatch``. Pass ``warns=False`` for JSON that is discarded if it lacks a field."""
         try:
             if not as_json:
                 data = self._write_msgpack(value)
@@ -246,11 +256,15 @@ class Writer:
         try:
             return self._with_names(value)
         except UNWRITABLE as error:
-            write(value)  # which says what is wrong with most values
+            # For most values, the untyped writer raises a more helpful error.
+            write(value)
             raise Mismatch("", str(error)) from None
 
     def _without_undeclared(self, value: object, whole: bytes) -> bytes:
-        """``whole`` is the value's MessagePack. It is kept if possible, because it names the members of unions."""
+        """Encode only the declared fields as MessagePack.
+
+        ``whole`` is the full encoding. It is kept if it has no other fields, because it names the members of unions.
+        """
         if not self._has_serializers and declared.is_as_declared(self._type, value, enters_models=True):
             return whole
         return write(reduce_to_declared(self._type, value, as_json=False))
@@ -258,7 +272,8 @@ class Writer:
     def write_declared(self, value: object, *, warns: bool = True) -> bytes:
         """JSON with only the declared fields. Unlike ``write``, it writes NaN as null. Raises ``Mismatch``."""
         if not self._has_serializers:
-            with suppress(Mismatch):  # the cause may be a field that is left out
+            # An error here may come from an undeclared field, which is left out below.
+            with suppress(Mismatch):
                 data = write(value, as_json=True)
                 if graph.RECORDS not in self._type.traits or declared.is_as_declared(self._type, value):
                     return data
@@ -271,7 +286,7 @@ class Writer:
 
 
 def _outside_models(kind: Type) -> list[Type]:
-    return graph.all_types(kind, enters=lambda each: not (isinstance(each, graph.Delegated) and each.adapter))
+    return graph.all_types(kind, enters=lambda part: not (isinstance(part, graph.Delegated) and part.adapter))
 
 
 class _HasExtension(Exception):
@@ -292,12 +307,15 @@ class Reader:
         self._keeps_classes = keeps_classes
         traits = kind.traits
         self._has_floats = graph.FLOATS in traits
-        self._marks = [
-            *([wire.CLASS_MARK] if _has_maps(kind) else []),
-            *([wire.OFFSET_MARK] if traits & {graph.TIMES, graph.UNTYPED} else []),
-        ]
+        # A payload that contains one of these marks needs the loader.
+        self._marks: list[bytes] = []
+        if _has_maps(kind):
+            self._marks.append(wire.CLASS_MARK)
+        if traits & {graph.TIMES, graph.UNTYPED}:
+            self._marks.append(wire.OFFSET_MARK)
         self._json: Callable[[Payload], Any] | None = None
-        # For the hot path: reads MessagePack, and raises ``UNREADABLE``. Then ``read`` has the last word.
+        # The hot path calls this function to read MessagePack. If it raises ``UNREADABLE``, the caller falls back on
+        # ``read``.
         self.quickly: Callable[[Payload], Any] = self._load
         if kind.is_for_msgspec:
             annotation = Any if isinstance(kind, graph.Untyped) else kind.annotation
@@ -307,11 +325,15 @@ class Reader:
                 annotation, dec_hook=loading.load_from_msgpack, ext_hook=_decline if has_hidden_arrays else _extension
             ).decode
             self.quickly = self._checked_msgpack if self._marks or self._has_floats else self._msgpack
-            if not traits >= {graph.PYDANTIC, graph.DECIMALS}:  # the hook would get floats
+            # Decimals within a model need the loader, because msgspec's hook would get them as floats.
+            if not traits >= {graph.PYDANTIC, graph.DECIMALS}:
                 self._json = msgspec.json.Decoder(annotation, dec_hook=loading.load_from_json).decode
 
     def read(self, payload: Payload, *, as_json: bool = False, declared_only: bool = False) -> Any:
-        """With ``declared_only``, MessagePack selects no subclass, like JSON. Raises ``Mismatch``."""
+        """Decode and validate a payload. Raises ``Mismatch``.
+
+        With ``declared_only``, class names in MessagePack select no subclass, just as in JSON.
+        """
         try:
             if declared_only and wire.CLASS_MARK in bytes(payload):
                 decoded = wire.Decoded(payload, is_json=False)
@@ -322,7 +344,8 @@ class Reader:
             try:
                 return self._checked_json(payload) if as_json else self.quickly(payload)
             except msgspec.ValidationError as error:
-                may_be_whole = as_json and "got `float`" in str(error)  # for JSON Schema, 5.0 is an integer
+                # JSON Schema counts 5.0 as an integer. msgspec refuses it, but the loader accepts it.
+                may_be_whole = as_json and "got `float`" in str(error)
                 if len(payload) > EXPLAINED_BYTES and not may_be_whole:
                     raise _briefly_explained(str(error)) from None
             return self._load(payload, as_json=as_json)
@@ -349,16 +372,23 @@ class Reader:
             return self._load(payload)
         # Only the two formats of 64-bit integers hold numbers that a float cannot.
         may_round = self._has_floats and (not is_small or 0xCF in payload or 0xD3 in payload)
-        return self._load(payload) if may_round and checks.may_have_rounded(self.type, value) else value
+        if may_round and checks.may_have_rounded(self.type, value):
+            return self._load(payload)
+        return value
 
     def _load_marked(self, payload: Payload) -> Any:
-        """msgspec reads two things that the loader cannot: a map as the key of a dict, and several hundred levels."""
+        """Read a payload that may have class names or UTC offsets, which only the loader keeps.
+
+        The loader cannot read a map as the key of a dict, nor several hundred levels. msgspec is the fallback for
+        those.
+        """
         with suppress(TypeError, msgspec.DecodeError, RecursionError):
             return self._load(payload)
         try:
             value = self._msgpack(payload)
         except _HasExtension:
-            return self._load(payload)  # which raises its error again
+            # Neither can read the payload. This call raises the loader's error again.
+            return self._load(payload)
         warn_once(
             "instances arrive as their declared classes, and datetimes in UTC, because their value is nested too "
             "deeply or has instances as the keys of a dict"
@@ -402,7 +432,7 @@ class Reader:
         is_unvalidated = wire.is_model(type(value)) and not value.model_construct.__module__.startswith("pydantic.")
         core = self.type.core
         members = core.leaves if isinstance(core, graph.Alternatives) else [core]
-        origins = (graph.generic_origin(each.core.cls) for each in members if isinstance(each.core, Record))
+        origins = (graph.generic_origin(member.core.cls) for member in members if isinstance(member.core, Record))
         return (is_unvalidated or self._keeps_classes) and any(cls in type(value).__mro__ for cls in origins)
 
     def record_checked(self, value: object) -> bytes:
@@ -411,7 +441,8 @@ class Reader:
         with suppress(Mismatch):
             data = write(value)
             if self._snapshots.write(self.restore(data)) == snapshot:
-                return data  # which every version reads, and which follows changes of the type
+                # The plain form is preferred, because every version reads it, and it tolerates changes of the type.
+                return data
         return snapshot
 
     def restore(self, data: Payload) -> Any:
@@ -430,7 +461,9 @@ class Reader:
             (union, one.cls): other.cls
             for union in graph.all_types(self.type)
             if isinstance(union, graph.Alternatives) and not union.is_discriminated
-            for one, other in combinations([each.core for each in union.leaves if isinstance(each.core, Record)], 2)
+            for one, other in combinations(
+                [member.core for member in union.leaves if isinstance(member.core, Record)], 2
+            )
             if classes.are_twins(one, other) and not issubclass(other.cls, one.cls)
         }
 
@@ -452,7 +485,7 @@ def _has_maps(kind: Type) -> bool:
     types = graph.all_types(kind)
     if isinstance(kind, Record) and kind.cls.__module__ == ARGUMENTS_MODULE:
         types.remove(kind)
-    return any("object" in each.shapes and not isinstance(each.core, graph.Array) for each in types)
+    return any("object" in part.shapes and not isinstance(part.core, graph.Array) for part in types)
 
 
 def _decline(_code: int, _view: memoryview) -> NoReturn:
@@ -465,9 +498,10 @@ def _extension(code: int, view: memoryview) -> Any:
 
 def _briefly_explained(text: str) -> Mismatch:
     """An error of msgspec, without the value that came."""
-    problem, path = (part or "" for part in _AT.fullmatch(text).groups())  # type: ignore[union-attr]  # it matches all
-    if field := _FIELD.fullmatch(problem):
-        return Mismatch(f"{path}.{field[2]:.60}".lstrip("."), MISSING if "missing" in field[1] else UNKNOWN)
+    problem, path = (part or "" for part in _ERROR_WITH_PATH.fullmatch(text).groups())  # type: ignore[union-attr]  # it matches all
+    if field := _FIELD_ERROR.fullmatch(problem):
+        kind, name = field.groups()
+        return Mismatch(f"{path}.{name:.60}".lstrip("."), MISSING if "missing" in kind else UNKNOWN)
     return Mismatch(path.lstrip("."), f"{problem[:1].lower()}{problem[1:]:.500}")
 
 
@@ -475,13 +509,14 @@ def reader_of(kind: Any) -> Reader:
     """The reader of an annotation. Raises ``Mismatch`` for a type that cannot be received."""
     try:
         return _cached_reader(kind, "" if isinstance(kind, type) else repr(kind))
-    except TypeError:  # not hashable
+    except TypeError:
+        # The annotation is not hashable, so its reader cannot be cached.
         return Reader(resolve(kind))
 
 
 @lru_cache(CACHED_TYPES)
 def _cached_reader(kind: Any, _spelling: str) -> Reader:
-    """``A | B`` equals ``B | A``, but the order decides between members that both fit."""
+    """Create a reader. ``_spelling`` keeps ``A | B`` apart from ``B | A``, which is equal but decodes differently."""
     return Reader(resolve(kind))
 
 
@@ -499,15 +534,18 @@ def read_untyped(payload: bytes) -> Any:
 def as_json(payload: bytes, *, is_json: bool) -> bytes:
     """A value of an unknown type as JSON in one line. Raises ``Mismatch``."""
     try:
-        if is_json:  # without a conversion, so that numbers keep their digits
+        # Numbers are not converted to floats, so that they keep all their digits.
+        if is_json:
             return _write_digits(wire.Decoded(wire.as_utf_8(payload), is_json=True, keeps_digits=True).value)
         decoded = wire.Decoded(payload, is_json=False)
     except RecursionError:
         raise Mismatch("", "nested too deeply") from None
     except (msgspec.DecodeError, ValueError, TypeError, OverflowError) as error:
         raise Mismatch("", str(error)) from None
-    is_plain = not (decoded.has_arrays or decoded.names_classes)
-    return write(decoded.value if is_plain else wire.untyped(decoded.value, for_json=True), as_json=True)
+    value = decoded.value
+    if decoded.has_arrays or decoded.names_classes:
+        value = wire.untyped(value, for_json=True)
+    return write(value, as_json=True)
 
 
 _write_digits: Final = msgspec.json.Encoder(decimal_format="number").encode
@@ -517,7 +555,8 @@ def write_in_order(value: object) -> bytes:
     """The bytes that identify a step in the stored formats 3 and 4. They must never change. Raises ``Mismatch``."""
     try:
         return _write_in_order(value)
-    except UNWRITABLE:  # msgspec sorts only strings as keys, and only members that can be compared
+    except UNWRITABLE:
+        # msgspec sorts only keys that are strings, and members that can be compared. The rest is sorted below.
         written = _write_in_utc(value)
     if isinstance(value, Mapping):
         return write(sorted(map(write_in_order, value.items())))
@@ -529,14 +568,17 @@ def write_in_order(value: object) -> bytes:
         return write_in_order(msgspec.structs.asdict(value))
     if dataclasses.is_dataclass(value):
         return write_in_order({field.name: getattr(value, field.name) for field in dataclasses.fields(value)})
-    return write_in_order(wire.dump_model(value)) if wire.is_model(type(value)) else written
+    if wire.is_model(type(value)):
+        return write_in_order(wire.dump_model(value))
+    return written
 
 
 def _write_in_utc(value: object) -> bytes:
     try:
         return wire.write_in_utc(value)
     except UNWRITABLE:
-        return write(value)  # which says what is wrong
+        # This call raises a ``Mismatch`` that says what is wrong.
+        return write(value)
 
 
 _write_in_order: Final = msgspec.msgpack.Encoder(enc_hook=wire.plain, order="deterministic").encode

@@ -32,24 +32,33 @@ Payload = bytes | bytearray | memoryview
 
 UNWRITABLE: Final = (msgspec.EncodeError, RecursionError, ValueError, TypeError, OverflowError)
 CLASS_KEY: Final = "$zmesh_class"
-VALUE_KEY: Final = "$zmesh_value"  # beside CLASS_KEY, in a map that only names the member of a union
-UNDECLARED: Final = "."  # among the names of CLASS_KEY, it precedes a key that the sender's annotation lacks
-NAMES_CLASSES: Final = "x-names-classes"  # in a schema: a sender that lacks the types should name its classes
+# A map that only names the member of a union has ``CLASS_KEY``, and the value itself under this key.
+VALUE_KEY: Final = "$zmesh_value"
+# In the list of ``CLASS_KEY``, this prefix marks a field that the sender's annotation lacks.
+UNDECLARED: Final = "."
+# This keyword of a schema asks a sender that lacks the types to name its classes.
+NAMES_CLASSES: Final = "x-names-classes"
 CLASS_MARK: Final = CLASS_KEY.encode()
 # A timestamp with an offset has the header of "ext 32", which no encoder chooses for 12 bytes.
 OFFSET_MARK: Final = b"\xc9\x00\x00\x00\x0c\xff"
 OFFSET_STEP: Final = datetime.timedelta(minutes=5)
-MAX_OFFSET_STEPS: Final = 216  # 18 hours. The code is at most 433 ns, which readers round down
+# Offsets of up to 18 hours can be sent. Their code adds at most 433 ns to the timestamp, which other readers round off.
+MAX_OFFSET_STEPS: Final = 216
 # Arguments with the header of "map 32" select no subclass, and their result has only declared fields.
 DECLARED_ONLY: Final = 0xDF
 DECLARED_ONLY_ARRAY: Final = 0xDD  # The header of "array 32" means the same in a message without an encoding.
-SNAPSHOT: Final = 3  # the MessagePack extension type of a value that a job has recorded
-SMALL_BYTES: Final = 16 * 1024  # a search in this many bytes takes a few microseconds
-FEW_ITEMS: Final = 64  # in a large payload with so few items, skipping from item to item is faster than a search
+# The MessagePack extension type of a value that a job has recorded.
+SNAPSHOT: Final = 3
+# Searching a payload of this size for a mark takes a few microseconds.
+SMALL_BYTES: Final = 16 * 1024
+# In a large payload with so few items, skipping from item to item is faster than a search.
+FEW_ITEMS: Final = 64
 
-_LOCAL_TIME: Final = -126  # an extension type that exists only while a payload is decoded
+# This extension type exists only while a payload is decoded.
+_LOCAL_TIME: Final = -126
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-_TIMESTAMP: Final = re.compile(rb"\xff(?:(?<=[\xd6\xd7]\xff)|(?<=\xc7\x0c\xff))")  # a literal start is fast
+# Matches the header of a timestamp. It looks behind, because a pattern that starts with a literal is much faster.
+_TIMESTAMP: Final = re.compile(rb"\xff(?:(?<=[\xd6\xd7]\xff)|(?<=\xc7\x0c\xff))")
 _JSON_OFFSET: Final = re.compile(rb':\d\d"')
 ATOMS: Final = frozenset({type(None), bool, int, float, str, bytes, bytearray, memoryview, msgspec.msgpack.Ext})
 _TIMES: Final = (datetime.datetime, datetime.time)
@@ -63,6 +72,7 @@ def is_json(payload: Payload) -> bool:
 
 def as_declared_only(payload: bytes) -> bytes:
     """The same MessagePack map with the header ``DECLARED_ONLY``. Any other payload is returned as it is."""
+    # The first header is that of "map 16". The short ones below have the map's length in their low bits.
     if payload[:1] == b"\xde":
         return bytes([DECLARED_ONLY, 0, 0]) + memoryview(payload)[1:]
     if payload and 0x80 <= payload[0] <= 0x8F:
@@ -114,7 +124,7 @@ def validates_by_name() -> bool:
 
 
 def write(value: object, as_json: bool = False) -> bytes:
-    """Raises ``Mismatch``."""
+    """Encode a value without a type, as MessagePack or JSON. Raises ``Mismatch``."""
     try:
         return _write_json(value) if as_json else write_msgpack(value)
     except RecursionError:
@@ -124,8 +134,9 @@ def write(value: object, as_json: bool = False) -> bytes:
 
 
 def write_msgpack(value: object) -> bytes:
-    """Raises ``Mismatch`` or ``UNWRITABLE``."""
+    """Encode a value with the UTC offsets of its datetimes. Raises ``Mismatch`` or ``UNWRITABLE``."""
     data = write_in_utc(value)
+    # Most values have no timestamp, whose extension type is the byte 0xFF.
     if 0xFF not in data or (len(data) < SMALL_BYTES and not _TIMESTAMP.search(data)):
         return data
     if not any(offset for cls, offset in _offsets(value) if issubclass(cls, datetime.datetime)):
@@ -146,7 +157,7 @@ def _write_json(value: object) -> bytes:
 
 
 def check_offsets(value: object) -> None:
-    """msgspec would round a UTC offset with seconds when it writes a time as a string. Raises ``Mismatch``."""
+    """Raise ``Mismatch`` for a UTC offset with seconds, which msgspec would round when it writes a string."""
     if any(offset.total_seconds() % 60 for _, offset in _offsets(value)):
         _with_times(_builtins(value), _refuse_seconds)
 
@@ -165,7 +176,8 @@ def plain(value: Any) -> Any:
     for known, convert in _CONVERSIONS:
         if isinstance(value, known):
             return convert(value)
-    if is_field_info(value) and not value.is_required():  # a plain dataclass takes it for the default itself
+    # A plain dataclass treats ``pydantic.Field(...)`` itself as the default value.
+    if is_field_info(value) and not value.is_required():
         return value.get_default(call_default_factory=True)
     if "pydantic_core" in sys.modules and hasattr(value, "get_secret_value"):
         return value.get_secret_value()
@@ -173,20 +185,22 @@ def plain(value: Any) -> Any:
 
 
 def dump_model(model: Any, **options: Any) -> Any:
-    """Between Python programs, fields have their own names: a field may have two different aliases."""
+    """Dump a model for another Python program, by field name if possible: a field may have two different aliases."""
     return model.model_dump(by_alias=not validates_by_name(), round_trip=True, **options)
 
 
 def dump_model_as_json(model: Any, **options: Any) -> Any:
-    with suppress(ValueError):  # it has an array, for example
+    # pydantic's JSON mode fails for some fields, such as arrays.
+    with suppress(ValueError):
         return model.model_dump(mode="json", by_alias=True, **options)
     return model.model_dump(by_alias=True, round_trip=True, **options)
 
 
 def _plain_by_pydantic(value: Any) -> Any:
-    """For the fields of a model, such as URLs and addresses."""
+    """Let pydantic convert a value that only it knows, such as a URL or an address. Raises ``TypeError``."""
     core = sys.modules.get("pydantic_core")
-    if core and not isinstance(value, Iterator):  # pydantic would read an iterator, and it may never end
+    # pydantic would consume an iterator, which may never end.
+    if core and not isinstance(value, Iterator):
         with suppress(ValueError):
             return core.to_jsonable_python(value)
     raise TypeError(f"a `{type(value).__name__}` cannot be serialized: {SERIALIZABLE_TYPES}")
@@ -229,7 +243,8 @@ class _JsonHook:
 
 
 _CONVERSIONS: Final[tuple[tuple[Any, Any], ...]] = (
-    (str, str.__str__),  # subclasses, such as the safe strings of web frameworks
+    # The first four convert subclasses of built-in types, such as the safe strings of web frameworks.
+    (str, str.__str__),
     (int, int),
     (float, float),
     (bytes, memoryview),
@@ -237,7 +252,7 @@ _CONVERSIONS: Final[tuple[tuple[Any, Any], ...]] = (
     (Mapping, dict),
     (range | deque | MappingView, list),
 )
-# For values without datetimes. Raises ``UNWRITABLE``.
+# Encodes a value without keeping the UTC offsets of its datetimes. Raises ``UNWRITABLE``.
 write_in_utc: Final = msgspec.msgpack.Encoder(enc_hook=plain).encode
 
 
@@ -266,7 +281,7 @@ def _offsets(value: object) -> Iterator[tuple[type, datetime.timedelta]]:
         for cls in classes:
             if cls in ATOMS or cls is msgspec.Raw:
                 continue
-            alike: list[Any] = level if len(classes) == 1 else [each for each in level if type(each) is cls]
+            alike: list[Any] = level if len(classes) == 1 else [item for item in level if type(item) is cls]
             if issubclass(cls, _TIMES):
                 yield from ((cls, offset) for offset in filter(None, map(cls.utcoffset, alike)))
             elif cls is dict:
@@ -281,9 +296,10 @@ def _offsets(value: object) -> Iterator[tuple[type, datetime.timedelta]]:
 def _contents(alike: list[Any]) -> list[Any]:
     """Values of one class as builtin values, or else their fields."""
     try:
-        return [each for each in _builtins(alike) if type(each) is not type(alike[0])]
-    except TypeError:  # an instance is the key of a dict
-        return [fields_of(each) or (dict(each) if isinstance(each, Mapping) else list(each)) for each in alike]
+        return [item for item in _builtins(alike) if type(item) is not type(alike[0])]
+    except TypeError:
+        # msgspec cannot convert an instance that is the key of a dict.
+        return [fields_of(item) or (dict(item) if isinstance(item, Mapping) else list(item)) for item in alike]
 
 
 def _with_times(value: Any, convert: Callable[[Any], Any]) -> Any:
@@ -300,7 +316,7 @@ def _with_times(value: Any, convert: Callable[[Any], Any]) -> Any:
             return converted
         if type(value) in (list, tuple):
             items = []
-            for step, part in enumerate(value):  # noqa: B007  # for the error
+            for step, part in enumerate(value):  # noqa: B007  # The error below uses ``step``.
                 items.append(part if type(part) in ATOMS else _with_times(part, convert))
             return type(value)(items)
     except Mismatch as error:
@@ -346,22 +362,53 @@ def _local_epoch(steps: int) -> datetime.datetime:
 # -- reading -----------------------------------------------------------------------------------------------------------
 
 # By the first byte of a MessagePack item: the size of its length field, and its size without the counted bytes.
-_LAYOUTS: Final = {0xA0 + length: (0, 1 + length) for length in range(32)}  # short strings
-_LAYOUTS.update({0xC4: (1, 2), 0xC5: (2, 3), 0xC6: (4, 5), 0xD9: (1, 2), 0xDA: (2, 3), 0xDB: (4, 5)})  # bytes, strings
-_LAYOUTS.update({0xC7: (1, 3), 0xC8: (2, 4), 0xC9: (4, 6)})  # extensions
-_LAYOUTS.update({0xD4: (0, 3), 0xD5: (0, 4), 0xD6: (0, 6), 0xD7: (0, 10), 0xD8: (0, 18)})  # extensions of fixed size
-_LAYOUTS.update({0xCC: (0, 2), 0xCD: (0, 3), 0xCE: (0, 5), 0xCF: (0, 9), 0xCA: (0, 5), 0xCB: (0, 9)})  # numbers
-_LAYOUTS.update({0xD0: (0, 2), 0xD1: (0, 3), 0xD2: (0, 5), 0xD3: (0, 9)})  # signed integers
-_LAYOUTS.update({0xDC: (0, 3), 0xDD: (0, 5), 0xDE: (0, 3), 0xDF: (0, 5)})  # the headers of arrays and maps
+_LAYOUTS: Final = {
+    # Short strings.
+    **{0xA0 + length: (0, 1 + length) for length in range(32)},
+    # Bytes and longer strings.
+    0xC4: (1, 2),
+    0xC5: (2, 3),
+    0xC6: (4, 5),
+    0xD9: (1, 2),
+    0xDA: (2, 3),
+    0xDB: (4, 5),
+    # Extensions of variable and of fixed size.
+    0xC7: (1, 3),
+    0xC8: (2, 4),
+    0xC9: (4, 6),
+    0xD4: (0, 3),
+    0xD5: (0, 4),
+    0xD6: (0, 6),
+    0xD7: (0, 10),
+    0xD8: (0, 18),
+    # Unsigned integers, floats, and signed integers.
+    0xCC: (0, 2),
+    0xCD: (0, 3),
+    0xCE: (0, 5),
+    0xCF: (0, 9),
+    0xCA: (0, 5),
+    0xCB: (0, 9),
+    0xD0: (0, 2),
+    0xD1: (0, 3),
+    0xD2: (0, 5),
+    0xD3: (0, 9),
+    # The headers of arrays and maps.
+    0xDC: (0, 3),
+    0xDD: (0, 5),
+    0xDE: (0, 3),
+    0xDF: (0, 5),
+}
 
 
 def _item_starts(payload: Payload) -> Iterator[int]:
     """Where each item of MessagePack starts, at any depth."""
-    at = 0
-    while at < len(payload):
-        yield at
-        length_size, size = _LAYOUTS.get(payload[at], (0, 1))
-        at += size + (int.from_bytes(payload[at + 1 : at + 1 + length_size]) if length_size else 0)
+    position = 0
+    while position < len(payload):
+        yield position
+        length_size, size = _LAYOUTS.get(payload[position], (0, 1))
+        if length_size:
+            size += int.from_bytes(payload[position + 1 : position + 1 + length_size])
+        position += size
 
 
 def may_contain(payload: Payload, mark: bytes) -> bool:
@@ -369,7 +416,7 @@ def may_contain(payload: Payload, mark: bytes) -> bool:
     if len(payload) > SMALL_BYTES:
         starts = list(islice(_item_starts(payload), FEW_ITEMS))
         if len(starts) < FEW_ITEMS:
-            return any(mark in bytes(payload[at : at + len(mark) + 1]) for at in starts)
+            return any(mark in bytes(payload[position : position + len(mark) + 1]) for position in starts)
     data = payload.tobytes() if isinstance(payload, memoryview) else payload
     return mark[0] in data and mark in data
 
@@ -383,7 +430,9 @@ def is_snapshot(data: Payload) -> bool:
     """Whether recorded data is in the form of the module ``snapshots``."""
     if not data or not (0xC7 <= data[0] <= 0xC9 or 0xD4 <= data[0] <= 0xD8):
         return False
-    type_at = 1 + _LAYOUTS[data[0]][0]
+    # The data is an extension, whose type follows its first byte and its length field.
+    length_size, _ = _LAYOUTS[data[0]]
+    type_at = 1 + length_size
     return data[type_at : type_at + 1] == bytes([SNAPSHOT])
 
 
@@ -405,7 +454,8 @@ class Decoded:
         self.has_decimals = is_json and keeps_digits
         if is_json:
             self.names_classes = CLASS_MARK in bytes(payload)
-            self.value = (_json_with_digits if keeps_digits else msgspec.json.decode)(payload)
+            decode = _json_with_digits if keeps_digits else msgspec.json.decode
+            self.value = decode(payload)
             return
         self.names_classes = may_contain(payload, CLASS_MARK)
         self._has_offsets = may_contain(payload, OFFSET_MARK)
@@ -423,13 +473,13 @@ class Decoded:
 
 
 def _with_local_times(payload: Payload) -> bytearray:
-    """msgspec decodes timestamps itself, so those with an offset get another extension type."""
+    """Give timestamps with an offset another extension type, because msgspec would decode them without the hook."""
     changed = bytearray(payload)
-    for at in _item_starts(payload):
-        if changed.startswith(OFFSET_MARK, at):
-            code = int.from_bytes(changed[at + 6 : at + 10]) % 1000
+    for position in _item_starts(payload):
+        if changed.startswith(OFFSET_MARK, position):
+            code = int.from_bytes(changed[position + 6 : position + 10]) % 1000
             if 1 <= code <= 2 * MAX_OFFSET_STEPS + 1:
-                changed[at + 5] = _LOCAL_TIME % 256
+                changed[position + 5] = _LOCAL_TIME % 256
     return changed
 
 
@@ -466,9 +516,11 @@ def untyped(value: Any, *, for_json: bool = False) -> Any:
     """A copy of decoded data as a program gets it: with arrays and floats, and without the names of classes."""
     root = [value]
     pending: list[Any] = [root]
-    while pending:  # not recursive, so that any depth that was decoded works
+    # The loop avoids recursion, so that it handles any depth that could be decoded.
+    while pending:
         current = pending.pop()
-        for key, part in current.items() if type(current) is dict else enumerate(current):
+        parts = current.items() if type(current) is dict else enumerate(current)
+        for key, part in parts:
             if type(part) is dict and VALUE_KEY in part:
                 current[key] = part = untagged(part)
             cls = type(part)
@@ -487,9 +539,11 @@ def untyped(value: Any, *, for_json: bool = False) -> Any:
 
 
 def _remove_names(data: dict[Any, Any], for_json: bool) -> None:
-    """JSON also lacks the fields that the sender has listed as undeclared."""
+    """Remove the class names from a map. For JSON, also remove the fields that the sender lists as undeclared."""
     names = data.pop(CLASS_KEY)
-    for name in names if for_json and type(names) is list else ():
+    if not for_json or type(names) is not list:
+        return
+    for name in names:
         if type(name) is str and name.startswith(UNDECLARED):
             data.pop(name.removeprefix(UNDECLARED), None)
             warn_once(f"a value arrives without its field {shown(name[1:])}: JSON has only the declared fields")

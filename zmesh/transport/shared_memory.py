@@ -28,7 +28,8 @@ KIB: Final = 1024
 # Sizes and numbers of the slots. Each size has room for all frames that a receiver's default window allows in transit,
 # and for some views that handlers keep. Unused pages take no memory.
 SLOTS: Final = ((24 * KIB, 256), (96 * KIB, 64), (MAX_PART_BYTES + 64 * KIB, 8))
-_FLAGS_BYTES: Final = 4096  # at the start: one byte for each slot, 1 while it is in use
+# The memory begins with one flag byte for each slot, which is 1 while the slot is in use.
+_FLAGS_BYTES: Final = 4096
 # The offset of a slot's contents. Some CPUs copy at a twentieth of their speed if the target begins 1 to 31 bytes
 # after the source, relative to their 4 KiB pages (measured on AMD EPYC with 64 KiB: 35 us instead of 1.7). Python's
 # large objects begin at a multiple of 16, mostly at 48. So this offset is different, and the large part of a frame
@@ -54,8 +55,9 @@ class SharedMemoryWriter:
         except BaseException:
             os.close(self.descriptor)
             raise
-        self._used: deque[int] = deque()  # slots in the order in which they were written
-        # By size. The last one is taken first, because it is most likely still in the CPU's caches.
+        # The slots in use, in the order in which they were written.
+        self._used: deque[int] = deque()
+        # The free slots of each size. The last one is taken first, because it is most likely still in the CPU's caches.
         self._free = [[slot for slot, its_size in enumerate(_SIZES) if its_size == size] for size, _ in SLOTS]
 
     def close_descriptor(self) -> None:
@@ -70,7 +72,8 @@ class SharedMemoryWriter:
             self._release(used.popleft())
         slot = self._take(size)
         if slot == NO_SLOT and used:
-            self._release_all()  # a view that the receiver keeps holds up the slots after it
+            # The loop above stops at a slot whose view the receiver keeps, although later slots may be free.
+            self._release_all()
             slot = self._take(size)
         if slot == NO_SLOT:
             return NO_SLOT
@@ -90,10 +93,11 @@ class SharedMemoryWriter:
         return NO_SLOT
 
     def _release(self, slot: int) -> None:
-        self._free[_KINDS[slot]].append(slot)
+        self._free[_SIZE_CLASSES[slot]].append(slot)
 
     def _release_all(self) -> None:
-        used = self._used  # changed in place, because ``write`` appends to it afterwards
+        # The deque must be changed in place, because ``write`` holds a reference to it.
+        used = self._used
         for _ in range(len(used)):
             slot = used.popleft()
             if self._memory[slot]:
@@ -102,8 +106,10 @@ class SharedMemoryWriter:
                 self._release(slot)
 
 
-_KINDS: Final = tuple(kind for kind, (_, count) in enumerate(SLOTS) for _ in range(count))  # by slot
-_Shared: Final = ctypes.c_ubyte * _TOTAL_BYTES  # one type for all views: ctypes creates a new one for every length
+# For each slot, the index of its size in ``SLOTS``.
+_SIZE_CLASSES: Final = tuple(kind for kind, (_, count) in enumerate(SLOTS) for _ in range(count))
+# All views use this one type, because ctypes would create a new type for every length.
+_Shared: Final = ctypes.c_ubyte * _TOTAL_BYTES
 
 
 class SharedMemoryReader:
@@ -120,7 +126,8 @@ class SharedMemoryReader:
         finally:
             os.close(descriptor)
         self._memory = memoryview(self._mapping)
-        self._lent: dict[int, Callable[[], object]] = {}  # weak references to the objects behind lent views, by slot
+        # A weak reference to the object behind each lent view, by slot.
+        self._lent: dict[int, Callable[[], object]] = {}
 
     def copy(self, slot: int, size: int, skipped: int = 0) -> bytes:
         """Copy ``size`` bytes of a slot after the first ``skipped``.
@@ -140,14 +147,16 @@ class SharedMemoryReader:
         The slot becomes free when the last view of it is dropped.
         """
         start = _offset_of(slot, size)
-        memory = _Shared.from_buffer(self._mapping)  # every view made from this object refers to it
+        # Every view made from this object keeps it alive, so the object ends with the last view.
+        memory = _Shared.from_buffer(self._mapping)
         self._lent[slot] = weakref.ref(memory, partial(_end_loan, self._memory, slot))
         return memoryview(memory).cast("B")[start : start + size].toreadonly()
 
 
 def _end_loan(memory: memoryview, slot: int, _reference: object) -> None:
     """Mark a slot as free. This does not refer to the reader, which would form a cycle and keep its memory."""
-    memory[slot] = 0  # a single byte, so this is safe on any thread
+    # Writing a single byte is safe on any thread.
+    memory[slot] = 0
 
 
 def _offset_of(slot: int, size: int) -> int:

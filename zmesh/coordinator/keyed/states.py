@@ -38,11 +38,12 @@ class KeyedStates:
         self.collection_due = asyncio.Event()
         self._store = store
         self._table = table
-        self._large_keys: set[str] = set()  # that may have chunks
+        # The keys of the states that may have chunks.
+        self._large_keys: set[str] = set()
 
     async def commit(self, txn: Txn, timeout_s: float, fence: Fence | None, ttl_s: float | None = None) -> TxnDone:
         """See ``StrongStore.commit``. The transaction writes one key. Raises ``MessageTooLarge``."""
-        (write,) = (each for each in txn.then if isinstance(each, Put | Delete))
+        (write,) = (operation for operation in txn.then if isinstance(operation, Put | Delete))
         return await self.run_write(write, partial(self._store.commit, txn, timeout_s, fence, ttl_s))
 
     def run_write(self, write: Put | Delete, commit: Commit) -> Awaitable[TxnDone]:
@@ -77,7 +78,7 @@ class KeyedStates:
             if not host.entry.reads_chunks:
                 raise MessageTooLarge(
                     f"the state {write.key!r} has {len(write.value):,} bytes, but the limit is 512 KiB while a host "
-                    f"runs an earlier version of zmesh: upgrade {host.entry.process.partition(' ')[0]}"
+                    f"runs an earlier version of zmesh: upgrade {host.entry.node_id}"
                 )
         return True
 
@@ -93,5 +94,5 @@ class KeyedStates:
 
 
 def _wrap_reference(write: Put, reference: bytes) -> bytes:
-    """The reference to a sealed value must satisfy a policy that requires sealing."""
+    """Mark the reference to a sealed value as sealed too, so that it satisfies a policy that requires sealing."""
     return MAGIC + reference if is_sealed(write.value) else reference

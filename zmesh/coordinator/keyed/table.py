@@ -30,13 +30,25 @@ SLOTS: Final = 256
 class HostEntry(msgspec.Struct, array_like=True, frozen=True):
     """A node that offers the agents: its entry in the Raft store. Earlier versions ignore fields that they lack."""
 
-    process: str  # the node's name and incarnation
-    agent_id: int  # the agent that receives the requests for all keyed agents on the node
-    is_draining: bool = False  # the node hands over all its slots
-    validity_s: float = VALIDITY_S  # how long each renewal of the node's lease is valid
-    min_validity_s: float = 0.0  # the value of ``validity_s`` while renewals are quick; 0 if it is constant
-    takes_probes: bool = False  # the node answers a ``DeadlockProbe``
-    reads_chunks: bool = False  # the node can read a state that is stored in chunks
+    # The node's name and incarnation, separated by a space.
+    process: str
+    # The agent that receives the requests for all keyed agents on the node.
+    agent_id: int
+    # Whether the node is handing over all its slots.
+    is_draining: bool = False
+    # How long each renewal of the node's lease is valid.
+    validity_s: float = VALIDITY_S
+    # The value of ``validity_s`` while renewals are quick, or 0 if that never changes.
+    min_validity_s: float = 0.0
+    # Whether the node answers a ``DeadlockProbe``.
+    takes_probes: bool = False
+    # Whether the node can read a state that is stored in chunks.
+    reads_chunks: bool = False
+
+    @property
+    def node_id(self) -> str:
+        node_id, _, _ = self.process.partition(" ")
+        return node_id
 
 
 # A host before version 0.6 would take the reference to a large state for the state. Before any host uses a free slot,
@@ -51,7 +63,8 @@ class RegisteredHost(msgspec.Struct, frozen=True):
 
     entry: HostEntry
     lease: int
-    since: int  # the revision that created the entry
+    # The revision that created the entry.
+    since: int
 
 
 def plan(hosts: Iterable[RegisteredHost], owners: Sequence[int]) -> dict[int, int]:
@@ -59,11 +72,13 @@ def plan(hosts: Iterable[RegisteredHost], owners: Sequence[int]) -> dict[int, in
 
     As few slots as possible move. All nodes with the same table have the same plan.
     """
-    in_order = sorted(hosts, key=lambda host: host.since)  # a node that was cut off may have two entries for a while
+    in_order = sorted(hosts, key=lambda host: host.since)
+    # Duplicates are dropped, because a node that was cut off may have two entries for a while.
     active = list(dict.fromkeys(host.entry.agent_id for host in in_order if not host.entry.is_draining))
     if not active:
         return {slot: 0 for slot, owner in enumerate(owners) if owner}
     held = Counter(owner for owner in owners if owner in active)
+    # If the slots do not divide evenly, the hosts that have most get one more.
     base, more = divmod(len(owners), len(active))
     ranked = sorted(active, key=lambda agent_id: (-held[agent_id], active.index(agent_id)))
     quota = {agent_id: base + 1 if rank < more else base for rank, agent_id in enumerate(ranked)}
@@ -90,11 +105,14 @@ class Slot:
     __slots__ = ("lease", "owner", "revision", "target", "was_free")
 
     def __init__(self) -> None:
-        self.owner = 0  # the agent that receives requests for the slot; 0 if it is free
-        self.target = 0  # where this node sends them: the owner, or 0 if its node counts as dead
+        # The agent that receives the requests for this slot, or 0 if the slot is free.
+        self.owner = 0
+        # Where this node sends those requests: to the owner, or nowhere (0) if the owner's node counts as dead.
+        self.target = 0
         self.revision = 0
         self.lease = 0
-        self.was_free = False  # before the present owner took it, so that the owner must wait before it uses the slot
+        # Whether the owner found the slot free, instead of having it handed over. Then it must wait before using it.
+        self.was_free = False
 
 
 class SlotTable:
@@ -106,12 +124,17 @@ class SlotTable:
         self.prefix = f"{WORK}{name}/"
         self.is_gone = is_gone
         self._store = store
-        self.hosts: dict[str, RegisteredHost] = {}  # by key
-        self.has_barrier = False  # see ``VERSION_BARRIER``
-        self.outdated_hosts: dict[str, RegisteredHost] = {}  # those that the barrier excludes from ``hosts``
+        # The hosts, by their keys in the store.
+        self.hosts: dict[str, RegisteredHost] = {}
+        # Whether the table has the ``VERSION_BARRIER``.
+        self.has_barrier = False
+        # The hosts that the barrier excludes from ``hosts``.
+        self.outdated_hosts: dict[str, RegisteredHost] = {}
         self.slots = [Slot() for _ in range(SLOTS)]
-        self.min_validity_s = 0.0  # the largest ``min_validity_s`` that any host has registered
-        self.changed = asyncio.Event()  # replaced after each change
+        # The largest ``min_validity_s`` that any host has registered.
+        self.min_validity_s = 0.0
+        # Each change sets this event, and replaces it with a new one.
+        self.changed = asyncio.Event()
 
     async def follow(self, known: asyncio.Future[None], on_change: Callable[[], None]) -> None:
         """Keep the copy current, and call ``on_change`` after each change. ``known`` is set after the first attempt."""
@@ -171,7 +194,7 @@ class SlotTable:
             logger.warning("%s", self.explain_outdated_hosts())
 
     def explain_outdated_hosts(self) -> str:
-        nodes = ", ".join(host.entry.process.partition(" ")[0] for host in self.outdated_hosts.values())
+        nodes = ", ".join(host.entry.node_id for host in self.outdated_hosts.values())
         return f"{self.name!r} has stored states above 512 KiB, so its hosts need zmesh 0.6 or later: upgrade {nodes}"
 
     def mark_gone(self) -> None:

@@ -12,8 +12,10 @@ from zmesh.state.budget import StoreUsage
 from zmesh.state.flow_control import ByteWindow
 from zmesh.state.protocol.kv_store import Compare, CompareTarget, KeyValue, Relation
 
-GRANT_DIVISOR: Final = 16  # jobs of one size class may fill 1/16 of the free bytes before all are counted again
-LARGE_JOB_BYTES: Final = 32 * 1024  # a larger job renews its grant before its arguments are sent
+# Jobs of one size class may fill 1/16 of the free bytes, before the counters are read again.
+GRANT_DIVISOR: Final = 16
+# A job above this size renews its grant before its arguments are sent.
+LARGE_JOB_BYTES: Final = 32 * 1024
 
 
 class LargeSpawns:
@@ -25,7 +27,7 @@ class LargeSpawns:
 
     @asynccontextmanager
     async def turn(self, size: int) -> AsyncIterator[None]:
-        """If the store is unavailable, all waiting spawns fail together, and not one timeout after another."""
+        """Wait for a turn. If the store is unavailable, all waiting spawns fail together, after a single timeout."""
         earlier = self._failure
         async with self._window.reserve(size):
             if self._failure is not None and self._failure is not earlier:
@@ -52,17 +54,19 @@ class JobBacklog:
         self._setting = setting
         self._remedy = f"start more workers, cancel jobs, or raise {setting}"
         self.limit_bytes = limit_bytes
-        self.free_bytes = limit_bytes  # as of the last ``update``
-        self._granted: dict[int, int] = {}  # by size class: a spawn needs an "in" counter below this
+        # The free space as of the last ``update``.
+        self.free_bytes = limit_bytes
+        # For each size class, a spawn succeeds only while the "in" counter is below this mark.
+        self._granted: dict[int, int] = {}
 
     @property
     def is_half_full(self) -> bool:
-        """As of the last ``update``."""
+        """Whether the queue was at least half full at the last ``update``."""
         return 2 * self.free_bytes <= self.limit_bytes
 
     @property
     def usage(self) -> StoreUsage:
-        """As of the last ``update``."""
+        """The queue's size and limit at the last ``update``."""
         return StoreUsage(self.limit_bytes - self.free_bytes, self.limit_bytes)
 
     @property
@@ -113,6 +117,7 @@ class JobBacklog:
                 large = count
                 self.free_bytes -= count << size_class
             else:
-                # These jobs are also in the last size class, which alone counts a cancellation by an earlier version.
+                # These jobs are also counted in ``MAX_SIZE_CLASS``. That count is an upper bound, because an earlier
+                # version updates only that class when it cancels a job.
                 self.free_bytes -= min(count, large) * (backlog_bytes(size_class) - backlog_bytes(MAX_SIZE_CLASS))
         return spawned, unfinished

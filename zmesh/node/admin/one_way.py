@@ -12,7 +12,8 @@ from zmesh.errors import KeystoreError
 from zmesh.node.environment import NodeHome, OpenEnvironment
 
 HALF_CONNECTED: Final = (IncidentKind.NOT_DIALLED, IncidentKind.ONE_SIDED, IncidentKind.NO_PATH)
-READ_INTERVAL_S: Final = 1.0  # between two reads of the files: a program may fail with an unknown agent in a loop
+# The address files are read at most this often, because a program may fail with an unknown agent in a loop.
+READ_INTERVAL_S: Final = 1.0
 
 
 class OneWayDiagnosis:
@@ -28,7 +29,8 @@ class OneWayDiagnosis:
         self._home = home
         self._clock = clock
         self._read_at = -inf
-        self._local_reason = ""  # of another node on this machine
+        # The diagnosis of another node on this machine.
+        self._local_reason = ""
         self._is_publishing = False
 
     def peers(self) -> set[str]:
@@ -66,7 +68,8 @@ class OneWayDiagnosis:
                 if not reason and not published:
                     return
                 if reason != published:
-                    with suppress(KeystoreError):  # it is tried again
+                    # After a failure, the next iteration tries again.
+                    with suppress(KeystoreError):
                         publish()
                         published = reason
                 await sleep()

@@ -7,11 +7,16 @@ from typing import Final, NamedTuple
 
 from zmesh.security.auditing.log import MAX_TEXT
 
-BURST_ENTRIES: Final = 20  # entries that may be written at once
-ENTRY_INTERVAL_S: Final = 60.0  # after which one more may be written: some 1,400 a day, of the log's 200,000
-MAX_WAITING: Final = 20  # different refusals that wait for the rate limit; further ones are counted together
-MAX_NAMED: Final = 1000  # tokens with a rate limit of their own; further ones share the strangers'
-MAX_KINDS: Final = 100  # pairs of a frontend and a cause
+# This many entries may be written at once.
+BURST_ENTRIES: Final = 20
+# After a burst, one entry is written per interval. That is about 1,400 per day, and the log holds 200,000.
+ENTRY_INTERVAL_S: Final = 60.0
+# This many different refusals may wait for the rate limit. Further ones are counted together.
+MAX_WAITING: Final = 20
+# This many tokens get a rate limit of their own. Further ones share that of the strangers.
+MAX_NAMED: Final = 1000
+# This many pairs of a frontend and a cause are counted separately.
+MAX_KINDS: Final = 100
 OTHERS: Final = "others"
 TOO_MANY: Final = "too many different refusals to list"
 
@@ -31,25 +36,25 @@ class _EntryBucket:
     def __init__(self, who: str, now: float) -> None:
         self._overflow = FrontendRefusal(who, "", TOO_MANY, "")
         self._waiting: Counter[FrontendRefusal] = Counter()
-        self._left = float(BURST_ENTRIES)
-        self._at = now
+        self._tokens = float(BURST_ENTRIES)
+        self._refilled_at = now
 
     def add(self, refusal: FrontendRefusal) -> None:
         has_room = refusal in self._waiting or len(self._waiting) < MAX_WAITING
         self._waiting[refusal if has_room else self._overflow] += 1
 
     def take(self, now: float, *, is_last: bool) -> list[tuple[FrontendRefusal, int]]:
-        self._left = min(BURST_ENTRIES, self._left + (now - self._at) / ENTRY_INTERVAL_S)
-        self._at = now
+        self._tokens = min(BURST_ENTRIES, self._tokens + (now - self._refilled_at) / ENTRY_INTERVAL_S)
+        self._refilled_at = now
         oldest = list(self._waiting)
         if not is_last:
-            oldest = oldest[: max(0, int(self._left))]
-        self._left -= len(oldest)
+            oldest = oldest[: max(0, int(self._tokens))]
+        self._tokens -= len(oldest)
         return [(refusal, self._waiting.pop(refusal)) for refusal in oldest]
 
     @property
     def is_unused(self) -> bool:
-        return not self._waiting and self._left >= BURST_ENTRIES
+        return not self._waiting and self._tokens >= BURST_ENTRIES
 
 
 class RefusalCounter:
@@ -61,7 +66,8 @@ class RefusalCounter:
     """
 
     def __init__(self) -> None:
-        self.counts: Counter[tuple[str, str]] = Counter()  # by frontend and cause
+        # The number of refusals, by frontend and cause.
+        self.counts: Counter[tuple[str, str]] = Counter()
         self._buckets: dict[str, _EntryBucket] = {}
 
     def add(self, refusal: FrontendRefusal, cause: str, now: float) -> None:
@@ -81,6 +87,6 @@ class RefusalCounter:
 
     def take(self, now: float, *, is_last: bool = False) -> list[tuple[FrontendRefusal, int]]:
         """The refusals that may be written now, with their numbers. With ``is_last``, all of them."""
-        found = [each for bucket in self._buckets.values() for each in bucket.take(now, is_last=is_last)]
+        found = [entry for bucket in self._buckets.values() for entry in bucket.take(now, is_last=is_last)]
         self._buckets = {who: bucket for who, bucket in self._buckets.items() if not bucket.is_unused}
         return found

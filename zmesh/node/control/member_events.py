@@ -17,13 +17,19 @@ ENDS: Final = (MemberEventKind.DIED, MemberEventKind.LEFT)
 
 
 class _KnownMember(Struct):
-    alive: Alive  # its latest statement
-    announced: NodeRecord | None = None  # the record in the last notice
-    record: NodeRecord | None = None  # the record that belongs to the latest statement, once it has arrived
+    # The member's latest statement of life.
+    alive: Alive
+    # The record in the last notice.
+    announced: NodeRecord | None = None
+    # The record that belongs to the latest statement, once it has arrived.
+    record: NodeRecord | None = None
+    # The event that has not been reported yet.
     pending: MemberEventKind | None = None
     reason: str = ""
-    route: ControlAddress | None = None  # in the last notice
-    is_unreachable: bool = False  # it has answered at none of its addresses
+    # The route in the last notice.
+    route: ControlAddress | None = None
+    # Whether the member has answered at none of its addresses.
+    is_unreachable: bool = False
 
 
 class MemberNotices:
@@ -54,7 +60,7 @@ class MemberNotices:
     def awaited(self) -> set[str]:
         """The members that were not reported yet, and may be soon. Safe on any thread."""
         members = list(self._members.values())
-        return {each.alive.node_id for each in members if each.announced is None and not each.is_unreachable}
+        return {member.alive.node_id for member in members if member.announced is None and not member.is_unreachable}
 
     def record_of(self, node_id: str) -> NodeRecord | None:
         """The latest record of a member that has arrived."""
@@ -62,7 +68,7 @@ class MemberNotices:
         return None if member is None else member.record or member.announced
 
     def unreachable(self, node_id: str) -> None:
-        """The node has answered at none of its addresses."""
+        """Record that a node has answered at none of its addresses."""
         if node_id in self._members:
             self._members[node_id].is_unreachable = True
 
@@ -74,9 +80,13 @@ class MemberNotices:
     def member(self, kind: MemberEventKind, alive: Alive, reason: str, *, has_ended: bool = False) -> None:
         """Handle an event of the membership protocol."""
         member = self._members.get(alive.node_id)
+        # A change of liveness alone needs no new record, so it is reported at once.
+        is_only_liveness = kind is MemberEventKind.SUSPECTED or (
+            kind is MemberEventKind.RECOVERED and member is not None
+        )
         if kind in ENDS:
             self._members.pop(alive.node_id, None)
-        elif kind is not MemberEventKind.SUSPECTED and (kind is not MemberEventKind.RECOVERED or member is None):
+        elif not is_only_liveness:
             self._record_change(member, kind, alive, reason)
             return
         if member is not None and member.announced is not None:
@@ -124,7 +134,8 @@ class MemberNotices:
             member.record = None
         member.alive = alive
         if member.announced is None and kind is not MemberEventKind.RECOVERED:
-            kind = MemberEventKind.JOINED  # the first notice about a member, whatever has happened since
+            # The first notice about a member is JOINED, whatever has happened since.
+            kind = MemberEventKind.JOINED
         if member.pending is None or kind is MemberEventKind.RESTARTED:
             member.pending = kind
             member.reason = reason
@@ -133,7 +144,8 @@ class MemberNotices:
         node_id = record.node_id
         route = self._route_of(node_id)
         host = route.host if route is not None else ""
-        if node_id in self._members and kind is not MemberEventKind.SUSPECTED:  # no connection is made for this notice
+        # A SUSPECTED notice opens no connection, so its route does not count as reported.
+        if node_id in self._members and kind is not MemberEventKind.SUSPECTED:
             self._members[node_id].route = route
         self._notify(
             PeerNotice(
@@ -160,7 +172,8 @@ def _describe(route: ControlAddress | None) -> str:
 def _need_not_wait(member: _KnownMember, route: ControlAddress | None) -> bool:
     """Whether to report a route with the earlier record: the new one may have to come by that route, which is slow.
 
-    That is for new relays, and for new connections after a change of this node's network. A start keeps its ports.
+    That applies to new relays, and to new connections after a change of this node's network. It is safe because a
+    node keeps its ports until it restarts.
     """
     is_same_start = member.announced is not None and member.announced.incarnation == member.alive.incarnation
     return is_same_start and route is not None and route.path != DIRECT

@@ -16,9 +16,11 @@ from zmesh.base.records import (
 from zmesh.node.control.context import ControlContext
 from zmesh.transport.interfaces import ControlAddress
 
-GRACE_S: Final = 5.0  # for a node that cannot be dialled to find a relay, before that is reported
-HEARD_MS: Final = 1500  # a node heard within this time is alive: a handshake takes longer than this to fail
-# Of silence, after which a report ends. A node that gets no answer from this one leaves and rejoins again and again.
+# A node that cannot be dialled gets this long to find a relay, before it is reported.
+GRACE_S: Final = 5.0
+# A node that was heard within this time is alive, because a handshake takes longer than this to fail.
+HEARD_MS: Final = 1500
+# A report ends after this much silence. It is long, because a node that gets no answers keeps leaving and rejoining.
 GONE_MS: Final = 60_000
 MAX_UNREACHED: Final = 256
 
@@ -40,8 +42,10 @@ class OneWayDetector:
         self._timeout_scale = context.settings.timeout_scale
         self._heard_ms = heard_ms
         self._why_not_dialled = why_not_dialled
-        self._suspects: dict[str, tuple[float, Contact]] = {}  # the nodes in their grace period, and since when
-        self._left_at_ms: dict[str, int] = {}  # when nodes have last left
+        # The nodes in their grace period, each with the time when that began.
+        self._suspects: dict[str, tuple[float, Contact]] = {}
+        # When each node has last left.
+        self._left_at_ms: dict[str, int] = {}
 
     def suspect(self, contact: Contact) -> bool:
         """Begin the node's grace period, which ``reconcile`` ends. Returns False if too many nodes have one."""
@@ -56,9 +60,11 @@ class OneWayDetector:
         first = contact.introduction_port
         if self._heard_ms.get(node_id, 0) < now_ms() - HEARD_MS:
             return
-        if self._left_at_ms.get(node_id, 0) > now_ms() - 2 * HEARD_MS:  # its next start may have no relay yet
+        # A node that has just left may have restarted, and have no relay yet.
+        if self._left_at_ms.get(node_id, 0) > now_ms() - 2 * HEARD_MS:
             return
-        if is_near_file_limit():  # then the fault is here, and not in the peer's firewall
+        # Without file descriptors, the fault is here, and not in the peer's firewall.
+        if is_near_file_limit():
             reason = f"cannot connect to {node_id}: {too_many_files()}"
             self._incidents.report(IncidentKind.NO_MORE_FILES, source=node_id, reason=reason)
             return
@@ -73,7 +79,8 @@ class OneWayDetector:
 
     def answered(self, node_id: str, route: ControlAddress) -> None:
         """Handle a node that has answered a handshake at ``route``."""
-        if route.path.relay:  # a relay leads to all its ports; in a wide mesh, no control connection may follow
+        # A relay leads to all ports of the node. In a wide mesh, no control connection may follow to prove that.
+        if route.path.relay:
             self._suspects.pop(node_id, None)
         self._incidents.end(IncidentKind.ONE_SIDED, source=node_id)
 

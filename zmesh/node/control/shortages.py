@@ -10,8 +10,10 @@ from zmesh.node.control.dilated_clock import OverloadReporter
 from zmesh.transport.listener_guard import ListenerGuard
 from zmesh.transport.zeromq import BoundSockets
 
-FILES_LOW_SHARE: Final = 0.9  # of the limit
-FILES_RECOVERED_SHARE: Final = 0.8  # lower, so that a use near the threshold is one incident
+# A shortage begins when the process uses this share of its limit on open files.
+FILES_LOW_SHARE: Final = 0.9
+# It ends at a lower share, so that usage near the threshold causes only one incident.
+FILES_RECOVERED_SHARE: Final = 0.8
 
 
 class ShortageMonitor:
@@ -29,7 +31,8 @@ class ShortageMonitor:
             lambda: {monitor.listener: port for port, monitor in enumerate(bound.monitors, bound.base_port)}
         )
         self._was_paused = False
-        self.present = Shortage.NONE  # any thread may read it
+        # The current shortages. Any thread may read this field.
+        self.present = Shortage.NONE
 
     def check(self, now: float, slowdown: float) -> None:
         """Call this at each idle check, with the real time."""
@@ -39,8 +42,10 @@ class ShortageMonitor:
         self._incidents.diagnose_again()
 
     def announced(self, *, is_small_mesh: bool) -> Shortage:
-        """The part for the record. In a large mesh, announcing an overload would add too much to it."""
-        return self.present if is_small_mesh and self._overload.is_lasting else self.present & Shortage.FILES
+        """The shortages that go into the node's record. In a large mesh, announcing an overload would worsen it."""
+        if is_small_mesh and self._overload.is_lasting:
+            return self.present
+        return self.present & Shortage.FILES
 
     def close(self) -> None:
         self._guard.close()
@@ -50,16 +55,18 @@ class ShortageMonitor:
         is_paused = self._guard.is_paused
         share = FILES_RECOVERED_SHARE if self.present & Shortage.FILES else FILES_LOW_SHARE
         is_low = is_paused or uses_share_of_files(share)
-        if not is_low or (is_paused and not self._was_paused):  # reaching the limit is reported after a warning too
+        # When the limit is reached, the earlier warning is ended too, so that the new state is reported.
+        if not is_low or (is_paused and not self._was_paused):
             self._incidents.end(IncidentKind.NO_MORE_FILES, source=self._node_id)
         self._was_paused = is_paused
         if not is_low:
             return Shortage.NONE
-        reason = (
-            f"this node can neither accept nor open connections, because {too_many_files()}"
-            if is_paused
-            else f"this process has nearly reached its limit of {file_limit()} open files, at which it cannot "
-            "connect to other nodes: close some, or raise it with `ulimit -n`"
-        )
+        if is_paused:
+            reason = f"this node can neither accept nor open connections, because {too_many_files()}"
+        else:
+            reason = (
+                f"this process has nearly reached its limit of {file_limit()} open files, at which it cannot "
+                "connect to other nodes: close some, or raise it with `ulimit -n`"
+            )
         self._incidents.begin(IncidentKind.NO_MORE_FILES, source=self._node_id, reason=reason)
         return Shortage.FILES

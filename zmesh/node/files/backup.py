@@ -38,15 +38,22 @@ from zmesh.state.backup import purge_raft_copy
 # The names of all that is left out. Any other file is stored, so a new kind of file needs no change here.
 TRANSIENT: Final = (
     "*.address",
-    *("lock", "*.lock", "running.json", "gateway.json"),  # they belong to a running process
-    *("reserve", "*-reserve"),  # empty space
-    *(".*", "*.new", "*.new-*"),  # files that are being written
-    *("*.sqlite-wal", "*.sqlite-shm", "*.sqlite-journal"),  # the copy of the journal has their contents
-    KEY,  # or the encryption would protect nothing
+    # These belong to a running process.
+    *("lock", "*.lock", "running.json", "gateway.json"),
+    # These only reserve disk space.
+    *("reserve", "*-reserve"),
+    # These are still being written.
+    *(".*", "*.new", "*.new-*"),
+    # The copy of a journal includes the contents of these.
+    *("*.sqlite-wal", "*.sqlite-shm", "*.sqlite-journal"),
+    # With the key in the backup, the encryption would protect nothing.
+    KEY,
 )
 JOURNALS: Final = "nodes/*/*.sqlite"
-ATTEMPTS: Final = 3  # a node that starts or stops spoils one
-GREETING_S: Final = 3.0  # a node that is silent for so long hardly writes, and is copied from outside
+# An attempt fails if a node starts or stops during it.
+ATTEMPTS: Final = 3
+# A node that does not answer within this time hardly writes either, so its journals are copied from outside.
+GREETING_S: Final = 3.0
 
 
 class MadeBackup(Struct, frozen=True):
@@ -55,9 +62,12 @@ class MadeBackup(Struct, frozen=True):
     nodes: list[str]
     running: list[str]
     files: int
-    size: int  # in bytes
-    key_file: str  # empty if nothing is encrypted
-    is_private: bool  # False on a file system without permissions
+    # The size of the backup in bytes.
+    size: int
+    # The path of the encryption key, or "" if nothing is encrypted.
+    key_file: str
+    # Whether only its owner can read the backup. A file system without permissions cannot ensure that.
+    is_private: bool
 
 
 class _Disturbed(Exception):
@@ -65,13 +75,14 @@ class _Disturbed(Exception):
 
 
 def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> MadeBackup:
-    """Write a new file, and read it again. It is complete, or does not exist. Blocks.
+    """Write the backup to a new file, and verify it. The file is either complete, or does not exist. Blocks.
 
     Raises ``JournalError``, ``KeystoreError``, ``UsageError``.
     """
     keystore = Keystore(home, mesh)
     directory = home / mesh
-    keystore.mesh_id()  # raises if there is no mesh
+    # This call raises an error if there is no mesh.
+    keystore.mesh_id()
     key = find_key(directory / AUDIT)
     _check_target(target, directory)
     try:
@@ -82,12 +93,10 @@ def back_up_machine(home: Path, mesh: str, target: Path, timeout_s: float) -> Ma
             _publish(new, target)
             status = target.stat()
     except OSError as error:
-        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
-        remedy = (
-            f"{target.parent} needs free space for twice the size of the data"
-            if is_full
-            else f"check {error.filename or target}"
-        )
+        if error.errno in (errno.ENOSPC, errno.EDQUOT, errno.EFBIG):
+            remedy = f"{target.parent} needs free space for twice the size of the data"
+        else:
+            remedy = f"check {error.filename or target}"
         raise JournalError(f"the backup failed ({error.strerror}): {remedy}") from error
     running = [node.node_id for node in keystore.running()]
     where = str(key_file(directory)) if key is not None else ""
@@ -131,7 +140,7 @@ def _stored_files(directory: Path) -> list[Path]:
         for path in sorted(folder.iterdir()):
             if path.is_dir():
                 yield from below(path, depth + 1)
-            elif path.is_file() and not any(fnmatchcase(path.name, each) for each in TRANSIENT):
+            elif path.is_file() and not any(fnmatchcase(path.name, pattern) for pattern in TRANSIENT):
                 yield path
 
     return [path for path in below(directory, 1) if path.resolve() != key]
@@ -166,15 +175,17 @@ def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | Non
         count = 0
         # The other files come first: what they say of a journal must not be ahead of it.
         for path, source in _other_files(keystore, directory):
-            count += _add(writer, directory, path, source)
+            _add(writer, directory, path, source)
+            count += 1
         replicas = {files.strong for files in keystore.state_files().values()}
         work = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=new.parent)))
         for path, copy in _copy_journals(keystore, directory, work, stack, timeout_s).items():
-            _settle(copy, path)
+            _checkpoint_and_check(copy, path)
             if path in replicas:
                 purge_raft_copy(copy)
             with copy.open("rb") as source:
-                count += _add(writer, directory, path, source)
+                _add(writer, directory, path, source)
+            count += 1
             copy.unlink()
         writer.end()
         file.flush()
@@ -182,14 +193,13 @@ def _write(keystore: Keystore, directory: Path, new: Path, key: StorageKey | Non
     return count
 
 
-def _add(writer: BackupWriter, directory: Path, path: Path, source: BinaryIO) -> int:
+def _add(writer: BackupWriter, directory: Path, path: Path, source: BinaryIO) -> None:
     size = source.seek(0, os.SEEK_END)
     changed_ms = now_ms()
     source.seek(0)
     with suppress(FileNotFoundError):
         changed_ms = path.stat().st_mtime_ns // 1_000_000
     writer.add(BackupEntry(path.relative_to(directory).as_posix(), size, changed_ms), source)
-    return 1
 
 
 def _other_files(keystore: Keystore, directory: Path) -> Iterator[tuple[Path, BinaryIO]]:
@@ -226,7 +236,8 @@ def _copy_journals(
                 shutil.copyfile(source, copy)
     for client in clients.values():
         client.ask(FinishCopies(), None)
-    if not all([client.ask(ReleaseCopies(), bool) for client in clients.values()]):  # noqa: C419  # all must be asked
+    released = [client.ask(ReleaseCopies(), bool) for client in clients.values()]
+    if not all(released):
         raise _Disturbed(
             "the backup cannot get a consistent snapshot, because one node took too long to take its own: try again"
         )
@@ -244,7 +255,8 @@ def _copy_journals(
 
 def _begin_copy(path: Path, clients: dict[Path, FileClient], work: Path) -> str:
     """Ask the node that has a journal open to copy it. Returns the copy's name, or "" if no node has it open."""
-    is_replica = path == StateFiles.of(path.parent).strong  # any node of the machine may run it
+    # Any node of the machine may be running a replica of the Raft store.
+    is_replica = path == StateFiles.of(path.parent).strong
     for folder, client in clients.items():
         if folder == path.parent or is_replica:
             request = BeginCopy(os.path.relpath(path, folder), os.fsencode(work.absolute()))
@@ -257,7 +269,7 @@ def _begin_copy(path: Path, clients: dict[Path, FileClient], work: Path) -> str:
 def _connect(
     keystore: Keystore, directory: Path, stack: ExitStack, timeout_s: float
 ) -> tuple[dict[Path, FileClient], dict[Path, str]]:
-    """By the directories of the running nodes: the connections, and the error for each node that cannot be asked."""
+    """Connect to the running nodes. Return the connections and the errors, both by the node's directory."""
     clients: dict[Path, FileClient] = {}
     silent: dict[Path, str] = {}
     for node in keystore.running():
@@ -278,10 +290,11 @@ def _with_logs(path: Path, copy: Path) -> list[tuple[Path, Path]]:
 
 
 def _stamp(path: Path) -> object:
+    """Return a value that changes when a journal or its write-ahead log is written or replaced."""
     found = []
-    for each, _ in _with_logs(path, path):
+    for file, _ in _with_logs(path, path):
         with suppress(FileNotFoundError):
-            status = each.stat()
+            status = file.stat()
             found.append((status.st_ino, status.st_size, status.st_mtime_ns))
     return found
 
@@ -289,16 +302,18 @@ def _stamp(path: Path) -> object:
 def _is_same(path: Path, copy: Path) -> bool:
     """Compare the contents, because modification times are too coarse to show each write."""
     try:
-        return all(filecmp.cmp(*pair, shallow=False) for pair in _with_logs(path, copy) if pair[1].exists())
+        pairs = _with_logs(path, copy)
+        return all(filecmp.cmp(original, copied, shallow=False) for original, copied in pairs if copied.exists())
     except FileNotFoundError:
         return False
 
 
-def _settle(copy: Path, path: Path) -> None:
+def _checkpoint_and_check(copy: Path, path: Path) -> None:
     """Move the write-ahead log of a copy into it, and check all its pages."""
     try:
         with closing(connect(copy, like=path)) as connection:
-            connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # no shared memory, which network disks lack
+            # This mode needs no shared memory, which network disks lack.
+            connection.execute("PRAGMA locking_mode = EXCLUSIVE")
             (fault,) = connection.execute("PRAGMA quick_check(1)").fetchone()
             connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         damage = "" if fault == b"ok" else fault.decode(errors="replace")
@@ -316,6 +331,7 @@ def _settle(copy: Path, path: Path) -> None:
 
 
 def _verify(new: Path, target: Path, key: StorageKey | None) -> None:
+    """Read the whole backup back from the disk, so that the reader checks it."""
     with new.open("rb") as file:
         read_from_disk(file.fileno())
         for _, pieces in BackupReader(file, target).files(key):

@@ -56,11 +56,14 @@ class DiscoveryMethod(Protocol):
         """Wait until the first answer or failure. Returns whether there are other nodes."""
 
 
-AT_ONCE: Final = 8  # nodes that are dialled together
-SETTLE_S: Final = 2.0  # how long the nodes that have answered need to introduce the others
-RESCAN_S: Final = 15.0  # between two searches for listed nodes that are not members, as after a long partition
-# A node of the same machine names all members at once. A program that has ended by this time saves the start of mDNS,
-# and the quarter of a second that its goodbye takes.
+# At most this many nodes are dialled together.
+AT_ONCE: Final = 8
+# How long the nodes that have answered need to introduce the others.
+SETTLE_S: Final = 2.0
+# How often to look again for listed nodes that are not members, as after a long partition.
+RESCAN_S: Final = 15.0
+# mDNS can start late if this machine runs another node, which names all members at once. A program that ends before
+# this delay saves the start of mDNS, and the quarter of a second that its goodbye takes.
 MDNS_DELAY_S: Final = 0.5
 
 
@@ -93,11 +96,11 @@ class Candidates:
         self._listed.pop(node, None)
         if node in self._dialled:
             del self._dialled[node]
-            still_dialled = {address for each in self._dialled for address in _addresses(each)}
+            still_dialled = {address for other in self._dialled for address in _addresses(other)}
             self._forget([address for address in _addresses(node) if address not in still_dialled])
 
     def dial(self, node: DiscoveredNode) -> None:
-        """A client is dialled once: its announcement outlives it when it is killed, and it does not come back."""
+        """Dial a node persistently. A client is dialled only once, because its announcement may have outlived it."""
         self._dialled[node] = None
         self._dial(_addresses(node), not node.is_client)
 
@@ -107,13 +110,15 @@ class Candidates:
         is_new_until = clock() + SETTLE_S
         while True:
             if self._members() and (clock() > is_new_until or len(self._dialled) >= AT_ONCE):
-                await asyncio.sleep(SETTLE_S)  # a node that has just joined dials the present members by itself
+                # A node that has just been announced dials the present members by itself, so give it time.
+                await asyncio.sleep(SETTLE_S)
             self._changed.clear()
             members = self._members()
             strangers = [
                 node for node in self._listed if node not in self._dialled and members.isdisjoint(_addresses(node))
             ]
-            if members or not all(node.is_client for node in self._listed):  # the clients find the same nodes
+            # Clients are dialled only as a last resort, because they find the same nodes as this one.
+            if members or not all(node.is_client for node in self._listed):
                 strangers = [node for node in strangers if not node.is_client]
             for node in random.sample(strangers, min(AT_ONCE, len(strangers))):
                 self.dial(node)
@@ -163,7 +168,7 @@ class Discovery:
         self._own = own
         self._is_client = is_ephemeral or not registers
         self._listening = listening
-        self._more = listening.more()
+        self._more_addresses = listening.more()
         self._candidates = Candidates(dial, forget, members)
         self._hosts_changed = hosts_changed
         self._incidents = incidents
@@ -188,14 +193,16 @@ class Discovery:
         self._incidents.begin(IncidentKind.DISCOVERY_FAILED, source=method_name, reason=reason)
 
     def _make_mdns(self) -> MdnsDiscovery:
-        load("zmesh.registry.discovery.mdns")  # slow to import, and not every node needs it
+        # The module is slow to import, and not every node needs it.
+        load("zmesh.registry.discovery.mdns")
         from zmesh.registry.discovery.mdns import MdnsDiscovery
 
         return MdnsDiscovery(
             mesh_id=self._own.mesh_id,
             node_id=self._own.node_id,
             incarnation=self._own.incarnation,
-            port=self._listening.listen_port,  # mDNS does not pass a router, so no mapping applies
+            # mDNS does not cross a router, so no port mapping applies.
+            port=self._listening.listen_port,
             hosts=self._listening.on_link(),
             found=self._candidates.add,
             failed=lambda reason: self._failed("mdns", reason),
@@ -257,7 +264,8 @@ class Discovery:
 
     async def _start_mdns_later(self) -> None:
         await asyncio.sleep(MDNS_DELAY_S)
-        await in_thread(load, "zmesh.registry.discovery.mdns")  # on a busy machine it would block the loop for seconds
+        # On a busy machine, the import would block the event loop for seconds.
+        await in_thread(load, "zmesh.registry.discovery.mdns")
         self._mdns = self._make_mdns()
         if self._own.pairing_port:
             await self._mdns.update_pairing_port(self._own.pairing_port)
@@ -298,11 +306,12 @@ class Discovery:
     def _describe(self) -> Announcement:
         pairing_port = self._own.pairing_port
         listening = self._listening
-        if pairing_port == listening.listen_port + PORTS_PER_NODE:  # any other port is outside a mapped block
+        # A port mapping covers the pairing port only if that directly follows the node's other ports.
+        if pairing_port == listening.listen_port + PORTS_PER_NODE:
             pairing_port = listening.port + PORTS_PER_NODE
-        return replace(
-            self._own, is_alone=self._is_alone(), pairing_port=pairing_port if pairing_port <= LAST_PORT else 0
-        )
+        if pairing_port > LAST_PORT:
+            pairing_port = 0
+        return replace(self._own, is_alone=self._is_alone(), pairing_port=pairing_port)
 
     def _change(self, own: Announcement) -> None:
         self._own = own
@@ -314,8 +323,8 @@ class Discovery:
             async for _ in changes:
                 hosts = self._listening.hosts()
                 more = self._listening.more()
-                if (hosts, more) != (self._own.hosts, self._more):
-                    self._more = more
+                if (hosts, more) != (self._own.hosts, self._more_addresses):
+                    self._more_addresses = more
                     self._change(replace(self._own, hosts=hosts))
                     self._hosts_changed(hosts, more)
                 if self._mdns is not None:

@@ -31,8 +31,10 @@ from zmesh.registry.protocol.messages import MembershipMessage, ViewUpdate
 
 RECORD_VERSION: Final = 1
 CONTROL_VERSION: Final = 2
-HANDSHAKE_VERSION: Final = 1  # these frames negotiate the version of all others, so this should never change
-MAX_ANSWER_BYTES: Final = 8 * 1024 * 1024  # for nodes that support rulings: 8,192 of about 800 bytes
+# Handshake frames negotiate the version of all others, so their own version should never change.
+HANDSHAKE_VERSION: Final = 1
+# The answer to a handshake has room for 8,192 rulings of about 800 bytes each.
+MAX_ANSWER_BYTES: Final = 8 * 1024 * 1024
 
 _encode = msgspec.msgpack.Encoder().encode
 _M = TypeVar("_M")
@@ -103,8 +105,10 @@ def check_agent(agent: AgentRecord) -> None:
 # A view has thousands of statements of life, most of which are received repeatedly. The latest decoded ones are cached
 # by their bytes, for all nodes of the process: so each is decoded once, and equal statements are one object.
 
-MAX_REMEMBERED: Final = 8192  # statements of life, of about 500 bytes each
-MAX_REMEMBERED_BYTES: Final = 2048  # of each: a member could send one as long as a frame, with meaningless fields
+# The size of each cache. A statement of life takes about 500 bytes.
+MAX_REMEMBERED: Final = 8192
+# Larger items are not cached, because a member could pad one to the size of a frame.
+MAX_REMEMBERED_BYTES: Final = 2048
 
 
 class _ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
@@ -116,6 +120,7 @@ class _ViewUpdate(Struct, array_like=True, frozen=True, tag=40):
     gone: Annotated[tuple[Departure, ...], Meta(max_length=MAX_STATEMENTS)] = ()
 
 
+# The decoder's type is the union ``MembershipMessage``, with ``_ViewUpdate`` in the place of ``ViewUpdate``.
 _received = (_ViewUpdate if kind is ViewUpdate else kind for kind in get_args(MembershipMessage))
 _membership = _FrameCodec[Any](CONTROL_VERSION, MAX_MEMBERSHIP_BYTES, functools.reduce(operator.or_, _received))
 _decode_alive = msgspec.msgpack.Decoder(Alive).decode

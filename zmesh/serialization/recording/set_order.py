@@ -18,19 +18,22 @@ from zmesh.serialization.mismatch import Mismatch
 from zmesh.serialization.recording.canonical import canonical
 from zmesh.serialization.wire import ATOMS, fields_of
 
-MAX_MEMBERS: Final = 10_000  # of the ordered sets of one value: a loop cannot record more steps than that
-MAX_ORDERS_BYTES: Final = 64 * 1024  # they are stored beside a value that may be as large as the store allows
+# The limit on the members of all ordered sets of one value. A loop cannot record more steps than that anyway.
+MAX_MEMBERS: Final = 10_000
+# The orders must be small, because they are stored beside a value that may be as large as the store allows.
+MAX_ORDERS_BYTES: Final = 64 * 1024
 
-Order = tuple[bytes, list[int]]  # a digest of a set, and the ranks of its members among their canonical forms
+# The digest of a set, and its iteration order. Each member is given by its rank among the sorted canonical forms.
+Order = tuple[bytes, list[int]]
 
 
 class _InRecordedOrder:
-    """Members that were added later come last."""
+    """A mixin for sets that iterate in the order of ``ranks``. Members that were added later come last."""
 
     ranks: dict[Any, int]
 
     def __iter__(self) -> Iterator[Any]:
-        members = super().__iter__()  # type: ignore[misc]  # of the set class beside this one
+        members = super().__iter__()  # type: ignore[misc]  # The other base class is a set.
         return iter(sorted(members, key=lambda member: self.ranks.get(member, len(self.ranks))))
 
 
@@ -43,7 +46,9 @@ class ReplayedSet(_InRecordedOrder, set[Any]):
         return first
 
     def __repr__(self) -> str:
-        return "{" + ", ".join(map(repr, self)) + "}" if self else "set()"
+        if not self:
+            return "set()"
+        return "{" + ", ".join(map(repr, self)) + "}"
 
 
 class ReplayedFrozenSet(_InRecordedOrder, frozenset[Any]):
@@ -52,7 +57,7 @@ class ReplayedFrozenSet(_InRecordedOrder, frozenset[Any]):
 
 
 def record_set_orders(value: object) -> bytes:
-    """Returns no bytes if the value has no set whose order depends on the process."""
+    """Encode the orders of the sets in a value. The result is empty if no order depends on the process."""
     if type(value) in ATOMS:
         return b""
     orders: list[Order] = []
@@ -77,13 +82,16 @@ def restore_set_orders(value: Any, data: bytes) -> Any:
     """The value with its sets in their recorded orders. Its mutable parts are changed in place."""
     if not data:
         return value
-    orders = defaultdict[bytes, deque[list[int]]](deque)  # equal sets may have had different orders
+    # Each digest has a queue of orders, because equal sets may have had different ones.
+    orders = defaultdict[bytes, deque[list[int]]](deque)
     for digest, ranks in msgspec.msgpack.decode(data, type=list[Order]):
         orders[digest].append(ranks)
 
     def reorder(members: Any) -> Any:
         digest, ranked = _ranked(members)
-        recorded = [ranked[rank] for rank in orders[digest].popleft()] if orders[digest] else list(members)
+        if not orders[digest]:
+            return members
+        recorded = [ranked[rank] for rank in orders[digest].popleft()]
         if recorded == list(members):
             return members
         replayed = ReplayedSet(members) if type(members) is set else ReplayedFrozenSet(members)
@@ -109,14 +117,25 @@ def _with_sets(value: Any, convert: Callable[[Any], Any]) -> Any:
         return value if is_stable else convert(value)
     if type(value) is list and ATOMS.issuperset(map(type, value)):
         return value
-    parts: Any = enumerate(value) if isinstance(value, list | tuple | deque) else None
-    if parts is None:
-        parts = (value if isinstance(value, dict) else fields_of(value) or {}).items()
+    parts: Any
+    if isinstance(value, list | tuple | deque):
+        parts = enumerate(value)
+    elif isinstance(value, dict):
+        parts = value.items()
+    else:
+        parts = (fields_of(value) or {}).items()
     changed = {}
     for key, part in parts:
         if type(part) not in ATOMS and (converted := _with_sets(part, convert)) is not part:
             changed[key] = converted
-    if changed and isinstance(value, tuple):
+    if not changed:
+        return value
+    return _replace_parts(value, changed)
+
+
+def _replace_parts(value: Any, changed: dict[Any, Any]) -> Any:
+    """Replace parts in place, even in a frozen instance. Only a tuple is copied."""
+    if isinstance(value, tuple):
         return tuple.__new__(type(value), [changed.get(index, part) for index, part in enumerate(value)])
     for key, part in changed.items():
         if isinstance(value, list | deque | dict):

@@ -19,10 +19,11 @@ from typing import Any, Final, NamedTuple
 from zmesh.base.process.tracebacks import OMISSION
 
 WITHHELD: Final = "[the rest is withheld, because it may show a function that this token is not allowed to call]"
-MAX_ALIASES: Final = 10  # in one heading; a factory can serve the same code under any number of names
+# A heading has at most this many names. A factory can serve the same code under any number of them.
+MAX_ALIASES: Final = 10
 
 # A logger that writes JSON escapes the quotes, and puts the whole traceback on one line.
-_FRAME: Final = re.compile(r'File \\?"([^"\n]*?)\\?", line (\d{1,9}), in ([\w<>]+)')
+_FRAME: Final = re.compile(r'File \\?"(?P<file>[^"\n]*?)\\?", line (?P<line>\d{1,9}), in (?P<function>[\w<>]+)')
 _START: Final = re.compile(rf"Traceback \(most recent call last\)|{_FRAME.pattern}")
 # ``Job.result`` writes the first form. The quoted job id before it is arbitrary, and must not become part of the name.
 _HEADING: Final = re.compile(
@@ -64,10 +65,11 @@ def with_headings(text: str, own_function: str) -> str:
     """
     headings: dict[str, None] = {}
     for frame in _FRAME.finditer(text):
-        for aliases in _functions_at(frame[1], int(frame[2]), frame[3]):
+        for aliases in _functions_at(frame["file"], int(frame["line"]), frame["function"]):
             earlier = (name for heading in _HEADING.finditer(text, 0, frame.start()) for name in _names_in(heading))
             if own_function not in aliases and aliases.isdisjoint(earlier):
-                headings[f"This traceback includes the function '{_OR.join(sorted(aliases)[:MAX_ALIASES])}':\n"] = None
+                names = _OR.join(sorted(aliases)[:MAX_ALIASES])
+                headings[f"This traceback includes the function '{names}':\n"] = None
     if not headings:
         return text
     before = _lines_before(text, _START.search(text))
@@ -82,7 +84,7 @@ def without_hidden(text: str, may_call: Callable[[str], bool], hidden: Container
     """
     forbidden = (heading for heading in _HEADING.finditer(text) if not any(map(may_call, _names_in(heading))))
     shown = _lines_before(text, next(forbidden, None))
-    if OMISSION in shown or any(frame[3] in hidden for frame in _FRAME.finditer(shown)):
+    if OMISSION in shown or any(frame["function"] in hidden for frame in _FRAME.finditer(shown)):
         start = _START.search(shown)
         if start is not None:
             shown = _lines_before(shown, start).partition(OMISSION)[0]
@@ -101,4 +103,7 @@ def _names_in(heading: re.Match[str]) -> list[str]:
 
 
 def _lines_before(text: str, match: re.Match[str] | None) -> str:
-    return text if match is None else text[: text.rfind("\n", 0, match.start()) + 1]
+    if match is None:
+        return text
+    line_start = text.rfind("\n", 0, match.start()) + 1
+    return text[:line_start]

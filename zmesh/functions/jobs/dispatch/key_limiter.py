@@ -85,9 +85,12 @@ class KeyLimiter:
     """
 
     def __init__(self, store: JobStore, server: FunctionServer, limit: KeyLimit, ready: ReadyQueue) -> None:
-        self.suspects = ""  # the uids that an earlier dispatcher has listed
-        self.gate_versions: dict[str, int] = {}  # by store key
-        self._first_revision = 0  # of this dispatcher's first read
+        # The uids that an earlier dispatcher has listed, separated by spaces. Their keys may have crashed it.
+        self.suspects = ""
+        # The counter of each gate, by its key in the store.
+        self.gate_versions: dict[str, int] = {}
+        # The revision of this dispatcher's first read.
+        self._first_revision = 0
         self._store = store
         self._signature = server.signature
         # Computing a key runs user code. A separate thread pool keeps slow code from delaying other jobs.
@@ -119,7 +122,7 @@ class KeyLimiter:
 
     def delays_jobs(self, job_ids: Sequence[str]) -> bool:
         """Whether any job waits for a hold of one of these jobs."""
-        holds = (hold.removeprefix(self._store.keys.hold) for each in job_ids for hold in self._holds.get(each, ()))
+        holds = (hold.removeprefix(self._store.keys.hold) for job_id in job_ids for hold in self._holds.get(job_id, ()))
         groups = (self._groups[hold.partition(" ")[0]] for hold in holds)
         is_key_awaited = any(len(group.waiting) > len(group.admitted) for group in groups)
         return is_key_awaited or any(job_id in self._behind_hold for job_id in job_ids)
@@ -170,8 +173,10 @@ class KeyLimiter:
         The bound keeps simultaneous claims from exceeding the key's limit. Each claim increments the key's gate (a
         counter in the store), and succeeds only if the gate was below ``bound``. A bound of 0 disables the check.
         """
-        key = self._held_keys.get(job_id) or self._keys[job_id][1]
-        if not key or job_id in self._held_keys:
+        if job_id in self._held_keys:
+            return self._held_keys[job_id], 0
+        _, key = self._keys[job_id]
+        if not key:
             return key, 0
         room = self._limit.jobs - len(self._groups[key].holders)
         return key, self.gate_versions.get(self._store.keys.gate + key[:GATE_DIGITS], 0) + room
@@ -180,7 +185,8 @@ class KeyLimiter:
         """Set a job's concurrency key, as computed by a worker. The caller must then requeue the job with ``add``."""
         if job_id in self._keys:
             self._withdraw(job_id)
-            self._keys[job_id] = self._keys[job_id][0], key
+            uid, _ = self._keys[job_id]
+            self._keys[job_id] = uid, key
 
     # -- the groups ----------------------------------------------------------------------------------------------------
 
@@ -210,7 +216,7 @@ class KeyLimiter:
         self._behind_hold.pop(job_id, None)
         job = self._waiting.pop(job_id, None)
         if job is not None:
-            key = self._keys[job_id][1]
+            _, key = self._keys[job_id]
             waiting = self._groups[key].waiting
             del waiting[bisect_left(waiting, job)]
             self._refill(key)
@@ -295,7 +301,8 @@ class KeyLimiter:
     async def _list_computing(self) -> None:
         key = self._store.keys.computing
         uids = " ".join(job.uid for job in self._computing.values())
-        txn = Txn((), (Put(key, uids.encode()) if uids else Delete(key),))
+        write = Put(key, uids.encode()) if uids else Delete(key)
+        txn = Txn((), (write,))
         await retry_until_available(self._store.strong.transact, txn, STORE_TIMEOUT_S)
 
     async def _compute_in_order(self, arguments: dict[_FreeJob, list[KeyValue]]) -> None:
@@ -312,16 +319,22 @@ class KeyLimiter:
                 self._store.explain_wait(job.job_id, SLOW_KEY, future)
 
     def _key_of(self, stored: Sequence[KeyValue]) -> str:
-        """Runs user code, such as validators, so it can block or raise anything. Returns "" for a deleted job."""
+        """Compute a job's concurrency key, or return "" for a deleted job.
+
+        This runs user code, such as validators, so it can block or raise anything.
+        """
         if not stored:
             return ""
-        return self._limit.key_of(fix_arguments(self._signature, caller_of(stored[0].value)[1], None).values)
+        _, payload = caller_of(stored[0].value)
+        return self._limit.key_of(fix_arguments(self._signature, payload, None).values)
 
     def _place_computed(self, job: _FreeJob, future: _KeyFuture) -> None:
         if self._computing.get(job.job_id) is job:
             del self._computing[job.job_id]
             key, error = future.result()
-            self._keys[job.job_id] = job.uid, key if error is None else ""
+            if error is not None:
+                key = ""
+            self._keys[job.job_id] = job.uid, key
             self._place(job)
 
 

@@ -18,13 +18,18 @@ from zmesh.state.protocol.kv_store import Compare, CompareTarget, Put, Relation,
 
 
 class HeldLimits:
-    """A worker's writes for the mesh-wide limits. ``RateLimiter`` and ``KeyLimiter`` explain the keys."""
+    """A worker's writes for the mesh-wide limits.
+
+    A claim takes a *permit* of the rate limit and a *hold* on the concurrency key, in its own transaction. Both are
+    released later, in the background. ``RateLimiter`` and ``KeyLimiter`` explain the keys.
+    """
 
     def __init__(self, worker: str, store: JobStore) -> None:
         self._worker = worker
         self._store = store
-        self._permits: dict[str, Put] = {}  # by the id of the job
-        self._holds: dict[str, str] = {}  # likewise
+        # The permit and the hold of each job, by job id.
+        self._permits: dict[str, Put] = {}
+        self._holds: dict[str, str] = {}
         self._permit_returns: list[Txn] = []
         self._stale_holds: list[str] = []
         self._wakeup = asyncio.Event()
@@ -51,12 +56,12 @@ class HeldLimits:
         return Txn(tuple(conditions), tuple(writes))
 
     def forget(self, job_id: str) -> None:
-        """The claim has certainly written nothing."""
+        """Forget the limits of a job whose claim has certainly written nothing."""
         self._permits.pop(job_id, None)
         self._holds.pop(job_id, None)
 
     def release_permit(self, job_id: str) -> None:
-        """The job has started, or will not start. Further calls do nothing."""
+        """Return the permit of a job that has started, or will not start. Further calls do nothing."""
         permit = self._permits.pop(job_id, None)
         if permit is not None:
             is_held = Compare(permit.key, CompareTarget.VALUE, Relation.EQUAL, permit.value)
@@ -64,13 +69,13 @@ class HeldLimits:
             self._wakeup.set()
 
     def release_hold(self, job_id: str) -> None:
-        """No task and no thread of the job runs on this worker any more."""
+        """Release the hold of a job, once none of its tasks and threads runs on this worker any more."""
         if job_id in self._holds:
             self._stale_holds.append(self._holds.pop(job_id))
             self._wakeup.set()
 
     async def run(self) -> NoReturn:
-        """Raises ``Refused``, and ``PeerLost`` when the node leaves."""
+        """Write the releases to the store, until cancelled. Raises ``Refused``, and ``PeerLost`` if the node leaves."""
         strong = self._store.strong
         while True:
             await self._wakeup.wait()
