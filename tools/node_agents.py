@@ -47,12 +47,17 @@ class AgentDefinition(msgspec.Struct, frozen=True):
     capabilities: tuple[str, ...] = ()
     metadata: Mapping[str, str] = {}
     health: HealthCheck | None = None
-    start: Callable[..., Awaitable[None] | None] | None = None  # takes the agent, or nothing
+    # The start hook takes either the agent or no argument.
+    start: Callable[..., Awaitable[None] | None] | None = None
     stop: Callable[[], Awaitable[None] | None] | None = None
-    is_function: bool = False  # then ``handler`` is a typed function
-    is_actor: bool = False  # then ``handler`` is a class with ``@zmesh.actor``
-    middleware: tuple[Middleware, ...] = ()  # around a typed function
-    handover: Handover | None = None  # of a subscriber in a worker
+    # Whether ``handler`` is a typed function.
+    is_function: bool = False
+    # Whether ``handler`` is a class with ``@zmesh.actor``.
+    is_actor: bool = False
+    # The middleware applies only to typed functions and actors.
+    middleware: tuple[Middleware, ...] = ()
+    # Only a subscriber in a worker has a handover.
+    handover: Handover | None = None
 
 
 class Application(msgspec.Struct, frozen=True):
@@ -64,14 +69,18 @@ class Application(msgspec.Struct, frozen=True):
     @property
     def has_jobs(self) -> bool:
         """Whether it has a durable function."""
-        functions = (each.handler for each in self.definitions if each.is_function)
-        options = map(_decorators().function_options_of, functions) if _decorators() else ()
-        return any(each is not None and each.durable for each in options)
+        decorators = _decorators()
+        if decorators is None:
+            return False
+        functions = (definition.handler for definition in self.definitions if definition.is_function)
+        return any(
+            options is not None and options.durable for options in map(decorators.function_options_of, functions)
+        )
 
     @property
     def needs_store(self) -> bool:
         """Whether it has a durable function or an actor."""
-        return self.has_jobs or any(each.is_actor for each in self.definitions)
+        return self.has_jobs or any(definition.is_actor for definition in self.definitions)
 
 
 class UserCodeFailed(ConfigurationError):
@@ -102,16 +111,17 @@ def load_application(specs: Sequence[str]) -> Application:
     hooks: list[object] = []
     for spec in specs:
         for definition in load_definitions(spec):
-            if definition.is_actor and any(each.handler is definition.handler for each in definitions):
+            if definition.is_actor and any(other.handler is definition.handler for other in definitions):
                 continue
             is_repeated = (definition.start, definition.stop) in hooks
             hooks.append((definition.start, definition.stop))
             definitions.append(replace(definition, start=None, stop=None) if is_repeated else definition)
-        module = _imported(spec.partition(":")[0], spec)
+        module_name, _, _ = spec.partition(":")
+        module = _imported(module_name, spec)
         lifespans.update(dict.fromkeys(_lifespans(module)))
         _warn_of_undeclared_lifespan(module)
         middleware.update(dict.fromkeys(_middleware(module)))
-    definitions = [replace(each, middleware=tuple(middleware)) for each in definitions]
+    definitions = [replace(definition, middleware=tuple(middleware)) for definition in definitions]
     if _decorators():
         _warn_of_unserved_schedules(definitions)
     return Application(tuple(definitions), tuple(lifespans))
@@ -152,23 +162,26 @@ def _definitions_of(target: Any, spec: str) -> list[AgentDefinition]:
         definition = AgentDefinition(spec, target, _agent_id(target, spec), health=health, is_function=True)
         return [_with_hooks_of(_owner(target), definition)]
     definitions = [
-        AgentDefinition(f"{spec}.{name}", each, health=health, is_function=True)
-        for name, each in _marked_methods(target)
+        AgentDefinition(f"{spec}.{name}", method, health=health, is_function=True)
+        for name, method in _marked_methods(target)
     ]
     if hasattr(target, "handle") or not definitions:
         handler = getattr(target, "handle", target)
         _check_handler(handler, spec)
         described = _agent_id(target, spec), _capabilities(target, spec), _metadata(target, spec)
         definitions.insert(0, AgentDefinition(spec, handler, *described, health))
-    return [_with_hooks_of(_owner(target) or target, definitions[0]), *definitions[1:]]
+    # Only the first agent gets the object's hooks, so that they run once.
+    first, *others = definitions
+    return [_with_hooks_of(_owner(target) or target, first), *others]
 
 
 def _owner(function: object) -> object | None:
     """The object of a bound method; None for anything else."""
     while isinstance(function, partial):
         function = function.func
-    is_bound = inspect.ismethod(function) and not inspect.isclass(function.__self__)
-    return function.__self__ if is_bound else None  # type: ignore[attr-defined]  # it is a method
+    if inspect.ismethod(function) and not inspect.isclass(function.__self__):
+        return function.__self__
+    return None
 
 
 def _with_hooks_of(owner: object | None, definition: AgentDefinition) -> AgentDefinition:
@@ -214,7 +227,7 @@ def _functions_of_module(module: ModuleType, spec: str) -> list[AgentDefinition]
 def _why_nothing_is_served(module: ModuleType, spec: str) -> str:
     for name, value in vars(module).items():
         is_own_class = inspect.isclass(value) and _is_own(value, module)
-        if is_own_class and any(_is_marked(inspect.getattr_static(value, each, None)) for each in dir(value)):
+        if is_own_class and any(_is_marked(inspect.getattr_static(value, attribute, None)) for attribute in dir(value)):
             return (
                 f"the class {name} has @zmesh.function methods, but the module creates no instance of it. Add "
                 f"'{name.lower()} = {name}()' to the module, or use --agent {spec}:{name}"
@@ -242,7 +255,7 @@ def _middleware(module: ModuleType) -> list[Middleware]:
 
 
 def _warn_of_undeclared_lifespan(module: ModuleType) -> None:
-    """A function with that name may also be FastAPI's, but then its parameter is not called ``network``."""
+    """Warn of a function ``lifespan(network)`` without the decorator. FastAPI's has another parameter name."""
     function = vars(module).get("lifespan")
     if type(function) is not FunctionType or function in _lifespans(module):
         return
@@ -251,10 +264,10 @@ def _warn_of_undeclared_lifespan(module: ModuleType) -> None:
 
 
 def _warn_of_unserved_schedules(definitions: Sequence[AgentDefinition]) -> None:
-    """This is no error, because a module may import a function only to spawn its jobs on other nodes."""
+    """Warn of schedules that will not run here. That is no error: a module may import a function to spawn it."""
     from zmesh.functions.decorator import declared_schedules, function_options_of
 
-    served = {id(function_options_of(each.handler)) for each in definitions if each.is_function}
+    served = {id(function_options_of(definition.handler)) for definition in definitions if definition.is_function}
     declared = declared_schedules.copy()
     served_names = {(module, name) for (module, name, _), options in declared.items() if id(options) in served}
     for (module, name, schedule), options in declared.items():
@@ -269,7 +282,8 @@ def _warn_of_unserved_schedules(definitions: Sequence[AgentDefinition]) -> None:
 
 
 def _is_marked(value: object) -> bool:
-    from zmesh.topics.decorator import subscriber_options_of  # 'zmesh-node --help' does not import the library
+    # The import is deferred, so that 'zmesh-node --help' does not load the library.
+    from zmesh.topics.decorator import subscriber_options_of
 
     return bool(_decorators() and _decorators().is_decorated(value)) or subscriber_options_of(value) is not None
 
@@ -293,7 +307,7 @@ def _is_own(value: Any, module: ModuleType) -> bool:
 
 def _imported(name: str, spec: str) -> ModuleType:
     """Import a module by its name, or by the path of its file."""
-    # an installed script has its own directory on the path, not the user's
+    # An installed script has its own directory on the import path, so the user's has to be added.
     directory = Path.cwd()
     file = None
     if name.endswith(".py") or "/" in name:
@@ -310,7 +324,9 @@ def _imported(name: str, spec: str) -> ModuleType:
         missing = f"there is no module {error.name!r}"
         raise UserCodeFailed(f"--agent {spec}: {missing} in {directory} or among the installed packages") from error
     except (Exception, SystemExit) as error:
-        own = [each for each in traceback.extract_tb(error.__traceback__) if each.filename.startswith(str(directory))]
+        own = [
+            frame for frame in traceback.extract_tb(error.__traceback__) if frame.filename.startswith(str(directory))
+        ]
         where = f" ({own[-1].filename}, line {own[-1].lineno})" if own else ""
         raise UserCodeFailed(f"--agent {spec}: importing {name} raised {describe_error(error)}{where}") from error
     meant = file or directory / f"{name}.py"
@@ -324,10 +340,12 @@ def _check_handler(handler: Any, spec: str) -> None:
         raise ConfigurationError(f"--agent {spec}: expected a function, or an object with a handle(message) method")
     try:
         signature = inspect.signature(handler)
-    except ValueError:  # functions written in C may have no signature
+    except ValueError:
+        # Functions written in C may have no signature.
         return
     try:
-        signature.bind(object())  # a handler that does not accept one message would fail each time
+        # Check this now, because a handler that does not accept one message would fail on every one.
+        signature.bind(object())
     except TypeError:
         raise ConfigurationError(
             f"--agent {spec}: a message handler takes one argument, but the signature is {signature}. "
@@ -347,12 +365,11 @@ def _agent_id(target: object, spec: str) -> int | None:
 def _capabilities(target: object, spec: str) -> tuple[str, ...]:
     own_name = (target.__name__,) if inspect.isroutine(target) else ()
     capabilities: object = getattr(target, "capabilities", own_name)
-    if not isinstance(capabilities, Collection) or isinstance(capabilities, str):
-        capabilities = (None,)
-    words = [word for word in capabilities if isinstance(word, str) and word]
-    if len(words) != len(capabilities):
-        raise ConfigurationError(f"--agent {spec}: capabilities must be a list of non-empty strings")
-    return tuple(words)
+    if isinstance(capabilities, Collection) and not isinstance(capabilities, str):
+        words = [word for word in capabilities if isinstance(word, str) and word]
+        if len(words) == len(capabilities):
+            return tuple(words)
+    raise ConfigurationError(f"--agent {spec}: capabilities must be a list of non-empty strings")
 
 
 def _metadata(target: object, spec: str) -> Mapping[str, str]:

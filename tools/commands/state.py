@@ -45,21 +45,23 @@ def _state_of(context: CommandContext) -> ClientState:
 )
 async def get(context: CommandContext, key: str, is_strong: bool) -> Reports:
     state = _state_of(context)
+    found: dict[str, Any] = {}
     if is_strong:
         item = await state.get_strong(key)
-        found: dict[str, Any] = {} if item is None else {"strong": item[0]}
+        if item is not None:
+            found["strong"], _ = item
     else:
         found = await state.contents(key)
     if not found:
         store = "the Raft store" if context.network.config.strong is None else "the etcd store"
-        where = (
-            f"looked in {store}"
-            if is_strong
-            else f"looked in the eventually consistent store; use --strong for {store}"
-        )
+        if is_strong:
+            where = f"looked in {store}"
+        else:
+            where = f"looked in the eventually consistent store; use --strong for {store}"
         raise NoSuchKey(f"the key {key!r} does not exist ({where})")
     if not is_strong and "versioned" in found:
-        await state.siblings(key)  # raises ``Refused`` if it is sealed for other nodes
+        # This call raises ``Refused`` if the value is sealed for other nodes.
+        await state.siblings(key)
     for kind, value in found.items():
         data = value if isinstance(value, bytes) else None
         yield Report("value", [_value_text(value)], _value_fields(key, kind, value), data=data)
@@ -80,9 +82,10 @@ async def put(context: CommandContext, key: str, payload: bytes, ttl: float | No
         yield Report("written", [line], {"key": key, "revision": revision})
         return
     written = await _state_of(context).replace(key, payload, ttl_s=ttl)
-    replaced = [payload_text(each) for each in written.replaced]
+    replaced = [payload_text(value) for value in written.replaced]
     lines = [f"written, as version {written.version}" if written.version else "written"]
-    if len(replaced) > 1:  # the user may not know that there were several
+    # The user may not have known that the key had several values.
+    if len(replaced) > 1:
         lines.append(f"replaced {len(replaced)} concurrent values: {', '.join(replaced)}")
     fields = {"key": key, "version": written.version, "replicas": written.replicas, "replaced": replaced}
     yield Report("written", lines, fields)
@@ -91,17 +94,21 @@ async def put(context: CommandContext, key: str, payload: bytes, ttl: float | No
 @network_command("state delete", "remove a key", KEY, STRONG)
 async def delete(context: CommandContext, key: str, is_strong: bool) -> Reports:
     state = _state_of(context)
-    existed = await (state.delete_strong(key) if is_strong else state.delete(key))
-    yield Report("deleted", ["deleted" if existed else "the key did not exist"], {"key": key, "was_there": existed})
+    remove = state.delete_strong if is_strong else state.delete
+    existed = await remove(key)
+    line = "deleted" if existed else "the key did not exist"
+    yield Report("deleted", [line], {"key": key, "was_there": existed})
 
 
 @network_command("state list", "list keys with their kinds and values", PREFIX, STRONG)
 async def list_keys(context: CommandContext, prefix: str, is_strong: bool) -> Reports:
     found = await _state_of(context).items(prefix, is_strong=is_strong)
-    for report in table_reports(
-        "value", found, lambda each: [each[0], each[1], _value_text(each[2])], lambda each: _value_fields(*each)
-    ):
+    for report in table_reports("value", found, lambda item: _value_row(*item), lambda item: _value_fields(*item)):
         yield report
+
+
+def _value_row(key: str, kind: str, value: Any) -> list[str]:
+    return [key, kind, _value_text(value)]
 
 
 @network_command(
@@ -131,14 +138,17 @@ async def _changes(context: CommandContext, prefix: str) -> AsyncGenerator[tuple
     """Yield key, kind and value. The kind is empty for a key that has no value any more."""
     async with contextlib.aclosing(_state_of(context).watch(prefix)) as changes:
         async for key, contents in changes:
-            for kind, value in contents.items() or [("", None)]:
+            if not contents:
+                yield key, "", None
+            for kind, value in contents.items():
                 yield key, kind, value
 
 
 async def _strong_changes(context: CommandContext, key: str) -> AsyncGenerator[tuple[str, str, Any], None]:
     async with contextlib.aclosing(_state_of(context).watch_strong(key)) as values:
         async for value in values:
-            yield key, "" if value is None else "strong", value
+            kind = "" if value is None else "strong"
+            yield key, kind, value
 
 
 @network_command(
@@ -179,6 +189,10 @@ def _sibling_fields(state: DistributedState) -> dict[str, object]:
     ),
 )
 async def counter(context: CommandContext, key: str, add: int) -> Reports:
-    value = await (_state_of(context).add(key, add) if add else _state_of(context).count(key))
+    state = _state_of(context)
+    if add:
+        value = await state.add(key, add)
+    else:
+        value = await state.count(key)
     line = "the amount was added; this node is not allowed to read the total" if value is None else str(value)
     yield Report("counter", [line], {"key": key, "value": value})

@@ -1,4 +1,7 @@
-"""The JSON of arguments that a user has typed or saved: its numbers keep their digits, and no field is lost unseen."""
+"""Parses the JSON of arguments that a user has typed or saved, and finds fields that the function would ignore.
+
+Numbers keep the digits with which they were written.
+"""
 
 from __future__ import annotations
 
@@ -14,9 +17,12 @@ from zmesh.frontend.schemas import alternatives
 
 Schema = dict[str, Any]
 
-MAX_COMPARED_FIELDS: Final = 20  # unknown fields that are reported; looking for a similar name is slow
-MISSPELT_RATIO: Final = 0.8  # how similar two names must be for one to count as a misspelling of the other
-_CLASS_KEY: Final = "$zmesh_class"  # names the class in a union
+# At most this many unknown fields are reported, because looking for a similar name is slow.
+MAX_COMPARED_FIELDS: Final = 20
+# How similar two names must be for one to count as a misspelling of the other.
+MISSPELT_RATIO: Final = 0.8
+# This key names a value's class in a union, and is no field.
+_CLASS_KEY: Final = "$zmesh_class"
 _INDEX: Final = re.compile(r"\[\d+\]")
 
 
@@ -54,57 +60,68 @@ def unknown_fields(schema: Schema, value: object) -> Iterator[tuple[str, str | N
     while pending and len(reported) < MAX_COMPARED_FIELDS:
         path, schemas, current = pending.pop()
         members = alternatives({"anyOf": schemas})
-        if any("type" not in each and "enum" not in each for each in members):
-            continue  # it takes anything
+        takes_anything = any("type" not in member and "enum" not in member for member in members)
+        if takes_anything:
+            continue
         parts: list[tuple[str, list[Schema], object]] = []
-        if isinstance(current, list):
-            arrays = [each for each in members if each.get("type") == "array"]
-            parts = [(f"{path}[{at}]", _items(arrays, at), part) for at, part in enumerate(current) if _is_nested(part)]
-        elif isinstance(current, dict):
-            objects = [each for each in members if each.get("type") == "object"]
-            for key, part in current.items() if objects else ():
+        arrays = [member for member in members if member.get("type") == "array"]
+        objects = [member for member in members if member.get("type") == "object"]
+        if isinstance(current, list) and arrays:
+            parts = [
+                (f"{path}[{index}]", _items(arrays, index), part)
+                for index, part in enumerate(current)
+                if _is_nested(part)
+            ]
+        elif isinstance(current, dict) and objects:
+            for key, part in current.items():
                 inner = f"{path}.{key}".removeprefix(".")
                 if known := _fields(objects, key):
-                    parts += [(inner, known, part)] if _is_nested(part) else []
-                elif (
-                    key != _CLASS_KEY and len(reported) < MAX_COMPARED_FIELDS and _INDEX.sub("", inner) not in reported
-                ):
-                    reported.add(_INDEX.sub("", inner))
-                    yield inner, _meant(key, [name for each in objects for name in each["properties"]], current)
-        pending += [part for part in reversed(parts) if part[1]]
+                    if _is_nested(part):
+                        parts.append((inner, known, part))
+                    continue
+                # A field is reported only once for all items of a list.
+                without_indexes = _INDEX.sub("", inner)
+                if key != _CLASS_KEY and len(reported) < MAX_COMPARED_FIELDS and without_indexes not in reported:
+                    reported.add(without_indexes)
+                    yield inner, _meant(key, [name for member in objects for name in member["properties"]], current)
+        pending += reversed(parts)
 
 
 def _is_nested(value: object) -> bool:
     return isinstance(value, dict | list)
 
 
-def _items(arrays: list[Schema], at: int) -> list[Schema]:
+def _items(arrays: list[Schema], index: int) -> list[Schema]:
     items = []
     for array in arrays:
         fixed = array.get("prefixItems")
-        items.append(fixed[at] if isinstance(fixed, list) and at < len(fixed) else array.get("items", {}))
+        if isinstance(fixed, list) and index < len(fixed):
+            items.append(fixed[index])
+        else:
+            items.append(array.get("items", {}))
     return items
 
 
 def _fields(objects: list[Schema], key: str) -> list[Schema]:
     """The schemas that the members of a union have for a key."""
     found = []
-    for each in objects:
-        properties = each.get("properties")
+    for member in objects:
+        properties = member.get("properties")
         if isinstance(properties, dict) and key in properties:
             found.append(properties[key])
-        elif not isinstance(properties, dict) or each.get("additionalProperties", False) is not False:
-            found.append(each.get("additionalProperties", {}))
+        elif not isinstance(properties, dict) or member.get("additionalProperties", False) is not False:
+            found.append(member.get("additionalProperties", {}))
     return found
 
 
 def _meant(key: str, known: list[str], given: dict[str, Any]) -> str | None:
-    """A model with the alias ``pageCount`` may also accept the name ``page_count``, which its schema does not say."""
+    """Return the absent field of which ``key`` is probably a misspelling, or None."""
     absent = {name.casefold(): name for name in known if name not in given}
     close = difflib.get_close_matches(key[:200].casefold(), absent, n=1, cutoff=MISSPELT_RATIO)
     if not close:
         return None
     meant = absent[close[0]]
+    # A model with the alias ``pageCount`` may also accept the name ``page_count``, which its schema does not say.
     is_alias = meant != meant.lower() or "-" in meant
     is_own_name = key.islower() and key.replace("_", "") == meant.lower().replace("-", "")
     return None if is_alias and is_own_name else meant

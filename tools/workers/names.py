@@ -12,8 +12,10 @@ from zmesh.tools.framework.options import NodeSettings
 if TYPE_CHECKING:
     from zmesh import AgentNetwork
 
-MAX_PREFIX_CHARS: Final = 18  # a node's name has at most 31 characters after the slash
-WORKERS_AT_USUAL_PORTS: Final = 65  # the range from 7650 has room for 100 nodes; further workers take random ports
+# A node's name has at most 31 characters after the slash, which must also hold "-worker-" and the number.
+MAX_PREFIX_CHARS: Final = 18
+# The usual range from port 7650 has room for 100 nodes. Workers beyond this number take random ports.
+WORKERS_AT_USUAL_PORTS: Final = 65
 # This file lies beside a former worker's journal while a delivery process has it open (``former_workers.py``).
 DELIVERY_PID_FILE: Final = "delivery.pid"
 
@@ -33,8 +35,12 @@ def worker_number(supervisor: str, node_id: str) -> int:
 
 
 def worker_settings(network: AgentNetwork, settings: NodeSettings, name: str) -> NodeSettings:
-    """A worker finds the mesh through its supervisor, which alone has the well-known port, the vote and the gateway."""
-    from zmesh.node.network import node_of  # 'zmesh --help' does not import the library
+    """Derive a worker's settings from those of its supervisor.
+
+    A worker finds the mesh through its supervisor, which alone has the well-known port, the vote and the gateway.
+    """
+    # The import is deferred, so that 'zmesh --help' does not load the library.
+    from zmesh.node.network import node_of
 
     host, port = parse_listen(settings.listen)
     has_usual_ports = port is None and worker_number(network.node_id, name) <= WORKERS_AT_USUAL_PORTS
@@ -45,7 +51,7 @@ def worker_settings(network: AgentNetwork, settings: NodeSettings, name: str) ->
         mesh=network.info().mesh,
         join=None,
         listen=settings.listen if has_usual_ports else endpoint_of(host, 0),
-        advertise=tuple(each for each in settings.advertise if parse_advertised(each)[1] is None),
+        advertise=tuple(address for address in settings.advertise if not _has_port(address)),
         bootstrap=(endpoint_of(*node_of(network).local_address),),
         discover=(),
         mdns=False,
@@ -54,3 +60,8 @@ def worker_settings(network: AgentNetwork, settings: NodeSettings, name: str) ->
         http=None,
         zmq=None,
     )
+
+
+def _has_port(advertised: str) -> bool:
+    _, port = parse_advertised(advertised)
+    return port is not None

@@ -21,16 +21,21 @@ class WorkingDirectory(NamedTuple):
     """The supervisor's working directory. The paths are bytes, because they need not be valid UTF-8."""
 
     resolved: bytes
-    linked: bytes  # the path through a link that a deployment may switch, if there is one
+    # The path through a link that a deployment may switch. Without such a link, it equals ``resolved``.
+    linked: bytes
 
     @classmethod
     def find(cls) -> WorkingDirectory:
-        """A shell keeps the link in ``PWD``. systemd does not, so this also looks for a link named ``current``."""
+        """Find the working directory, and the link that leads to it.
+
+        A shell keeps the link in ``PWD``. systemd does not, so this also looks for a link named ``current``.
+        """
         here = Path.cwd()
         candidates = [here / os.environ.get("PWD", "")]
         for parent in here.parents:
             with suppress(OSError, ValueError):
-                if not parent.stat().st_mode & stat.S_ISVTX:  # anybody can create a link in /tmp
+                # Skip sticky directories such as /tmp, where anybody can create a link.
+                if not parent.stat().st_mode & stat.S_ISVTX:
                     candidates.append(parent / "current" / here.relative_to(os.path.realpath(parent / "current")))
         links = (path for path in candidates if path != here and os.path.realpath(path) == str(here))
         return cls(bytes(here), bytes(next(links, here)))
@@ -45,12 +50,13 @@ class WorkingDirectory(NamedTuple):
         except OSError as error:
             raise ConfigurationError(f"cannot enter {linked}: {error.strerror}. Point the link at a release") from None
         for index, entry in enumerate(map(Path, sys.path)):
-            if entry.is_relative_to(resolved) and not entry.is_relative_to(sys.prefix):  # installed packages stay
+            # Installed packages stay where they are, even if they lie within the old directory.
+            if entry.is_relative_to(resolved) and not entry.is_relative_to(sys.prefix):
                 sys.path[index] = str(Path.cwd() / entry.relative_to(resolved))
 
 
 def check_installed() -> None:
-    """Raises ``ConfigurationError``."""
+    """Raise ``ConfigurationError`` if the package that ``--reload`` needs is missing."""
     if importlib.util.find_spec("watchfiles") is None:
         raise ConfigurationError(f"--reload needs watchfiles: {install_advice('reload')}")
 
@@ -59,11 +65,12 @@ def source_directories(specs: Sequence[str]) -> list[Path]:
     """The working directory, and those of the files and packages that ``--agent`` names. Nothing is imported."""
     found = [Path.cwd()]
     for spec in specs:
-        name = spec.partition(":")[0]
+        name, _, _ = spec.partition(":")
         if name.endswith(".py") or "/" in name:
             found.append(user_path(name).absolute().parent)
             continue
-        module = PathFinder.find_spec(name.partition(".")[0])
+        package, _, _ = name.partition(".")
+        module = PathFinder.find_spec(package)
         if module is not None and module.origin is not None:
             found.append(Path(module.origin).parent)
     existing = [path for path in dict.fromkeys(found) if path.is_dir()]
@@ -78,7 +85,8 @@ async def changed_files(directories: Sequence[Path]) -> AsyncIterator[list[str]]
         only_python = watchfiles.PythonFilter()
         async for changes in watchfiles.awatch(*directories, watch_filter=only_python, ignore_permission_denied=True):
             yield sorted({path for _, path in changes})
-    except* (OSError, RuntimeError) as errors:  # such as the system's limit of watches, or a loop of links
+    except* (OSError, RuntimeError) as errors:
+        # Typical causes are the system's limit on watches, and a loop of links.
         error = errors.exceptions[0]
         raise ConfigurationError(
             f"--reload cannot watch {', '.join(map(str, directories))}: {error}. If that names a file, rename or "

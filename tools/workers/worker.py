@@ -57,11 +57,15 @@ from zmesh.tools.workers.heartbeat import WorkerWatchdog
 from zmesh.topics.decorator import subscriber_options_of
 from zmesh.topics.handover import Handover
 
-GREETING_TIMEOUT_S: Final = 5.0  # for all other nodes to answer a replacement; a stalled one must not stop a deployment
-DRAIN_STEP_S: Final = 3600.0  # a drain needs a timeout, and is repeated until the work is done
-RETIRE_POLL_S: Final = 0.05  # short, so that a busy worker finds a moment without running work
+# How long a replacement waits for the other nodes to answer. A stalled node must not stop a deployment.
+GREETING_TIMEOUT_S: Final = 5.0
+# ``drain`` needs a timeout, so it is repeated with this one until the work is done.
+DRAIN_STEP_S: Final = 3600.0
+# The interval is short, so that a busy worker finds a moment without running work.
+RETIRE_POLL_S: Final = 0.05
 DELIVERY_POLL_S: Final = 0.25
-FRESH_SOURCE_S: Final = 2.0  # the coarsest resolution of modification times
+# The coarsest resolution that file systems have for modification times.
+FRESH_SOURCE_S: Final = 2.0
 
 
 def main(supervisor: socket.socket) -> int:
@@ -78,16 +82,19 @@ def main(supervisor: socket.socket) -> int:
 
 
 def _run(supervisor: socket.socket) -> int:
-    with supervisor, contextlib.suppress(ConnectionError):  # the supervisor has gone
-        direct_descriptors.add(supervisor.fileno())  # a process that the user's code forks must not keep it open
-        handled_signals.update((signal.SIGINT, signal.SIGHUP))  # nor inherit that these are ignored
+    # A ``ConnectionError`` means that the supervisor has gone.
+    with supervisor, contextlib.suppress(ConnectionError):
+        # A process that the user's code forks must neither keep the channel open, nor ignore these signals.
+        direct_descriptors.add(supervisor.fileno())
+        handled_signals.update((signal.SIGINT, signal.SIGHUP))
         supervisor.sendall(channel.encode(Forked(os.getpid())))
         _, files, _, _ = socket.recv_fds(supervisor, 1, 2)
         for file in files:
             os.set_inheritable(file, False)
-        heartbeat_file = files[0]
-        prompt = socket.socket(fileno=files[1]) if files[1:] else None
-        with supervisor.makefile("rb", buffering=0) as lines:  # unbuffered: further messages are for the event loop
+        heartbeat_file, *prompt_files = files
+        prompt = socket.socket(fileno=prompt_files[0]) if prompt_files else None
+        # Read without a buffer, which would swallow the later messages that are meant for the event loop.
+        with supervisor.makefile("rb", buffering=0) as lines:
             line = lines.readline()
         if not line:
             return ExitCode.FAILED
@@ -110,21 +117,28 @@ def _load_and_serve(supervisor: socket.socket, load: Load, heartbeat_file: int) 
     sys.stdout.reconfigure(errors="backslashreplace", line_buffering=True)  # type: ignore[union-attr]  # a real file
     console = Console(sys.stdout, as_json=settings.json, lost=lambda _: None, is_log=True)
     if load.shares_prompt:
-        console.keep_below(lambda _columns: "")  # each line first erases the prompt
+        # With an empty typed line, each line of output first erases the supervisor's prompt.
+        console.keep_below(lambda _columns: "")
     log = NodeLog(console, settings.log_level, load.label)
     printing = printing_above_prompt(console) if load.shares_prompt else contextlib.nullcontext()
     with printing, log.capturing():
         load.directory.enter()
         with _fresh_imports():
             application = _with_handovers(load_application(settings.agent))
-        fixed = [each for each in application.definitions if each.agent_id is not None]
+        fixed = [definition for definition in application.definitions if definition.agent_id is not None]
         if fixed and (settings.workers or 1) > 1:
             raise ConfigurationError(
                 f"--agent {fixed[0].name}: agent_id {fixed[0].agent_id} can exist only once in a mesh. Remove it, and "
                 "address the workers by capability, or use --workers 1"
             )
-        has_handlers = any(not (each.is_function or each.is_actor) for each in application.definitions)
-        subscriptions = {each.name: each.handover.subscription for each in application.definitions if each.handover}
+        has_handlers = any(
+            not (definition.is_function or definition.is_actor) for definition in application.definitions
+        )
+        subscriptions = {
+            definition.name: definition.handover.subscription
+            for definition in application.definitions
+            if definition.handover
+        }
         supervisor.sendall(channel.encode(Loaded(bool(fixed), has_handlers, subscriptions)))
         stop = StopRequest([signal.SIGTERM])
         signal.signal(signal.SIGTERM, stop.receive)
@@ -143,7 +157,11 @@ def _with_handovers(application: Application) -> Application:
 
 
 class WorkerNode:
-    """The node of a worker process, which follows the orders of its supervisor."""
+    """The node of a worker process, which follows the orders of its supervisor.
+
+    One task reads the channel, and sorts the orders into a queue for each kind. Draining, handovers and retirement each
+    have a task that follows its queue, so a slow order never delays ``Stop``.
+    """
 
     def __init__(
         self,
@@ -164,7 +182,11 @@ class WorkerNode:
         self._drains: asyncio.Queue[Drain] = asyncio.Queue()
         self._retirements: asyncio.Queue[Retire] = asyncio.Queue()
         self._handover_orders: asyncio.Queue[HandOver] = asyncio.Queue()
-        self._handovers = {each.name: each.handover for each in application.definitions if each.handover is not None}
+        self._handovers = {
+            definition.name: definition.handover
+            for definition in application.definitions
+            if definition.handover is not None
+        }
         self._has_left_service = False
 
     async def run(self, supervisor: socket.socket) -> None:
@@ -248,7 +270,7 @@ class WorkerNode:
         _report_shutdown_code(writer, is_running=False)
 
     async def _greet_other_nodes(self) -> None:
-        """A node that answers knows this worker, and can call it when the old one stops."""
+        """Ping all other nodes. One that has answered knows this worker, and can call it when the old one stops."""
         network = self._network
         await network.wait_for_news()
         others = [node for node in network.registry.nodes(NodeStatus.ACTIVE) if not (node.is_self or node.is_client)]
@@ -315,7 +337,8 @@ class WorkerNode:
 
 
 def _report_shutdown_code(writer: asyncio.StreamWriter, *, is_running: bool) -> None:
-    if not writer.is_closing():  # the supervisor may have been killed
+    # The supervisor may have been killed.
+    if not writer.is_closing():
         writer.write(channel.encode(channel.ShutdownCode(is_running)))
 
 
@@ -339,13 +362,15 @@ def _fresh_imports() -> Iterator[None]:
     Python takes a cached file as current if the source has the same size and the same modification time in whole
     seconds. So it would miss a quick second edit of a source that was changed just now.
     """
-    importlib.invalidate_caches()  # the fork server's directory listings are old
+    # The cached directory listings date from the start of the fork server.
+    importlib.invalidate_caches()
     known = set(sys.modules)
     recent = time.time() - FRESH_SOURCE_S
     namespaces: list[Mapping[str, Any]] = []
     try:
         yield
-    except NetworkError as error:  # a module whose import fails is not in ``sys.modules``
+    except NetworkError as error:
+        # A module whose import has failed is not in ``sys.modules``, so find it through the traceback.
         frames = traceback.walk_tb(error.__cause__.__traceback__ if error.__cause__ else None)
         namespaces += [frame.f_globals for frame, _ in frames]
         raise

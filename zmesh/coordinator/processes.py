@@ -11,7 +11,8 @@ from zmesh.coordinator.partitions import CHECK_INTERVAL_S, Partitions
 from zmesh.messaging.links.data_plane import DataPlane
 from zmesh.registry.registry import Registry
 
-MAX_REVOKERS: Final = 16  # So many processes revoke a dead one's lease. Some of them may be blocked by user code.
+# At most this many processes revoke a dead one's lease. Several are needed, because user code may block some of them.
+MAX_REVOKERS: Final = 16
 
 
 class ProcessDirectory:
@@ -38,7 +39,8 @@ class ProcessDirectory:
         self._on_healed = on_healed
         self._may_be_busy = may_be_busy
         self._is_healing = False
-        self._asked_about: set[str] = set()  # the nodes, since their last change
+        # The nodes that ``is_gone`` was asked about since their last change.
+        self._asked_about: set[str] = set()
 
     def note_change(self, node_id: str) -> bool:
         """Return whether an answer about this node may be outdated now. Whoever still cares then asks again."""
@@ -79,12 +81,18 @@ class ProcessDirectory:
 
     def is_unknown(self, process: str) -> bool:
         """Whether this node has never heard of a process, although it is not cut off."""
-        if self._may_be_busy(process.partition(" ")[0]):  # the registry lists a member only after a handshake
+        name, _, _ = process.partition(" ")
+        # The registry lists a member only after a handshake, which a busy one has not answered.
+        if self._may_be_busy(name):
             return False
         return not self._is_known(process) and self._partitions.is_liveness_reliable()
 
     def has_ended(self, process: str) -> bool:
-        """Whether this node may revoke the leases of a process. Just after a partition, that needs a restart."""
+        """Whether this node may revoke the leases of a process.
+
+        Just after a partition, living nodes still look dead. Then only a restart of its node proves that a process has
+        ended.
+        """
         if not self.is_gone(process):
             return False
         name, _, incarnation = process.partition(" ")

@@ -22,15 +22,18 @@ from zmesh.node.state_codec import readable_bytes, readable_value
 
 READ: Final = "read"
 WRITE: Final = "write"
-STRONG: Final = "strong"  # the kind of a value in the Raft store
+# The kind under which a value of the Raft store is listed.
+STRONG: Final = "strong"
 EVENTUAL: Final = ConsistencyLevel.EVENTUAL
 
 
 class WriteResult(msgspec.Struct, frozen=True):
     """The result of a write. It is empty for a caller who may not read the key."""
 
-    version: int = 0  # the revision, for a strong key
-    seen: dict[str, int] = {}  # with which a later write replaces only this value
+    # For a strong key, the version is its revision.
+    version: int = 0
+    # The vector clock with which a later write replaces only this value.
+    seen: dict[str, int] = {}
     replicas: list[str] = []
     replaced: list[bytes] = []
 
@@ -54,8 +57,10 @@ class KeyState(msgspec.Struct, frozen=True):
 
     def details(self, content: Callable[[bytes], dict[str, object]]) -> dict[str, object]:
         """The value's version, writer and conflicts for a reply. ``content`` returns the fields for a value's bytes."""
-        conflicts = [content(each.data) | _version_of(each) for each in self.conflicts]
-        return {} if self.value is None else _version_of(self.value) | {"conflicts": conflicts}
+        conflicts = [content(conflict.data) | _version_of(conflict) for conflict in self.conflicts]
+        if self.value is None:
+            return {}
+        return _version_of(self.value) | {"conflicts": conflicts}
 
 
 class ClientState:
@@ -121,11 +126,11 @@ class ClientState:
         conflicts = []
         if found is not None and with_conflicts and consistency is not ConsistencyLevel.STRONG:
             siblings = await self._state.siblings(key)
-            conflicts = [each for each in siblings if each.vector_clock != found.vector_clock]
+            conflicts = [sibling for sibling in siblings if sibling.vector_clock != found.vector_clock]
             if len(conflicts) == len(siblings):  # A write has replaced the value since the read.
                 conflicts = []
-        other = {kind: for_json(each) for kind, each in contents.items() if kind != "versioned"}
-        return KeyState(key, found and self._readable(found), [self._readable(each) for each in conflicts], other)
+        other = {kind: for_json(value) for kind, value in contents.items() if kind != "versioned"}
+        return KeyState(key, found and self._readable(found), [self._readable(sibling) for sibling in conflicts], other)
 
     async def get_strong(self, key: str) -> tuple[bytes, int] | None:
         """The value of a strong key and its revision, or None."""
@@ -136,7 +141,7 @@ class ClientState:
     async def siblings(self, key: str) -> list[DistributedState]:
         """See ``State.siblings``."""
         self._rights.check(READ, key)
-        return [self._readable(each) for each in await self._state.siblings(key)]
+        return [self._readable(sibling) for sibling in await self._state.siblings(key)]
 
     async def count(self, key: str) -> int:
         """The value of a counter."""
@@ -155,7 +160,7 @@ class ClientState:
         else:
             keys = filter(self.may_read, await self._state.keys(prefix))
             found = [(key, kind, value) for key in keys for kind, value in (await self._contents(key)).items()]
-        return [item for item in found if self._shows(item[0])]
+        return [(key, kind, value) for key, kind, value in found if self._shows(key)]
 
     def _readable(self, state: DistributedState) -> DistributedState:
         return state if self._keeps_packed else msgspec.structs.replace(state, data=readable_bytes(state.data))
@@ -170,12 +175,15 @@ class ClientState:
         Keys are left out while the caller may not read them, and are yielded as soon as it may. Each is read after
         ``until_ready()``.
         """
-        shown: dict[str, bool] = {}  # the keys that the caller has a value of, and whether it has missed changes
+        # The keys of which the caller has a value, and for each whether it may have missed changes.
+        shown: dict[str, bool] = {}
         stop = self._rights.listen(lambda: shown.update([(key, True) for key in shown if not self.may_read(key)]))
         try:
             async with aclosing(with_rights_changes(self._rights, self._state.watch(prefix))) as changes:
                 async for changed in changes:
-                    for key in await self._withheld(prefix, shown) if changed is None else [changed]:
+                    # None stands for a change of the caller's rights.
+                    keys = await self._withheld(prefix, shown) if changed is None else [changed]
+                    for key in keys:
                         if until_ready is not None and self.may_read(key):
                             await until_ready()
                         contents = await self._contents_if_readable(key)
@@ -195,7 +203,8 @@ class ClientState:
     async def _contents_if_readable(self, key: str) -> dict[str, Any] | None:
         try:
             contents = await self._contents(key) if self.may_read(key) else None
-        except Refused:  # the node has lost the right meanwhile
+        except Refused:
+            # The node has lost its own right in the meantime.
             return None
         return contents if self._shows(key) else None
 
@@ -240,7 +249,8 @@ class ClientState:
         self._rights.check(WRITE, key)
         try:
             siblings_seen = await self._state.siblings(key) if self._state.may_read(key) else None
-        except Refused:  # it is sealed for other nodes
+        except Refused:
+            # The present value is sealed for other nodes.
             if self.may_read(key):
                 raise
             siblings_seen = None
@@ -259,7 +269,8 @@ class ClientState:
         """See ``State.put``. With ``seen`` a strong key is written only if it is unchanged: raises ``ValueChanged``."""
         # Only ``State.put`` records the writer of a strong key, but it supports neither a condition nor a ttl.
         if consistency is ConsistencyLevel.STRONG and not (agent_id and seen is None and ttl_s is None):
-            return await self.put_strong(key, data, ttl_s=ttl_s, revision=None if seen is None else seen.get(STRONG, 0))
+            revision = None if seen is None else seen.get(STRONG, 0)
+            return await self.put_strong(key, data, ttl_s=ttl_s, revision=revision)
         self._rights.check(WRITE, key)
         siblings_seen = None if seen is None else [DistributedState(state_id=key, agent_id=0, vector_clock=dict(seen))]
         return await self._put(key, data, consistency, ttl_s, siblings_seen, agent_id)
@@ -288,7 +299,7 @@ class ClientState:
         if not self.may_read(key):
             return WriteResult()
         return WriteResult(
-            written.version, written.vector_clock, written.replicas, [each.data for each in siblings_seen or ()]
+            written.version, written.vector_clock, written.replicas, [sibling.data for sibling in siblings_seen or ()]
         )
 
     async def put_strong(
@@ -308,7 +319,8 @@ class ClientState:
     @contextmanager
     def _writing_strong(self, key: str, revision: int | None) -> Iterator[zmesh.Fence | None]:
         self._rights.check(WRITE, key)
-        if revision is not None:  # the outcome reveals whether the key exists, and when it was written
+        # A conditional write needs the right to read, because its outcome reveals when the key was last written.
+        if revision is not None:
             self._rights.check(READ, key)
         try:
             yield None if revision is None else zmesh.Fence(key, revision)
@@ -330,7 +342,10 @@ class ClientState:
         counter = self._state.counter(key)
         await counter.add(amount)
         await self._state.flushed()
-        value = await counter.value() if self.may_read(key) else None
+        if not self.may_read(key):
+            return None
+        value = await counter.value()
+        # The right may have been withdrawn during the read.
         return value if self.may_read(key) else None
 
 

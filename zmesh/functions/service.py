@@ -25,7 +25,8 @@ from zmesh.messaging.definitions import FunctionOrigin, origin_of
 from zmesh.node_interface import NodeReference
 from zmesh.registry.health import HealthCheck
 
-if TYPE_CHECKING:  # they need shared state: see ``zmesh/state/lazy_start.py``
+# These modules need shared state, and are loaded on first use: see ``zmesh/state/lazy_start.py``.
+if TYPE_CHECKING:
     from zmesh.functions.actors.host import ActorHost
     from zmesh.functions.jobs.service import JobService
     from zmesh.functions.jobs.store import JobStore
@@ -34,7 +35,7 @@ logger = logging.getLogger("zmesh.handlers")
 
 
 def _options_for_serving(function: Any) -> FunctionOptions:
-    """Raises ``UsageError`` for anything that cannot be served as a function."""
+    """Return a function's options. Raises ``UsageError`` for anything that cannot be served as a function."""
     if not callable(function) or isinstance(function, type):
         raise UsageError(f"serve() takes a function or a bound method, not {function!r:.100}")
     options = function_options_of(function) or FunctionOptions()
@@ -58,7 +59,7 @@ class FunctionService:
         self.reference = reference
         self.node = reference.node
         self.caller = reference.caller
-        # By name: until when calls assume that only functions have this capability.
+        # For each name, the time until which calls assume that only functions have that capability.
         self.checked_until: dict[str, float] = {}
         self._catalog: Catalog | None = None
         self._jobs: JobService | None = None
@@ -87,7 +88,8 @@ class FunctionService:
     def jobs(self) -> JobService:
         node = self.node()
         if self._jobs is None:
-            load("zmesh.functions.jobs.service")  # imports it faster
+            # ``load`` imports the module faster than the statement below would.
+            load("zmesh.functions.jobs.service")
             from zmesh.functions.jobs.service import JobService
 
             self._jobs = JobService(node, self.catalog, self.job_store)
@@ -132,7 +134,8 @@ class FunctionService:
                 others[0].agent_id,
                 server.name,
             )
-        handlers = node.config.handler_concurrency + (options.concurrency or 0)  # calls that wait count as handlers
+        # The agent's limit is higher than the function's, because calls that wait for a slot count as handlers.
+        handlers = node.config.handler_concurrency + (options.concurrency or 0)
         agent = node.agent_manager.register(
             agent_id, [server.name], server.handler, server.metadata, health, 1, concurrency=handlers
         )
@@ -141,7 +144,7 @@ class FunctionService:
             node.plane.mailboxes[agent.agent_id].defer_requests(server.defer)
         if server.slots is not None:
             node.agent_manager.slot_server.add(agent.agent_id, server.slots)
-        for closed in [each for each, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:
+        for closed in [other for other, own in self._servers.items() if own.agent_id not in node.plane.mailboxes]:
             closed.close()
             del self._servers[closed]
             del self._origins[closed]
@@ -154,7 +157,8 @@ class FunctionService:
 
     async def serve_actor(self, cls: Any, options: ActorOptions, middleware: Iterable[Middleware]) -> ActorHost:
         """See ``AgentNetwork.serve``."""
-        load("zmesh.functions.actors.host")  # imports it faster
+        # ``load`` imports the module faster than the statement below would.
+        load("zmesh.functions.actors.host")
         from zmesh.functions.actors.host import ActorHost
 
         host = ActorHost(cls, options, self.node(), self.reference.network, MiddlewareChain.of(middleware))
@@ -165,9 +169,10 @@ class FunctionService:
         return host
 
     def _check_namesakes(self, server: FunctionServer, function: object) -> None:
-        """Two functions that have one name by accident would share their calls and jobs. Raises ``UsageError``.
+        """Detect two functions with the same name, which would share their calls and jobs.
 
-        Methods of two classes only get a warning, since they may be two implementations of one interface.
+        Two durable functions raise ``UsageError``. Others only get a warning. So do the methods of two classes, since
+        they may be two implementations of one interface.
         """
         origin = origin_of(function)
         mailboxes = self.node().plane.mailboxes

@@ -23,8 +23,10 @@ from zmesh.registry.discovery.addresses import is_loopback
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 
-REPLACEMENT_S: Final = 10  # after the hang timeout, for a supervisor to requeue the jobs of its worker and to kill it
-MAX_BUSY_LIMIT_S: Final = 3600  # also without a hang timeout, so that a stopped process cannot keep its jobs for ever
+# After the hang timeout, a supervisor needs this long to requeue a worker's jobs and to kill it.
+REPLACEMENT_S: Final = 10
+# This limit applies even without a hang timeout, so that a stopped process cannot keep its jobs forever.
+MAX_BUSY_LIMIT_S: Final = 3600
 
 
 class OwnRecord:
@@ -92,7 +94,8 @@ class OwnRecord:
 
     def change(self, **changes: Unpack[RecordChanges]) -> None:
         """Change fields of the record, and announce the new version."""
-        changes.setdefault("agents", self._agent_records())  # a change of the agents may be waiting to be announced
+        # Every version has the current agents, because a change of them may be waiting to be announced.
+        changes.setdefault("agents", self._agent_records())
         serves_functions = any(DESCRIPTION_HASH_KEY in agent.metadata for agent in changes["agents"])
         if serves_functions and not self.current.serves_functions:
             changes["serves_functions"] = True
@@ -140,14 +143,16 @@ class OwnRecord:
 
     def set_hosts(self, hosts: tuple[str, ...], more: tuple[tuple[str, int], ...]) -> None:
         self.change(hosts=hosts, more_addresses=more)
-        with suppress(KeystoreError):  # the disk is full, which is reported
+        # A full disk is reported elsewhere.
+        with suppress(KeystoreError):
             self.write_address_file()
 
     def apply_relays(self, notice: RelaysNotice) -> None:
         """Adopt the relays that the control plane has chosen. It has announced them to the mesh already."""
         self.current = self.current.changed(via=notice.via)
         self._registry.table.update_self(self.current)
-        with suppress(KeystoreError):  # only ``zmesh invite`` reads them there, for a warning
+        # A failure is harmless. Only ``zmesh invite`` reads the relays from that file, for a warning.
+        with suppress(KeystoreError):
             self.write_address_file()
 
     def bump_incarnation(self, above: int) -> bool:
@@ -162,7 +167,7 @@ class OwnRecord:
         return True
 
     def _store_incarnation(self, above: int) -> None:
-        """If the new number cannot be stored, ``NodeHome.incarnation`` stays as it was."""
+        """Choose and store a higher incarnation. If that fails, ``NodeHome.incarnation`` stays as it was."""
         incidents = self._plane.runtime.incidents
         before = self._home.incarnation
         name = self._home.identity.node_id

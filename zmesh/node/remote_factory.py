@@ -25,8 +25,11 @@ R = TypeVar("R")
 class RemoteFactory(ABC):
     """Gives a remote the signature of its function, without the ``Context``. A subclass creates the remote."""
 
-    # The exact result types keep mypy from taking a signature with Any in it, such as an array's, for ambiguous.
-    # A first parameter that accepts anything would pass for a Context, so it comes first.
+    # A type checker takes the first overload that matches. They come in three groups: a name or a description, a method
+    # of an actor (with ``key``), and a function. Within the last two, a first parameter that accepts anything comes
+    # first, because it would pass for a ``Context``. Each shape has a variant for streams, for coroutines and for plain
+    # results. The exact result types keep mypy from treating a signature that contains ``Any``, such as an array's, as
+    # ambiguous.
     @overload
     def remote(self, function: str, /, *, key: str | None = None, **options: Unpack[CallOptions]) -> NamedRemote: ...
     @overload

@@ -11,10 +11,13 @@ from zmesh.base.records import AgentRecord
 from zmesh.base.wildcards import matches
 from zmesh.errors import UnknownAgent
 
-NAMED_IDLERS: Final = 5  # agents that one error message names
+# An error message names at most this many agents.
+MAX_NAMED_AGENTS: Final = 5
 
-MAX_CACHED_GROUPS: Final = 4096  # groups whose queues are cached
-Entry = tuple[int, str, bool, int]  # agent id, node id, healthy, weight
+# The results of ``queues_of`` are cached for this many groups.
+MAX_CACHED_GROUPS: Final = 4096
+# An agent's id, its node's id, whether the agent is healthy, and its weight.
+Entry = tuple[int, str, bool, int]
 Key = TypeVar("Key", bound=Hashable)
 # In the metadata of a supervisor's agent, while it replaces all its workers. The value is the prefix of their names.
 RELOADING_KEY = "workers.reloading"
@@ -29,16 +32,19 @@ class AgentIndex:
     """
 
     def __init__(self) -> None:
-        # agent id -> the nodes that announce it, and since when; the first one has the right to it
+        # For each agent id, the nodes that announce it, as (since_ms, node id). The first node owns the id.
         self._homes: dict[int, list[tuple[int, str]]] = {}
-        # capability -> (id, node id, healthy, weight), in order
+        # The agents with each capability.
         self._capable: dict[str, list[Entry]] = {}
 
-        # (group, queue) -> (id, node id, healthy, weight), in order
+        # The members of each queue, by (group or pattern, queue name).
         self._queued: dict[tuple[str, str], list[Entry]] = {}
-        self._queues_of: dict[str, list[tuple[str, str]]] = {}  # a cache, by the name of a group
-        self.last_resort: str | None = None  # a node id
-        self.reloads: dict[str, str] = {}  # the values of ``RELOADING_KEY``, by node id
+        # The cache of ``queues_of``.
+        self._queues_of: dict[str, list[tuple[str, str]]] = {}
+        # The node that was passed to ``use_as_last_resort``.
+        self.last_resort: str | None = None
+        # The values of ``RELOADING_KEY``, by node id.
+        self.reloads: dict[str, str] = {}
 
     def use_as_last_resort(self, node_id: str) -> None:
         """Choose this node's agents if no others have a capability, even though the node takes no work."""
@@ -51,7 +57,7 @@ class AgentIndex:
 
     def claim(self, node_id: str, agent_id: int, since_ms: int) -> None:
         """Correct the time since which an agent is on a node."""
-        others = [home for home in self._homes[agent_id] if home[1] != node_id]
+        others = [(since, home) for since, home in self._homes[agent_id] if home != node_id]
         self._homes[agent_id] = sorted([*others, (since_ms, node_id)])
 
     def change(self, node_id: str, before: AgentRecord, after: AgentRecord) -> None:
@@ -61,7 +67,7 @@ class AgentIndex:
 
     def remove(self, node_id: str, agent: AgentRecord) -> None:
         """Remove an agent from a node."""
-        homes = [home for home in self._homes.pop(agent.agent_id) if home[1] != node_id]
+        homes = [(since, home) for since, home in self._homes.pop(agent.agent_id) if home != node_id]
         if homes:
             self._homes[agent.agent_id] = homes
         self._unlist(node_id, agent)
@@ -107,7 +113,12 @@ class AgentIndex:
         """
         capable = self._capable.get(capability, ())
         if capability == ECHO:  # The built-in agents yield to a user's service of that name.
-            capable = [each for each in capable if not is_builtin_echo(each[0], each[1])] or capable
+            of_users = [
+                (agent_id, node_id, is_well, weight)
+                for agent_id, node_id, is_well, weight in capable
+                if not is_builtin_echo(agent_id, node_id)
+            ]
+            capable = of_users or capable
         healthy = [(agent_id, node_id, weight) for agent_id, node_id, is_well, weight in capable if is_well]
         found = [(agent_id, node_id, weight) for agent_id, node_id, weight in healthy if not idle(node_id)]
         if not found:
@@ -127,7 +138,7 @@ class AgentIndex:
         if found is None:
             if len(self._queues_of) >= MAX_CACHED_GROUPS:
                 self._queues_of.clear()
-            found = sorted(queue for queue in self._queued if matches(queue[0], group))
+            found = sorted((pattern, queue) for pattern, queue in self._queued if matches(pattern, group))
             self._queues_of[group] = found
         return found
 
@@ -151,12 +162,12 @@ class AgentIndex:
         if not capable:
             return f"; capabilities known: {', '.join(sorted(self._capable)) or 'none'}"
         idlers = []
-        for agent_id, node_id, healthy, _ in capable[:NAMED_IDLERS]:
+        for agent_id, node_id, healthy, _ in capable[:MAX_NAMED_AGENTS]:
             if healthy:
                 idlers.append(f"agent {agent_id} is on node {node_id}, which {idle(node_id)}")
             else:
                 idlers.append(f"agent {agent_id} is unhealthy")
-        more = f", and {len(capable) - NAMED_IDLERS} more" if len(capable) > NAMED_IDLERS else ""
+        more = f", and {len(capable) - MAX_NAMED_AGENTS} more" if len(capable) > MAX_NAMED_AGENTS else ""
         return f" now: {', '.join(idlers)}{more}"
 
 

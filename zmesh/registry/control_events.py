@@ -15,12 +15,17 @@ class PeerNotice(Struct, frozen=True):
     """A membership change, with the data needed to connect to the node."""
 
     event: MemberEvent
-    host: str  # the address at which the node answered this one, or the only one that it announces; "" if none is known
-    curve_public: bytes  # Z85
+    # The address at which the node has answered, or the only one that it announces. It is "" if none is known.
+    host: str
+    # The node's public CURVE key, in Z85.
+    curve_public: bytes
     fingerprint: str
-    is_wide: bool = False  # the mesh has too many members for connections between all of them
-    members: int = 0  # the size of the view; some of its members may not have been reported yet
-    shift: int = 0  # at ``host``, its ports are this much higher than in its record, because they are forwarded
+    # Whether the mesh has too many members for connections between all of them.
+    is_wide: bool = False
+    # The size of the view. Some of its members may not have been reported yet.
+    members: int = 0
+    # If the node's ports are forwarded, those at ``host`` are this much higher than those in its record.
+    shift: int = 0
     path: NetworkPath = DIRECT
 
 
@@ -41,13 +46,15 @@ class PolicyNotice(Struct, frozen=True):
     """The authority has put a new policy in force."""
 
     order: PolicyOrder
-    delegate: str = ""  # the delegated CA whose key has signed it; "" for the root CA key
+    # The delegated CA whose key has signed the policy, or "" for the root CA key.
+    delegate: str = ""
 
 
 class RolesNotice(Struct, frozen=True):
     """The authority has changed the roles of a machine."""
 
-    changes: RoleChanges  # all that count now
+    # All changes of roles that are now in force, and not only the latest.
+    changes: RoleChanges
 
 
 class RelaysNotice(Struct, frozen=True):

@@ -34,16 +34,21 @@ def may_have_rounded(kind: Type, value: object) -> bool:
     """Whether a decoded value has a float so large that it may be an integer that the decoder has rounded."""
     for core, column in columns(kind, (value,), graph.FLOATS):
         if isinstance(core, Scalar):
-            with suppress(TypeError, OverflowError):  # a default may be of any class
-                if math.hypot(*column) < EXACT_FLOAT_LIMIT:  # the fastest way to look at many floats
+            # The column may have other classes too, because defaults are not checked.
+            with suppress(TypeError, OverflowError):
+                # The norm bounds every item, and computing it is the fastest way to check many floats.
+                if math.hypot(*column) < EXACT_FLOAT_LIMIT:
                     continue
-            if any(type(each) is float and EXACT_FLOAT_LIMIT <= abs(each) < math.inf for each in column):
+            if any(type(number) is float and EXACT_FLOAT_LIMIT <= abs(number) < math.inf for number in column):
                 return True
     return False
 
 
 def set_class_defaults(kind: Type, value: object) -> None:
-    """msgspec leaves the default of a dataclass in the class. The object would lack it in ``vars`` and in a result."""
+    """Copy the defaults of dataclasses into their instances.
+
+    msgspec leaves such a default in the class, so the instance would lack it in ``vars`` and in a result.
+    """
     for core, column in columns(kind, (value,), graph.CLASS_DEFAULTS):
         if isinstance(core, Record) and core.flavor is Flavor.DATACLASS:
             names = [field.name for field in core.fields if field.default is not msgspec.NODEFAULT]
@@ -60,7 +65,8 @@ def check_constraints(kind: Type, value: Any, *, all_of_them: bool = False) -> N
         if isinstance(kind, Constrained) or (isinstance(kind, Delegated) and all_of_them):
             for constraint in kind.constraints or ():
                 constraint.check(value)
-        is_model = isinstance(kind, Delegated) and kind.is_model  # which has validated itself
+        # A model has already checked the constraints that pydantic knows.
+        is_model = isinstance(kind, Delegated) and kind.is_model
         check_constraints(kind.inner, value, all_of_them=all_of_them and not is_model)
     elif isinstance(kind, Alternatives):
         _check_any(members_for(kind.members, value), value, all_of_them)
@@ -82,7 +88,7 @@ def _check_any(members: list[Type], value: Any, all_of_them: bool) -> None:
 
 
 def check_finite(kind: Type, value: Any) -> None:
-    """JSON has null in place of NaN and the infinities. That is accepted only for NaN, where the type allows null."""
+    """Raise ``Mismatch`` for a float that JSON would turn into null. Only NaN may, where the type allows null."""
     core = kind.core
     if graph.FLOATS not in core.traits and graph.ARRAYS not in core.traits:
         return
@@ -101,7 +107,9 @@ def check_finite(kind: Type, value: Any) -> None:
 
 
 def _check_parts(kind: Type, value: Any, check: Callable[[Type, Any], None]) -> None:
-    for step, part_type, part in kind.children(value) if kind.is_class_of(value) else ():
+    if not kind.is_class_of(value):
+        return
+    for step, part_type, part in kind.children(value):
         try:
             check(part_type, part)
         except Mismatch as error:

@@ -53,7 +53,8 @@ def as_in_schema(kind: Type, value: Any, dropped: Dropped, as_json: bool = True)
     if graph.PYDANTIC not in kind.traits and graph.RECORDS not in kind.traits:
         return value
     if isinstance(kind, Delegated) and has_own_serializer(kind) and graph.is_instance(kind, value):
-        with suppress(ValueError):  # it has an array, for example
+        # pydantic cannot write some values, such as arrays. Those are converted part by part below.
+        with suppress(ValueError):
             if as_json:
                 return kind.adapter.dump_python(value, mode="json", by_alias=True)
             if isinstance(kind.inner, Record):
@@ -64,7 +65,7 @@ def as_in_schema(kind: Type, value: Any, dropped: Dropped, as_json: bool = True)
         member = member_of(kind, value) or _member_by_shape(kind, value)
         return value if member is None else as_in_schema(member, value, dropped, as_json)
     if isinstance(kind, Record):
-        return _record(kind, value, dropped, as_json)
+        return _reduce_record(kind, value, dropped, as_json)
     is_sequence = isinstance(value, COLLECTIONS) and (
         isinstance(kind, Container) or (isinstance(kind, FixedTuple) and len(value) == len(kind.items))
     )
@@ -80,7 +81,10 @@ def has_own_serializer(kind: Type) -> bool:
 
 
 def _member_by_shape(union: Alternatives, value: Any) -> Type | None:
-    """The member for a value that is no instance of any. For pydantic, a ``LastPage[int]`` is no ``Page[int]``."""
+    """Choose a member of a union for a value that is no instance of any.
+
+    That happens with generic models: for pydantic, a ``LastPage[int]`` is no ``Page[int]``.
+    """
     for member in union.leaves:
         if isinstance(member.core, Record) and graph.generic_origin(member.core.cls) in type(value).__mro__:
             return member
@@ -100,11 +104,12 @@ def _as_plain(value: Any, as_json: bool = True) -> Any:
     return value if wire.field_names(type(value)) is None else as_data(value, {})
 
 
-def _record(kind: Record, value: Any, dropped: Dropped, as_json: bool) -> Any:
+def _reduce_record(kind: Record, value: Any, dropped: Dropped, as_json: bool) -> Any:
     if is_framework_base(kind.cls):
-        return value  # it declares nothing, like ``Any``
+        # A base such as ``BaseModel`` declares nothing, so it is treated like ``Any``.
+        return value
     if kind.flavor is Flavor.MODEL and kind.is_class_of(value):
-        return value if type(value) is kind.cls else _model(kind, value, dropped, as_json)
+        return value if type(value) is kind.cls else _reduce_model(kind, value, dropped, as_json)
     convert = partial(as_in_schema, dropped=dropped, as_json=as_json)
     if type(value) is kind.cls:
         return with_parts(kind, value, convert)
@@ -113,13 +118,15 @@ def _record(kind: Record, value: Any, dropped: Dropped, as_json: bool) -> Any:
         return convert(kind.fields[0].type, data)
     if kind.is_array and type(data) is list:
         start = 0 if kind.tag is None else 1
-        dropped[type(value), kind.cls] = set(wire.field_names(type(value)) or ()) - {each.name for each in kind.fields}
+        dropped[type(value), kind.cls] = set(wire.field_names(type(value)) or ()) - {
+            field.name for field in kind.fields
+        }
         return [*data[:start], *map(convert, kind.parts(), data[start:])]
-    return _map(kind, type(value), data, dropped, as_json) if type(data) is dict else value
+    return _reduce_map(kind, type(value), data, dropped, as_json) if type(data) is dict else value
 
 
-def _map(kind: Record, cls: type, data: dict[Any, Any], dropped: Dropped, as_json: bool) -> dict[Any, Any]:
-    """A map that lacks a required field does not stand for the class, and keeps its keys."""
+def _reduce_map(kind: Record, cls: type, data: dict[Any, Any], dropped: Dropped, as_json: bool) -> dict[Any, Any]:
+    """Drop the undeclared keys of a map. One that lacks a required field is no such record, and keeps them all."""
     model_fields = getattr(kind.cls, "model_fields", {})
     types: dict[Any, Type] = {}
     keeps_unknown = kind.keeps_unknown
@@ -130,25 +137,39 @@ def _map(kind: Record, cls: type, data: dict[Any, Any], dropped: Dropped, as_jso
         if field.is_required and not keys and kind.cls not in cls.__mro__:
             keeps_unknown = True
     computed = getattr(kind.cls, "model_computed_fields", {})
-    other_keys = {kind.tag_field, *computed, *(each.alias for each in computed.values())}
+    other_keys = {kind.tag_field, *computed, *(info.alias for info in computed.values())}
     kept = [key for key in data if keeps_unknown or key in types or key in other_keys]
     dropped.setdefault((cls, kind.cls), set()).update(data.keys() - kept)
-    return {key: as_in_schema(types[key], data[key], dropped, as_json) if key in types else data[key] for key in kept}
+    reduced = {}
+    for key in kept:
+        if key in types:
+            reduced[key] = as_in_schema(types[key], data[key], dropped, as_json)
+        else:
+            reduced[key] = data[key]
+    return reduced
 
 
-def _model(kind: Record, model: Any, dropped: Dropped, as_json: bool) -> Any:
-    """The declared class writes the instance, except for the fields that the subclass hides or masks."""
+def _reduce_model(kind: Record, model: Any, dropped: Dropped, as_json: bool) -> Any:
+    """Write an instance of a model's subclass as the declared model. Fields that the subclass masks stay masked."""
     cls: Any = type(model)
     overridden = (custom_fields(cls) - custom_fields(kind.cls)) & kind.cls.model_fields.keys()
-    undeclared = {*cls.model_fields, *(() if kind.keeps_unknown else model.model_extra or ())} - kind.written_keys
+    undeclared = set(cls.model_fields)
+    if not kind.keeps_unknown:
+        undeclared.update(model.model_extra or ())
+    undeclared -= kind.written_keys
     dropped.setdefault((cls, kind.cls), set()).update(undeclared - kind.cls.model_fields.keys())
     by_alias = as_json or not wire.validates_by_name()
     options = {"by_alias": by_alias, "warnings": False, "exclude": set(overridden | undeclared) or None}
     serializer = kind.cls.__pydantic_serializer__
     try:
         data = serializer.to_python(model, mode="json" if as_json else "python", round_trip=not as_json, **options)
-    except ValueError:  # it has an array, for example
+    except ValueError:
+        # pydantic's JSON mode fails for some fields, such as arrays.
         data = serializer.to_python(model, round_trip=True, **options)
+    if not overridden:
+        return data
     dump: Any = wire.dump_model_as_json if as_json else wire.dump_model
-    own = dump(model, include=set(overridden)) if overridden else None
-    return data | _map(kind, cls, own, dropped, as_json) if type(data) is dict and type(own) is dict else data
+    own = dump(model, include=set(overridden))
+    if type(data) is dict and type(own) is dict:
+        return data | _reduce_map(kind, cls, own, dropped, as_json)
+    return data

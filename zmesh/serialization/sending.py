@@ -28,7 +28,8 @@ from zmesh.serialization.wire import CLASS_KEY, UNDECLARED, VALUE_KEY, fields_of
 
 COLLECTIONS: Final = (list, tuple, set, frozenset, deque, KeysView, ValuesView, ItemsView)
 _PLAIN: Final = frozenset({type(None), bool, int, float, str, bytes, list, tuple, dict})
-_UNCHECKED_LEVELS: Final = 3  # of a value, before a search starts to look for cycles
+# A search looks for cycles only below this depth, which most values never reach.
+_UNCHECKED_LEVELS: Final = 3
 
 
 def with_class_names(kind: Type, value: Any) -> Any:
@@ -44,16 +45,18 @@ def with_class_names(kind: Type, value: Any) -> Any:
         return _subclass_instance(core, value)
     converted = with_parts(core, value, with_class_names)
     is_typed_dict = isinstance(core, Record) and core.flavor is Flavor.TYPED_DICT and core.cls is not dict
-    undeclared = _undeclared(core, value) if is_typed_dict else []
-    return converted | {CLASS_KEY: undeclared} if undeclared else converted
+    if is_typed_dict and (undeclared := _undeclared(core, value)):
+        return converted | {CLASS_KEY: undeclared}
+    return converted
 
 
 def _for_conversion(kind: Type, value: Any) -> Any:
-    """The receiver converts or refuses what is no instance of its type, such as a tuple of instances for a list."""
+    """Prepare a value that is no instance of its type, such as a tuple for a list. The receiver may convert it."""
     return with_likely_names(value) if graph.CLASSES in kind.traits else value
 
 
 def _subclass_instance(declared: Record, value: Any) -> Any:
+    """Return the data of an instance of a subclass, with the names of its class and of its undeclared fields."""
     cls: Any = type(value)
     classes.warn_of_undeclared_attributes(value)
     own = classes.record_of(cls, declared) or declared
@@ -87,22 +90,25 @@ def with_parts(kind: Type, value: Any, convert: Callable[[Type, Any], Any]) -> A
         if step in custom:
             continue
         try:
-            parts.append(convert(part_type, part))
+            converted = convert(part_type, part)
         except Mismatch as error:
             raise error.inside(step) from None
-        if parts[-1] is not part:
-            changed[step if isinstance(step, str) else len(parts)] = parts[-1]
+        parts.append(converted)
+        if converted is not part:
+            key = step if isinstance(step, str) else len(parts)
+            changed[key] = converted
     if not changed:
         return value
     if isinstance(kind, Record):
         return as_data(value, changed)
     if isinstance(kind, Dictionary):
+        # The parts of a dict are its keys and its values, in turn.
         return dict(zip(map(_as_key, value, parts[::2]), parts[1::2], strict=True))
     return parts
 
 
 def _as_key(key: Any, converted: Any) -> Any:
-    """A key cannot have a name. It is sent without one if it still arrives equal, or as a base class."""
+    """Prepare a dict's key, which cannot name its class. It must still arrive equal, or as a base class."""
     if converted is key or not isinstance(converted, dict | list):
         return converted
     if wire.is_tagged(converted) and not isinstance(key, str | int):
@@ -148,13 +154,13 @@ def _model_as_data(model: Any, changed: dict[Any, Any]) -> Any:
 def custom_fields(cls: Any) -> frozenset[str]:
     """The fields that a model excludes, or serializes in its own way."""
     decorators = cls.__pydantic_decorators__
-    custom = {name for each in decorators.field_serializers.values() for name in each.info.fields}
+    custom = {name for serializer in decorators.field_serializers.values() for name in serializer.info.fields}
     custom |= {name for name, field in cls.model_fields.items() if field.exclude or has_serializer(field.metadata)}
     return frozenset(cls.model_fields if decorators.model_serializers or "*" in custom else custom)
 
 
 def has_serializer(metadata: Any) -> bool:
-    return any(type(each).__name__ in ("PlainSerializer", "WrapSerializer") for each in metadata)
+    return any(type(note).__name__ in ("PlainSerializer", "WrapSerializer") for note in metadata)
 
 
 def _named(value: Any, converted: Any) -> Any:
@@ -166,27 +172,29 @@ def _named(value: Any, converted: Any) -> Any:
 
 
 def _in_union(union: Alternatives, value: Any) -> Any:
+    """Prepare a value of a union. Its member is named only if a *rival*, another member, could take its data."""
     member = member_of(union, value)
     if member is None:
         return _for_conversion(union, value)
     converted = with_class_names(member, value)
     core = member.core
-    rivals = [each.core for each in union.leaves if each is not member and each.shapes & member.shapes]
+    rivals = [leaf.core for leaf in union.leaves if leaf is not member and leaf.shapes & member.shapes]
     if not rivals or union.is_discriminated or (type(converted) is dict and classes.names_in(converted)):
         return converted
     if isinstance(core, Record) and core.flavor is not Flavor.TYPED_DICT and not (core.is_array or core.is_root):
-        rivals = [each for each in rivals if _may_be_taken_for(core, each)]
+        rivals = [rival for rival in rivals if _may_be_taken_for(core, rival)]
         # An older node would refuse or keep the name, and it takes the first member anyway.
-        is_first = member is next(each for each in union.leaves if each.core is core or each.core in rivals)
+        is_first = member is next(leaf for leaf in union.leaves if leaf.core is core or leaf.core in rivals)
         is_exempt = is_first and (core.forbids_unknown or core.keeps_unknown) and all(map(_is_class, rivals))
         if not rivals or is_exempt:
             return converted
         converted = _named(value, converted)
-        has_namesake = any(isinstance(each, Record) and each.cls.__name__ == core.cls.__name__ for each in rivals)
+        has_namesake = any(isinstance(rival, Record) and rival.cls.__name__ == core.cls.__name__ for rival in rivals)
         if type(converted) is dict and not has_namesake:
             return converted
     elif isinstance(core, Scalar) and type(value) in (type(None), bool, int, float, str, bytes):
-        return converted  # a member that takes plain data as it is comes first
+        # The receiver prefers a member that takes plain data as it is, so no name is needed.
+        return converted
     return _tagged_if_needed(union, member, value, converted)
 
 
@@ -203,7 +211,7 @@ def _may_be_taken_for(own: Record, other: Type) -> bool:
     keys = {field.key for field in own.fields}
     if not own.keeps_unknown and any(field.is_required and field.key not in own.keys for field in other.fields):
         return False
-    is_partial = own.flavor is Flavor.STRUCT or own.keeps_unknown or any(not each.is_required for each in own.fields)
+    is_partial = own.flavor is Flavor.STRUCT or own.keeps_unknown or any(not field.is_required for field in own.fields)
     needed = {field.key for field in own.fields if field.is_required} if is_partial else keys
     return other.keeps_unknown or own.keeps_unknown or needed <= other.keys
 
@@ -216,7 +224,8 @@ def _tagged_if_needed(union: Alternatives, member: Type, value: Any, converted: 
             decoded = wire.Decoded(wire.write(data), is_json=False)
             chosen, arrived = Loader(decoded).choose(union, decoded.value)
         except (Mismatch, msgspec.DecodeError, TypeError):
-            return converted  # the receiver converts or refuses it
+            # It is left to the receiver to convert or refuse the value.
+            return converted
         is_conversion = isinstance(value, type(arrived)) and not is_instance(member, value)
         if chosen is member or is_conversion or _has_same_classes(value, arrived):
             return data
@@ -250,7 +259,11 @@ class _Naming(NamedTuple):
     """How the instances of a class are sent to a receiver whose type is unknown."""
 
     is_named: bool
-    fields: tuple[str, ...]  # those that may contain other instances
+    # The fields that may contain other instances.
+    fields: tuple[str, ...]
+
+
+_NOTHING_TO_NAME: Final = _Naming(is_named=False, fields=())
 
 
 def write_with_class_names(value: Any) -> bytes:
@@ -265,7 +278,8 @@ def write_with_likely_names(value: Any) -> bytes:
 
 def with_likely_names(value: Any) -> Any:
     """The value as ``write_with_likely_names`` encodes it."""
-    with suppress(Mismatch, *wire.UNWRITABLE):  # encoding the value itself reports it, or leaves the cause out
+    # After an error, the value is encoded as it is. That either reports the error, or leaves its cause out.
+    with suppress(Mismatch, *wire.UNWRITABLE):
         named = _with_names(value, names_all=False)
         if named is not value:
             wire.write_in_utc(named)
@@ -289,8 +303,12 @@ def has_instances(values: list[Any]) -> bool:
 
 
 def _write_named(value: Any, names_all: bool) -> bytes:
-    data = wire.write(value)  # first, because it explains a value that contains itself
-    if _is_plain(value) if type(value) in _PLAIN else _naming_of(type(value), names_all) == (False, ()):
+    # Encode first, because that gives a clear error for a value that contains itself.
+    data = wire.write(value)
+    if type(value) in _PLAIN:
+        if _is_plain(value):
+            return data
+    elif _naming_of(type(value), names_all) == _NOTHING_TO_NAME:
         return data
     try:
         named = _with_names(value, names_all)
@@ -311,7 +329,10 @@ def _is_plain(value: Any) -> bool:
 
 
 def _naming_of(cls: Any, names_all: bool) -> _Naming | None:
-    """None for a class without fields. An import may add a twin, so the number of modules is part of the cache key."""
+    """Decide how the instances of a class are sent. Return None for a class without fields.
+
+    An import may add another class with the same fields, so the number of modules is part of the cache key.
+    """
     return _naming(cls, names_all, len(sys.modules))
 
 
@@ -358,18 +379,20 @@ def _needs_names(level: list[Any], names_all: bool) -> bool:
     while not (found := set(map(type, level))) <= wire.ATOMS:
         depth += 1
         if depth > _UNCHECKED_LEVELS:
-            new = {id(each): each for each in level if type(each) not in wire.ATOMS and id(each) not in seen}
+            new = {id(item): item for item in level if type(item) not in wire.ATOMS and id(item) not in seen}
             seen.update(new)
             level = list(new.values())
         if found <= _PLAIN:
-            level = gc.get_referents(*level)  # the items of all lists, tuples and dicts
+            # This single call returns the items of all lists, tuples and dicts.
+            level = gc.get_referents(*level)
             continue
         below: list[Any] = []
         for cls in found - wire.ATOMS:
             naming = _naming_of(cls, names_all)
             if naming is not None and naming.is_named:
                 return True
-            below += _parts_of(cls, naming, level if len(found) == 1 else [each for each in level if type(each) is cls])
+            alike = level if len(found) == 1 else [item for item in level if type(item) is cls]
+            below += _parts_of(cls, naming, alike)
         level = below
     return False
 
@@ -378,5 +401,5 @@ def _parts_of(cls: type, naming: _Naming | None, alike: list[Any]) -> Iterable[A
     if naming is not None:
         return chain.from_iterable(map(getattr, alike, repeat(name), repeat(None)) for name in naming.fields)
     if issubclass(cls, Mapping):
-        return chain.from_iterable(each.values() for each in alike)
+        return chain.from_iterable(item.values() for item in alike)
     return chain.from_iterable(alike) if issubclass(cls, COLLECTIONS) else ()

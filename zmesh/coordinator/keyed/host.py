@@ -32,7 +32,8 @@ from zmesh.state.strong.store import ANSWER_S, StrongStore, lease_of
 
 logger = logging.getLogger("zmesh.work")
 
-CLAIMED_AT_ONCE: Final = 64  # slots in one transaction
+# One transaction claims at most this many slots.
+CLAIMED_AT_ONCE: Final = 64
 
 
 class KeyedHost:
@@ -65,14 +66,18 @@ class KeyedHost:
         self._term: Lock | None = None
         self._adaptive_lease: AdaptiveLease | None = None
         self._validities = LeaseValidityTable(table.name, store)
-        self._moves: dict[int, int] = {}  # the latest plan
-        self._moving: set[int] = set()  # slots that this node is taking, or handing over
-        self._revoking: set[int] = set()  # leases of other nodes
+        # The latest plan: the next owner of each slot that must move.
+        self._moves: dict[int, int] = {}
+        # The slots that this node is taking, or handing over.
+        self._moving: set[int] = set()
+        # The leases of other nodes that this node is revoking.
+        self._revoking: set[int] = set()
         self._is_announcing = False
         # During the grace period, a draining node keeps the slots that no other host takes, for its accepted work.
         self.keeps_last_slots = False
         self._needs_free_slots = False
-        self._lease_tasks = Tasks(incidents)  # they end with the lease
+        # These tasks are cancelled when the lease ends.
+        self._lease_tasks = Tasks(incidents)
 
     @property
     def is_draining(self) -> bool:
@@ -129,7 +134,8 @@ class KeyedHost:
             finally:
                 self._term = None
                 self._adaptive_lease = None
-                for number in range(SLOTS):  # other nodes may run the agents now
+                # Without the lease, all agents must stop, because other nodes may run them now.
+                for number in range(SLOTS):
                     self._runner.drop(number)
                 await finished(self._release(term))
 
@@ -199,8 +205,9 @@ class KeyedHost:
             moves = {number: own for number, slot in enumerate(wanted) if not slot.owner}
         self._moves = moves
         for number, slot in enumerate(table.slots):
+            # A slot that is attached to an earlier lease of this node may belong to another node by now.
             if number in self._moving or (slot.owner == own and slot.lease != own_host.lease):
-                continue  # the entry ends with its earlier lease, so another node may have the slot by now
+                continue
             if slot.owner == own and slot.was_free:
                 taken.append(number)
             elif slot.owner == own and number in moves:
@@ -211,8 +218,8 @@ class KeyedHost:
                 free.append(number)
         if taken:
             self._spawn(partial(self._serve_later, taken), taken)
-        for at in range(0, len(free), CLAIMED_AT_ONCE):
-            numbers = free[at : at + CLAIMED_AT_ONCE]
+        for start in range(0, len(free), CLAIMED_AT_ONCE):
+            numbers = free[start : start + CLAIMED_AT_ONCE]
             self._spawn(partial(self._claim, numbers, own_host.lease), numbers)
 
     def _spawn(self, work: Callable[[], Awaitable[None]], numbers: Sequence[int]) -> None:
@@ -261,13 +268,15 @@ class KeyedHost:
                 await self._store.transact(Txn((is_own,), (operation,)), ANSWER_S)
                 break
             except LeaseGone:
-                return  # the other node is gone, and nothing has changed: keep the slot
-            except NetworkError as error:  # the transaction may have taken effect, and does so only once
+                # The other node is gone, and nothing has changed, so this node keeps the slot.
+                return
+            except NetworkError as error:
+                # The transaction may have taken effect. Its condition makes it safe to repeat.
                 logger.debug(
                     "could not hand over key partition %d of %r to another node: %s", number, self._name, error
                 )
                 await asyncio.sleep(RETRY_S)
-        # the table does not show the change yet, but this node must not use the slot any more
+        # The table may not show the change yet, but this node must not use the slot any more.
         if slot.revision == revision:
             slot.owner = to
 
@@ -294,7 +303,8 @@ class KeyedHost:
 
     async def _revoke(self, host: RegisteredHost, term: Lock) -> None:
         try:
-            with suppress(NetworkError):  # after a refusal the lease expires
+            # If the store refuses, the lease expires by itself.
+            with suppress(NetworkError):
                 await retry_until_available(self._revoke_if_ended, host, term, backoff=STEADY_BACKOFF)
         finally:
             self._revoking.discard(host.lease)

@@ -22,11 +22,14 @@ from zmesh.functions.jobs.status import JobState, JobStatus
 from zmesh.functions.jobs.store import GuardFailed, JobStore, Parent
 
 logger = logging.getLogger("zmesh.jobs")
-FENCED_PAUSE_S: Final = 0.1  # until the parent's worker has learned why the claim has changed
-BATCH: Final = 100  # children that are read, cancelled or retried at a time
+# After a fenced spawn, the parent's worker gets this long to learn why its claim has changed.
+FENCED_PAUSE_S: Final = 0.1
+# This many children are read, cancelled or retried at a time.
+BATCH: Final = 100
 
 StoreOf = Callable[[str], Awaitable[JobStore]]
-Link = tuple[str, str]  # the function and the id of a child
+# The function and the id of a child.
+Link = tuple[str, str]
 
 
 async def spawn_child(
@@ -44,7 +47,8 @@ async def spawn_child(
         job.add_data_key(parent.link(store.function, job_id).key)
         try:
             _, is_new = await store.spawn(job_id, arguments, owner, tags, parent, options)
-        except GuardFailed:  # the job is about to be stopped, or its claim has just got a new revision
+        except GuardFailed:
+            # The parent is about to be stopped, or its claim has just got a new revision.
             await asyncio.sleep(FENCED_PAUSE_S)
         else:
             return is_new
@@ -58,7 +62,8 @@ async def retry_children(store_of: StoreOf, job: Execution, links: list[Link]) -
         store = await store_of(function)
         while True:
             child, status = await store.read(job_id)
-            is_child = child.parent_uid in ("", parent.record.uid)  # a worker of an earlier version drops the field
+            # The field may be empty, because a worker of an earlier version drops it.
+            is_child = child.parent_uid in ("", parent.record.uid)
             if not (is_child and needs_retry(child, parent.record)):
                 return
             if await store.requeue_ended(job_id, child, status, parent):
@@ -71,7 +76,8 @@ async def retry_children(store_of: StoreOf, job: Execution, links: list[Link]) -
         except (UnknownJob, BacklogFull, Refused) as error:
             logger.warning("job %r cannot retry its child %r of %s: %s", job.job_id, job_id, function, error)
 
-    with suppress(GuardFailed):  # the job was cancelled, or has moved
+    # The guard fails if the parent was cancelled, or has moved to another worker.
+    with suppress(GuardFailed):
         await for_each(try_to_retry, links, BATCH)
 
 
@@ -86,7 +92,8 @@ def needs_retry(child: JobRecord, parent: JobRecord) -> bool:
     if child.state is JobState.CANCELLED:
         return child.is_cancelled_with_parent
     is_automatic = parent.failures > 0
-    is_final = child.details is not None  # an error in ``raises`` is only retried by hand
+    # Only an error that is listed in ``raises`` has details. Such an error is retried only by hand.
+    is_final = child.details is not None
     return child.state is JobState.FAILED and not (is_automatic and is_final)
 
 
@@ -94,9 +101,10 @@ async def list_children(store_of: StoreOf, function: str, job_id: str) -> list[J
     """See ``Job.children``."""
 
     async def status_of(link: Link) -> JobStatus | None:
-        store = await store_of(link[0])
+        child_function, child_id = link
+        store = await store_of(child_function)
         with suppress(UnknownJob):  # The child may have expired.
-            child, status = await store.read(link[1])
+            child, status = await store.read(child_id)
             is_id_reused = status.create_revision > links[link]
             return None if is_id_reused else store.status_of(child, status)
         return None
@@ -120,7 +128,8 @@ async def cancel_descendants(store_of: StoreOf, function: str, job_id: str) -> N
 
     store = await store_of(function)
     generation = await store.children(job_id)
-    seen = {(function, job_id), *generation}  # ids can be used again, so the links may form a cycle
+    # The links may form a cycle, because job ids can be reused.
+    seen = {(function, job_id), *generation}
     while generation:
         links = [link for children in await for_each(cancel, generation, BATCH) for link in children]
         generation = [link for link in dict.fromkeys(links) if link not in seen]

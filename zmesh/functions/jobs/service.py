@@ -47,7 +47,8 @@ from zmesh.state.protocol.chunks import checked_size, needs_chunks
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.strong.authorized_store import authorized
 
-MAX_STORES: Final = 1024  # cached stores; clients of a gateway can name any function
+# The cache of stores is bounded, because the clients of a gateway can name any function.
+MAX_STORES: Final = 1024
 
 
 class JobService:
@@ -62,8 +63,10 @@ class JobService:
         self._runtime = node.plane.runtime
         self._processes = processes_of(node.coordination)
         self._strong = authorized(node.state_host.strong.client, self._runtime.node_id, self._runtime.access)
-        self._functions_by_suffix: dict[str, builtins.list[str]] = {}  # as of the last search: see ``id_suffix``
-        self._stores = WeakValueDictionary[str, IndexedJobStore]()  # one that is in use stays
+        # A generated job id ends with its function's ``id_suffix``. ``find`` refreshes this index when it misses.
+        self._functions_by_suffix: dict[str, builtins.list[str]] = {}
+        # A store stays cached while it is in use, or is among the newest.
+        self._stores = WeakValueDictionary[str, IndexedJobStore]()
         self._newest_stores = deque[JobStore](maxlen=MAX_STORES)
         self._supervisor: WorkerSupervisor | None = None
         self._strong.budget.register_jobs(self)
@@ -76,7 +79,7 @@ class JobService:
         await asyncio.sleep(RECLAIM_INTERVAL_S)
 
     def checked_settings(self, options: FunctionOptions, server: FunctionServer) -> JobSettings:
-        """Raises ``UsageError`` or ``ConfigurationError``, so call this before the function is announced."""
+        """Check a durable function before it is announced. Raises ``UsageError`` or ``ConfigurationError``."""
         check_replay_support(server.name)
         return checked_settings(options, server.signature)
 
@@ -95,7 +98,8 @@ class JobService:
 
         if current_scope() is None:
             return await check_and_enqueue()
-        job_id = choose_job_id(function, arguments, job_id)  # a job must not fail because the store is unavailable
+        # Within a job, an outage of the store must not cause a failure. The id is chosen once, for all retries.
+        job_id = choose_job_id(function, arguments, job_id)
         return await retry_until_available(check_and_enqueue)
 
     async def enqueue(
@@ -125,6 +129,7 @@ class JobService:
             _check_is_map(function, arguments)
 
     async def find(self, job_id: str) -> str:
+        """Return the name of the function that has a job with this id. Raises ``UnknownJob`` or ``UsageError``."""
         found = await self._generated_by(job_id)
         if not found:
             functions = await self._function_names()
@@ -188,7 +193,8 @@ class JobService:
     async def counts(self) -> builtins.list[JobCounts]:
         found = []
         for function in await self._function_names():
-            with suppress(Refused):  # the store has a newer policy
+            # The store may already enforce a newer policy than this node.
+            with suppress(Refused):
                 found.append(await self._store(function).index.counts())
         return found
 
@@ -201,7 +207,8 @@ class JobService:
     async def schedules(self) -> builtins.list[JobSchedule]:
         found = []
         for function in await self._function_names():
-            with suppress(Refused):  # the store has a newer policy
+            # The store may already enforce a newer policy than this node.
+            with suppress(Refused):
                 found.append(await self._store(function).schedule())
         return [schedule for schedule in found if schedule is not None]
 
@@ -215,7 +222,7 @@ class JobService:
             entry = await self._strong.value(DIRECTORY + only, timeout_s)
             return [only] if entry is not None and self._is_visible(only) else []
         items, _ = await self._strong.items(DIRECTORY, timeout_s)
-        names = (each.key.removeprefix(DIRECTORY) for each in items)
+        names = (item.key.removeprefix(DIRECTORY) for item in items)
         return [name for name in names if name and "/" not in name and self._is_visible(name)]
 
     def _is_visible(self, function: str) -> bool:
@@ -231,7 +238,8 @@ class JobService:
         return store
 
     async def synced_store(self, function: str) -> JobStore:
-        if not self._strong.exists:  # a node that has just joined must not create a second Raft store
+        # A node that has just joined must first learn of an existing Raft store, or it would create a second one.
+        if not self._strong.exists:
             await self._node.initial_sync.wait_until_complete()
         return self._store(function)
 

@@ -18,8 +18,10 @@ from zmesh.functions.signatures import Signature
 from zmesh.serialization.recording.canonical import canonical
 
 logger = logging.getLogger("zmesh.jobs")
-MAX_RATE_PER_S: Final = 1000  # each start of a second has a key in the store
-MAX_PER_KEY: Final = 1000  # the work for each change of a key's jobs grows with its limit
+# The rate is bounded, because each start within a second needs a key in the store.
+MAX_RATE_PER_S: Final = 1000
+# The limit per key is bounded, because the work for each change of a key's jobs grows with it.
+MAX_PER_KEY: Final = 1000
 _RATE: Final = re.compile(
     r"([1-9][0-9]{0,8}) *(?:/| per ) *([1-9][0-9]{0,3})? *((?:second|minute|hour|day)s?|sec|min|[smhd])"
 )
@@ -33,14 +35,15 @@ class StartRate(NamedTuple):
 
     @classmethod
     def parse(cls, text: object) -> StartRate:
-        """Raises ``UsageError``."""
+        """Parse a rate such as "60/minute" or "5/10s". Raises ``UsageError``."""
         match = _RATE.fullmatch(text.strip().lower()) if isinstance(text, str) else None
         if match is None:
             raise UsageError(
                 f"rate_limit={text!r:.100} must be a positive whole number per second, minute, hour or day, such as "
                 "'60/minute' or '5/10s'"
             )
-        limit = cls(int(match[1]), int(match[2] or 1) * UNIT_S[match[3][0]])
+        starts, units, unit = match.groups()
+        limit = cls(int(starts), int(units or 1) * UNIT_S[unit[0]])
         if limit.starts > MAX_RATE_PER_S * limit.period_s:
             raise UsageError(f"rate_limit={text!r:.100} is above {MAX_RATE_PER_S:,} per second: lower it, or omit it")
         return limit
@@ -49,11 +52,12 @@ class StartRate(NamedTuple):
 class KeyLimit(NamedTuple):
     """At most ``jobs`` jobs with the same values at ``paths`` in their arguments are in progress."""
 
-    paths: tuple[tuple[str, ...], ...]  # a parameter, followed by the names of fields
+    # Each path is the name of a parameter, followed by the names of nested fields.
+    paths: tuple[tuple[str, ...], ...]
     jobs: int
 
     def key_of(self, arguments: Mapping[str, Any]) -> str:
-        """A hash, since a key may be long or secret. Raises ``Mismatch``."""
+        """Compute a job's concurrency key. It is hashed, because it may be long or secret. Raises ``Mismatch``."""
         values = []
         for path in self.paths:
             value: Any = arguments
@@ -80,7 +84,7 @@ class JobSettings(NamedTuple):
 
 
 def checked_settings(options: FunctionOptions, signature: Signature) -> JobSettings:
-    """Raises ``UsageError``."""
+    """Parse and check the job options of a function. Raises ``UsageError``."""
     try:
         return JobSettings(
             _checked_cron(options, signature),

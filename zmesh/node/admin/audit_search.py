@@ -26,10 +26,14 @@ from zmesh.security.policy.enforcer import explain_refusal, machine_of
 from zmesh.security.policy.rules import Act
 from zmesh.security.propagation import Cause, Unreached
 
-MAX_FOUND: Final = 1000  # the newest entries of one machine
-MAX_BYTES: Final = 1024 * 1024  # the total of these entries, since control messages have no flow control
-REPORT_BYTES: Final = INLINE_BYTES - 64  # a report is one record
-HEADER_BYTES: Final = 5  # for each entry in a report
+# A search returns at most this many entries of one machine, the newest ones.
+MAX_FOUND: Final = 1000
+# Their total size is limited too, because control messages have no flow control.
+MAX_BYTES: Final = 1024 * 1024
+# A report must fit into one record.
+REPORT_BYTES: Final = INLINE_BYTES - 64
+# The overhead of each entry in a report.
+HEADER_BYTES: Final = 5
 MORE: Final = "its log has older matching entries too: use --until to see them"
 AWAY: Final = "it is disconnected, so its log was not searched"
 EARLIER: Final = "it runs an older version of zmesh that does not support remote audit searches"
@@ -57,14 +61,16 @@ class AuditSearch:
         self._registry = registry
         self._files = files
         self._rpc = rpc
-        self._searching = asyncio.Lock()  # one search at a time, since it may take a second of CPU time
+        # Searches run one at a time, because each may take a second of CPU time.
+        self._searching = asyncio.Lock()
         plane.dispatcher.register_control(AskAudit, self._handle_request)
 
     async def find(self, query: AuditQuery, timeout_s: float) -> list[AuditFindings]:
         """See ``AgentNetwork.search_audit_logs``."""
         own = self._runtime.node_id
-        machines = {machine_of(own): own}  # the nodes of a machine have one log
-        for record in (*self._registry.records_up(), *self._registry.table.present_records()):  # suspected nodes last
+        # Choose one node of each machine. Nodes that are up come first, then suspected ones, then disconnected ones.
+        machines = {machine_of(own): own}
+        for record in (*self._registry.records_up(), *self._registry.table.present_records()):
             if not record.client:
                 machines.setdefault(machine_of(record.node_id), record.node_id)
         for node in self._registry.nodes(NodeStatus.DISCONNECTED):
@@ -76,15 +82,20 @@ class AuditSearch:
             timeout_s,
             lambda name: AuditFindings(name, (), NOT_ASKED, Unreached(name, "not_asked", NOT_ASKED)),
         )
-        found = [each for each in found if each.unreached is None or self._propagation.is_awaited(each.node_id)]
-        seen: set[AuditEntry] = set()  # nodes of one machine may have names that do not show it
-        for at, each in enumerate(found):
-            found[at] = replace(each, entries=tuple(entry for entry in each.entries if entry not in seen))
-            seen.update(each.entries)
+        found = [
+            findings
+            for findings in found
+            if findings.unreached is None or self._propagation.is_awaited(findings.node_id)
+        ]
+        # Drop duplicates, because nodes with unrelated names may still share a machine and its log.
+        seen: set[AuditEntry] = set()
+        for index, findings in enumerate(found):
+            found[index] = replace(findings, entries=tuple(entry for entry in findings.entries if entry not in seen))
+            seen.update(findings.entries)
         off = {
-            each.name
-            for each in await self._propagation.expected()
-            if machines.keys().isdisjoint((each.name, each.home))
+            machine.name
+            for machine in await self._propagation.expected()
+            if machines.keys().isdisjoint((machine.name, machine.home))
         }
         return [*found, *(AuditFindings(name, (), AWAY, Unreached(name, "off", AWAY)) for name in sorted(off))]
 
@@ -95,7 +106,8 @@ class AuditSearch:
             return _findings_of(node_id, (), AWAY, "off")
         if not self._registry.table.supports_audit(node_id):
             return _findings_of(node_id, (), EARLIER, "earlier_version")
-        entries: list[bytes] = []  # the newest first
+        # The entries arrive newest first.
+        entries: list[bytes] = []
 
         def make_request(ticket: int) -> AskAudit:
             return AskAudit(ticket, query.words, query.since_ms, query.until_ms, query.refused)
@@ -145,7 +157,7 @@ class AuditSearch:
 
 def _newest_matches(files: AuditFiles, query: AuditQuery) -> tuple[list[bytes], str]:
     found = deque(query.find(files.entries()), maxlen=MAX_FOUND + 1)
-    reported = list[bytes]()
+    reported: list[bytes] = []
     room = MAX_BYTES
     while found and len(reported) < MAX_FOUND and room > 0:
         reported.append(_encoded(found.pop()))
@@ -173,13 +185,14 @@ def _decoded(entries: Sequence[bytes]) -> Iterator[AuditEntry]:
     for data in entries:
         try:
             yield decode_entry(data)
-        except msgspec.MsgspecError:  # an event that only a later version knows
+        except msgspec.MsgspecError:
+            # The entry has an event that only a later version knows.
             continue
 
 
 def _parts(entries: Sequence[bytes]) -> Iterator[list[bytes]]:
     """Split entries into lists that each fit into a report."""
-    part = list[bytes]()
+    part: list[bytes] = []
     room = REPORT_BYTES
     for data in entries:
         room -= len(data) + HEADER_BYTES

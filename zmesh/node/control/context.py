@@ -30,12 +30,15 @@ class ControlContext(Struct, frozen=True, kw_only=True):
     identity: Identity
     verifier: Verifier
     timings: Timings
-    settings: MembershipSettings  # derived from ``timings``
+    # These settings are derived from ``timings``.
+    settings: MembershipSettings
     random: random.Random
-    clock: Callable[[], float]  # monotonic, in seconds; slower under overload (``DilatedClock``)
+    # A monotonic clock in seconds, which runs slower under overload. See ``DilatedClock``.
+    clock: Callable[[], float]
     lateness: Lateness
     reactor: Reactor
     links: ControlLinks
     allowed: AllowList
     incidents: IncidentLog
-    plane_state: SharedPlaneState  # shared with the data plane, on another thread
+    # The data plane also uses this object, from its own thread.
+    plane_state: SharedPlaneState

@@ -62,14 +62,16 @@ class MemberRulings:
 
     def revoked(self) -> set[str]:
         """The known names of revoked machines."""
-        return {each.name for each in self._rulings.in_force() if each.standing is Standing.REVOKED} - {""}
+        return {ruling.name for ruling in self._rulings.in_force() if ruling.standing is Standing.REVOKED} - {""}
 
     def policy_notice(self) -> PolicyNotice | None:
         """The newest policy that this machine knows, and its signer."""
         policy = self._rulings.policy
         if policy is None:
             return None
-        return PolicyNotice(policy.order, self._rulings.name_of(policy.signer) if policy.signer is not None else "")
+        if policy.signer is None:
+            return PolicyNotice(policy.order)
+        return PolicyNotice(policy.order, self._rulings.name_of(policy.signer))
 
     def refresh(self) -> tuple[bytes, ...]:
         """The rulings that other processes of this machine have stored since the last call.
@@ -79,7 +81,8 @@ class MemberRulings:
         if self._is_stored:
             return self._try_storing(self._rulings.refresh) or ()
         before = set(self.data())
-        self._store()  # which reads the file first
+        # Storing reads the file first, and so picks up the rulings of other processes.
+        self._store()
         return tuple(data for data in self.data() if data not in before)
 
     def note_members(self, members: Iterable[Alive]) -> None:
@@ -118,7 +121,8 @@ class RulingEnforcer:
         # The process has read the policy and the roles itself at its start.
         self._reported_policy = rulings.policy_notice()
         self._reported_roles = rulings.role_changes()
-        self.applied_digest = rulings.digest  # of the rulings that are in effect; read by other threads
+        # The digest of the rulings that are in effect. Other threads read it.
+        self.applied_digest = rulings.digest
 
     def apply(self) -> None:
         """Apply the rulings that have arrived since the last call."""

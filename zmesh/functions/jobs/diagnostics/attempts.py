@@ -19,15 +19,17 @@ from zmesh.functions.jobs.records import FORMAT_5, JobRecord, decode_or_none
 from zmesh.functions.jobs.status import JobAttempt, JobLogRecord, JobState
 from zmesh.state.protocol.kv_store import KeyValue, Put
 
-JOB_ATTEMPT: Final = "attempt "  # below a job's data, followed by a position
-LOG_SUFFIX: Final = " log"  # after the key of an attempt
-LATEST_ATTEMPTS: Final = 9  # are kept, and also the first, whose error often explains the others
+# An attempt's key is below the job's data: this prefix, followed by a position. Its log's key adds the suffix.
+JOB_ATTEMPT: Final = "attempt "
+LOG_SUFFIX: Final = " log"
+# This many of the latest attempts are kept. So is the first, whose error often explains the others.
+LATEST_ATTEMPTS: Final = 9
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 
 
 def attempt_key(data_prefix: str, number: int) -> str:
-    """The attempts after the first share a ring of keys, so none has to be deleted."""
+    """Return the key of an attempt. Those after the first share a ring of keys, so none has to be deleted."""
     position = 0 if number == 1 else 1 + (number - 2) % LATEST_ATTEMPTS
     return f"{data_prefix}{JOB_ATTEMPT}{position}"
 

@@ -15,13 +15,16 @@ import msgspec
 from zmesh.functions.jobs.status import JobStep
 from zmesh.state.protocol.kv_store import KIB, KeyValue, Put
 
-TIMELINE_STEPS: Final = 100  # the latest steps of a job that ``Job.steps`` lists
-MAX_UNINDEXED_BYTES: Final = 64 * KIB  # of all its steps; reading so many is as fast as reading the ring
+# ``Job.steps`` lists this many of a job's latest steps.
+TIMELINE_STEPS: Final = 100
+# A job needs no ring while all its steps together are this small, because reading them is just as fast.
+MAX_UNINDEXED_BYTES: Final = 64 * KIB
 # The previews of all listed steps share a transaction with the job's result.
 PREVIEW_BYTES: Final = 300
 # The ``repr`` of a larger result would block the event loop.
 MAX_PREVIEWED_BYTES: Final = 64 * KIB
-JOB_RECENT: Final = "recent "  # below a job's data, followed by a position in the ring
+# The ring's keys are below a job's data: this prefix, followed by a position.
+JOB_RECENT: Final = "recent "
 
 _NumberedStep = tuple[int, JobStep]
 _encode: Final = msgspec.msgpack.Encoder().encode

@@ -24,7 +24,8 @@ class Offer(Struct, array_like=True, frozen=True, gc=False):
     # These are the value and the revision of the job's open key.
     record: bytes
     revision: int
-    permit: tuple[int, int] | None = None  # a rate limit permit, as (number, revision)
+    # The number and the revision of a permit of the rate limit.
+    permit: tuple[int, int] | None = None
     concurrency_key: str = ""
     # The claim succeeds only if the gate's version is below this value. 0 means that the job already holds its key.
     gate_below: int = 0
@@ -52,7 +53,8 @@ class ClaimState(Struct, array_like=True, frozen=True, gc=False):
 class Demand(Struct, array_like=True, frozen=True, gc=False, tag=0):
     """A worker's request for jobs. The dispatcher replies at once, even if it has no jobs."""
 
-    session: int  # 0 ends the current session
+    # The session 0 ends the current one.
+    session: int
     number: int = 0
     # The worker accepts this many offers in total, counted from the start of the session.
     limit: int = 0
@@ -69,18 +71,23 @@ class Supply(Struct, array_like=True, gc=False, tag=1):
 
     session: int = 0
     number: int = 0  # Messages are numbered from 1, and 0 ends the session.
-    demand: int = 0  # the number of the latest ``Demand`` that has arrived
-    limit: int = 0  # ``Demand.limit``, or less after an offer has expired
+    # The number of the latest ``Demand`` that has arrived.
+    demand: int = 0
+    # That demand's ``limit``, or less if an offer has expired.
+    limit: int = 0
     offers: list[Offer] = []
-    claims: dict[str, ClaimState] = {}  # the worker's jobs that have changed
-    answered: list[str] = []  # the worker's jobs that have received an answer
+    # The worker's jobs that have changed, by id.
+    claims: dict[str, ClaimState] = {}
+    # The worker's jobs that have received an answer.
+    answered: list[str] = []
     # The dispatcher has seen the queue up to this revision. The value is 0 while the queue is loading.
     revision: int = 0
     # No job can start for this long, unless the queue changes.
     idle_s: float = 0.0
     queued: int = 0
     has_ready_jobs: bool = False
-    interval: bytes = b""  # the stored ``LongestInterval``
+    # The stored ``LongestInterval``.
+    interval: bytes = b""
 
 
 _decoder: Final = LateDecoder(tuple[str, str, str, Demand | Supply])
@@ -93,7 +100,8 @@ class DispatchChannel:
     """
 
     def __init__(self, channel: Channel, processes: ProcessDirectory, access: AccessControl) -> None:
-        self.receivers: dict[tuple[str, str], Callable[[str, Demand | Supply], None]] = {}  # by function and worker
+        # The receivers in this process, by the names of the function and of the worker.
+        self.receivers: dict[tuple[str, str], Callable[[str, Demand | Supply], None]] = {}
         self._channel = channel
         self._processes = processes
         self._access = access
@@ -104,10 +112,12 @@ class DispatchChannel:
         if receive is not None:
             receive(sender, message)
             return
-        node_id = worker.partition(" ")[0]
-        is_remote = node_id != sender.partition(" ")[0]
-        if is_remote and self._processes.is_up(worker.rpartition(" ")[0]) and self._access.may_offer(node_id, function):
-            payload = msgspec.msgpack.encode((function, sender.partition(" ")[2], worker, message))
+        # A worker's name is "NODE INCARNATION NUMBER". The sender's node is left out, because the link proves it.
+        node_id, _, _ = worker.partition(" ")
+        process, _, _ = worker.rpartition(" ")
+        own_node_id, _, sender_suffix = sender.partition(" ")
+        if node_id != own_node_id and self._processes.is_up(process) and self._access.may_offer(node_id, function):
+            payload = msgspec.msgpack.encode((function, sender_suffix, worker, message))
             self._channel.send(node_id, Service.JOBS, payload, is_urgent=True, stream=JOBS_STREAM)
 
     def _receive(self, node_id: str, payload: bytes) -> None:

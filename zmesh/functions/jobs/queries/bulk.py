@@ -19,13 +19,14 @@ from zmesh.functions.jobs.retry import for_each
 from zmesh.functions.jobs.status import ENDED, JobState
 from zmesh.state.protocol.kv_store import KeyValue
 
-CONCURRENCY: Final = 32  # transactions in flight: enough for group commit, and too few to delay workers for long
+# The number of transactions in flight. It is enough for group commit, and too small to delay workers for long.
+CONCURRENCY: Final = 32
 RETRYABLE: Final = (JobState.FAILED, JobState.CANCELLED, JobState.BLOCKED)
 UNFINISHED: Final = tuple(state for state in JobState if state not in ENDED)
 
 
 def check_bulk_filter(wanted: JobFilter, verb: str, states: Sequence[JobState]) -> None:
-    """Raises ``UsageError``."""
+    """Raise ``UsageError`` if a filter is empty, or selects a state that the operation does not apply to."""
     if not (wanted.function or wanted.state or wanted.since or wanted.until):
         raise UsageError(f"to {verb} jobs in bulk, give at least one filter: function, state, since or until")
     if wanted.state not in (None, *states):
@@ -33,7 +34,7 @@ def check_bulk_filter(wanted: JobFilter, verb: str, states: Sequence[JobState]) 
 
 
 async def retry_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run: bool) -> int:
-    """The oldest jobs go first. Concurrent transactions may overtake each other."""
+    """Retry the matching jobs, roughly the oldest first, and return their number."""
 
     async def retry(job_id: str, status: KeyValue) -> bool:
         if wanted.state is JobState.BLOCKED:
@@ -45,17 +46,24 @@ async def retry_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run: 
         return ended is not None and await store.requeue_ended(job_id, ended, status)
 
     selected = await store.index.select(wanted, [JobState.FAILED])
-    return len(selected) if dry_run else await _change_each(store, selected[::-1], retry, "retried")
+    if dry_run:
+        return len(selected)
+    return await _change_each(store, selected[::-1], retry, "retried")
 
 
 async def cancel_matching(store: IndexedJobStore, wanted: JobFilter, *, dry_run: bool) -> int:
-    """The newest job goes first, so that the slots of cancelled jobs do not go to jobs that are cancelled next."""
+    """Cancel the matching jobs, and return their number.
+
+    The newest job goes first, so that the slots of cancelled jobs do not go to jobs that are cancelled next.
+    """
 
     async def cancel(job_id: str, _: KeyValue) -> bool:
         return await store.cancel(job_id, only_if=partial(store.index.matches, wanted))
 
     selected = await store.index.select(wanted, UNFINISHED)
-    return len(selected) if dry_run else await _change_each(store, selected, cancel, "cancelled")
+    if dry_run:
+        return len(selected)
+    return await _change_each(store, selected, cancel, "cancelled")
 
 
 async def _change_each(
@@ -66,7 +74,8 @@ async def _change_each(
 
     async def try_to_change(status: KeyValue) -> None:
         nonlocal count
-        with suppress(UnknownJob, WrongJobState):  # somebody else has changed the job
+        # Somebody else may have changed the job since it was selected.
+        with suppress(UnknownJob, WrongJobState):
             if await change(status.key.removeprefix(store.keys.status), status):
                 count += 1
 

@@ -68,14 +68,16 @@ class ClaimRequest:
         self._lease = lease
         self._workers = workers
         self._isolation = isolation
-        self._isolation_timer: asyncio.TimerHandle | None = None  # set while this job holds ``isolation``
+        # The timer exists while this job holds ``isolation``.
+        self._isolation_timer: asyncio.TimerHandle | None = None
         self._limits = limits
         self._concurrency_key = offer.concurrency_key
         # These writes record the previous attempt, if it was lost or cancelled.
         self._attempt_writes: tuple[Put, ...] = ()
         # This is when the worker sent the last request that confirmed its registration.
         self._confirmed_at = 0.0
-        self._data: ReadResult | None = None  # the first page of the job's data
+        # The first page of the job's data.
+        self._data: ReadResult | None = None
 
     async def write(self) -> JobRecord | None:
         """Claim the job. Returns its new record, or None if this worker must not run it. Raises the store's errors."""
@@ -88,9 +90,11 @@ class ClaimRequest:
         record = await self._claimed_record()
         if self._concurrency_key:
             record = replace(record, concurrency_key=self._concurrency_key)
-        writes = self._keys.open_writes(self._job_id, record)
+        open_write, status_write = self._keys.open_writes(self._job_id, record)
+        # The status of a cancelled job is final.
+        writes = (open_write,) if is_cleanup else (open_write, status_write)
         try:
-            done = await self._transact(writes[:1] if is_cleanup else writes)  # a cancelled job's status is final
+            done = await self._transact(writes)
         except LeaseGone:
             # The worker's lease has expired, so the hold on the concurrency key cannot be written.
             self.is_held_elsewhere = True
@@ -100,7 +104,8 @@ class ClaimRequest:
             self._data = page_at(done, len(self._attempt_writes))
             return record
         stored = item_at(done, 0)
-        if stored is not None and stored.value == writes[0].value:  # an earlier try has succeeded without a reply
+        if stored is not None and stored.value == open_write.value:
+            # An earlier try has succeeded, but its reply was lost.
             self.revision = stored.mod_revision
             self.may_be_written = True
             return record
