@@ -43,7 +43,8 @@ MACHINE = Argument("node", "a machine's name, or the fingerprint of its key", "N
 @disk_command("init", "create a mesh on this machine ('zmesh-node' does this automatically)")
 def init(settings: ClientSettings) -> list[Report]:
     config = settings.network_config()
-    mesh = config.mesh or DEFAULT_MESH  # not config.mesh_name, which is an existing mesh
+    # ``config.mesh_name`` is no use here, because it would name an existing mesh.
+    mesh = config.mesh or DEFAULT_MESH
     keystore = zmesh.security.Keystore(config.home, mesh)
     keystore.found(now_ms())
     mesh_id = keystore.mesh_id()
@@ -56,6 +57,7 @@ def init(settings: ClientSettings) -> list[Report]:
 
 # -- without a running node --------------------------------------------------------------------------------------------
 
+# Each command below has a helper that returns these two functions: one makes the decision, the other reports it.
 Decide: TypeAlias = "Callable[[Administration], Outcome]"
 ReportOutcome: TypeAlias = "Callable[[Outcome], Iterable[Report]]"
 
@@ -71,7 +73,8 @@ def decide_on_disk(settings: ClientSettings, decide: Decide, report_outcome: Rep
     Joining is necessary to notify other nodes, or to find a machine that this one does not know.
     """
     keystore = keystore_of(settings.network_config())
-    keystore.authority()  # raises if this machine has no authority, before it joins in vain
+    # A machine without the authority fails here, instead of joining the mesh in vain.
+    keystore.authority()
     if can_reach_mesh(settings):
         return None
     try:
@@ -94,7 +97,8 @@ def decide_alone(settings: ClientSettings, decide: Decide, report_outcome: Repor
 
 # -- the inventory -----------------------------------------------------------------------------------------------------
 
-CHECK_S = 2.0  # for running nodes to say that they have all decisions
+# How long running nodes may take to confirm that they have all decisions.
+CHECK_S = 2.0
 
 
 def machines_alone(settings: ClientSettings) -> Iterator[Report]:
@@ -109,7 +113,7 @@ def machines_alone(settings: ClientSettings) -> Iterator[Report]:
     listed_as="machines",
 )
 async def machines(context: CommandContext) -> Reports:
-    """JSON has all fields of ``Machine``, and ``lacks``: why one of its nodes may lack decisions of the authority."""
+    """List the machines. The JSON adds ``lacks`` to the fields of ``Machine``: why it may lack decisions."""
     await context.wait_for_sync()
     network = context.network
     timeout_s = context.timeout_s
@@ -126,8 +130,9 @@ _LACKS = {
 
 
 def _machine_reports(listing: InventoryListing, reach: Reach | None) -> Iterator[Report]:
-    causes = {each.node_id.partition("/")[0]: each.cause for each in (reach.unreached if reach else ())}
-    lacks = ["" if each.is_revoked else _LACKS.get(causes.get(each.name, ""), "") for each in listing.machines]
+    unreached = reach.unreached if reach else ()
+    lack_by_machine = {_machine_name(node.node_id): _LACKS.get(node.cause, "") for node in unreached}
+    lacks = ["" if machine.is_revoked else lack_by_machine.get(machine.name, "") for machine in listing.machines]
     heads = ["MACHINE", "ROLES", "VERSION", "LAST CONTACT", "CERTIFIED UNTIL", "KEY", "NOTES"]
     head, *lines = table([heads, *map(_machine_row, listing.machines, lacks)])
     yield Report("", [head if lines else "no machines yet: start 'zmesh-node'"])
@@ -137,25 +142,41 @@ def _machine_reports(listing: InventoryListing, reach: Reach | None) -> Iterator
     yield from unreached_reports(listing.reach)
 
 
+def _machine_name(name: str) -> str:
+    machine, _, _ = name.partition("/")
+    return machine
+
+
+def _last_contact(machine: Machine) -> str:
+    if machine.is_there:
+        return "now"
+    if machine.last_contact_ms:
+        return clock_time(machine.last_contact_ms)
+    return "never" if machine.admitted_ms else "?"
+
+
 def _machine_row(machine: Machine, lack: str) -> list[str]:
-    unheard = "never" if machine.admitted_ms else "?"
-    contact = clock_time(machine.last_contact_ms) if machine.last_contact_ms else unheard
-    notes = [
-        "revoked" if machine.is_revoked else "",
-        "expired" if 0 < machine.expires_ms < now_ms() else "",
-        "ephemeral" if machine.is_ephemeral else "",
-        "CA" if machine.has_authority else "",
-        f"on {machine.home}" if machine.home else "",
-        lack,
-    ]
+    notes = []
+    if machine.is_revoked:
+        notes.append("revoked")
+    if 0 < machine.expires_ms < now_ms():
+        notes.append("expired")
+    if machine.is_ephemeral:
+        notes.append("ephemeral")
+    if machine.has_authority:
+        notes.append("CA")
+    if machine.home:
+        notes.append(f"on {machine.home}")
+    if lack:
+        notes.append(lack)
     return [
         machine.name or "?",
         "?" if machine.roles is None else ", ".join(machine.roles) or "-",
         machine.version or "?",
-        "now" if machine.is_there else contact,
+        _last_contact(machine),
         clock_time(machine.expires_ms).partition(" ")[0] if machine.expires_ms else "?",
         machine.fingerprint or "?",
-        ", ".join(filter(None, notes)),
+        ", ".join(notes),
     ]
 
 
@@ -163,9 +184,10 @@ def _machine_row(machine: Machine, lack: str) -> list[str]:
 
 
 def _chosen_roles(roles: Sequence[str], none: bool) -> list[str]:
-    """Roles may be separated by commas, as ``machines`` prints them."""
+    """Parse the given roles. They may be separated by commas, as ``machines`` prints them."""
     found = [role for word in roles for role in word.split(",") if role]
-    if bool(found) == none:  # exactly one of the two must be given
+    # Exactly one of the two must be given.
+    if bool(found) == none:
         raise UsageError(
             "give the complete list of roles that the machine should have, or pass --none ('zmesh machines' shows its "
             "current roles)"
@@ -174,7 +196,7 @@ def _chosen_roles(roles: Sequence[str], none: bool) -> list[str]:
 
 
 def _roles_set(roles: Sequence[str], outcome: Outcome) -> Iterator[Report]:
-    name = outcome.rulings[0].name.partition("/")[0]
+    name = _machine_name(outcome.rulings[0].name)
     noun = "roles" if len(roles) > 1 else "role"
     has = f"only the {noun} {', '.join(roles)}" if roles else "no role"
     report = Report("roles_set", [f"{name} now has {has}"], {"node_id": name, "roles": list(roles)})
@@ -209,9 +231,9 @@ async def role(context: CommandContext, node: str, roles: Sequence[str], none: b
 def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
     name = outcome.rulings[0].name or node
     lines = [f"{name} is revoked: other nodes close their connections to it, and refuse new ones"]
-    for each in outcome.withdrawn:
-        used = "used" if name in each.used_by else "may have used"
-        others = [user for user in each.used_by if user != name]
+    for invitation in outcome.withdrawn:
+        used = "used" if name in invitation.used_by else "may have used"
+        others = [user for user in invitation.used_by if user != name]
         check = ""
         if others:
             check = (
@@ -219,7 +241,7 @@ def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
                 f"{zmesh.security.some_of(others)}"
             )
         lines.append(
-            f"withdrew the invitation {each.id}, which the revoked machine {used} (uses left: {each.left}){check}"
+            f"withdrew the invitation {invitation.id}, which the revoked machine {used} (uses left: {invitation.left}){check}"
         )
     lines += signed_again(outcome, name)
     lines.append(f"to undo this, run 'zmesh reinstate {name}'. To reuse the name, run 'zmesh invite --name {name}'")
@@ -298,7 +320,7 @@ def revoked(settings: ClientSettings) -> list[Report]:
 
 
 def _forgotten(outcome: Outcome) -> Iterator[Report]:
-    name = outcome.rulings[0].name.partition("/")[0]
+    name = _machine_name(outcome.rulings[0].name)
     lines = [
         f"{name} was removed from the mesh: its certificate is no longer valid, and its name can be reused",
         "no invitation was withdrawn, so the machine can join again with any valid join string",

@@ -37,10 +37,13 @@ POLICY = Path("policy.toml")
 FILE = Argument("file", f"the policy file (default: {POLICY})", "FILE", user_path, {"nargs": "?", "default": POLICY})
 ALL_ALLOWED = "there is no access policy, so every node is allowed to do everything"
 NONE_OBSERVED = "no policy dry run is in progress: start one with 'zmesh policy observe FILE'"
-OFFLINE_CHECK_S = 0.1  # machines that are off are known without waiting
+# The check can be short, because the machines that are offline are known without waiting.
+OFFLINE_CHECK_S = 0.1
 VERSION_CHARS = 7
-SHOWN_CHANGES = 10  # after a command that puts a policy in force
-SUMMED_CHANGES = 2  # in a line of the history
+# A command that puts a policy in force prints at most this many changes.
+SHOWN_CHANGES = 10
+# A line of the history names at most this many changes.
+SUMMED_CHANGES = 2
 
 
 def read_file(file: Path) -> bytes:
@@ -139,25 +142,28 @@ async def _not_counted(context: CommandContext, status: PolicyStatus) -> Reach:
         for name in status.missing
     ]
     absent = (await context.network.reach(OFFLINE_CHECK_S)).unreached if status.text else ()
-    off = [replace(each, detail="offline or unreachable") for each in absent if each.cause == "off"]
-    return zmesh.security.Reach((), (*silent, *(each for each in off if each.node_id not in status.missing)))
+    off = [replace(node, detail="offline or unreachable") for node in absent if node.cause == "off"]
+    return zmesh.security.Reach((), (*silent, *(node for node in off if node.node_id not in status.missing)))
 
 
 def _refusals(status: PolicyStatus) -> list[Report]:
     """A report for each kind of refusal. Those that the observed policy would change come first."""
-    refusals = sorted(status.refusals, key=lambda each: each.observed, reverse=True)
-    rows = table([[f"{_verb(each, status)} {each.count:,} x", _who_did_what(each)] for each in refusals])
+    refusals = sorted(status.refusals, key=lambda refusal: refusal.observed, reverse=True)
+    rows = table([[f"{_verb(refusal, status)} {refusal.count:,} x", _who_did_what(refusal)] for refusal in refusals])
     reports = [
-        Report("refusal", [row], {**msgspec.to_builtins(each), "is_observed": _was_allowed(each, status)})
-        for each, row in zip(refusals, rows, strict=True)
+        Report("refusal", [row], {**msgspec.to_builtins(refusal), "is_observed": _was_allowed(refusal, status)})
+        for refusal, row in zip(refusals, rows, strict=True)
     ]
     if not status.text:
         reports.append(Report("", [ALL_ALLOWED]))
-    elif not any(_was_allowed(each, status) or not status.observed_text for each in refusals):
-        more = "" if status.is_observed else " more"
-        reports.append(
-            Report("", [f"nothing{more} would be refused so far" if status.observed_text else "nothing refused so far"])
-        )
+    elif not any(_was_allowed(refusal, status) or not status.observed_text for refusal in refusals):
+        if not status.observed_text:
+            line = "nothing refused so far"
+        elif status.is_observed:
+            line = "nothing would be refused so far"
+        else:
+            line = "nothing more would be refused so far"
+        reports.append(Report("", [line]))
     return reports
 
 
@@ -191,8 +197,10 @@ async def put_in_force(
         status = await context.network.apply_policy(text, observe=observe, timeout_s=context.timeout_s)
     except zmesh.security.PolicyError as error:
         raise zmesh.security.PolicyError(name, error.problems) from None
-    now = status.observed_text if observe else _in_force(status)
-    if status.number != before.number and (bool(now) != bool(text) or not text.decode("utf-8-sig").startswith(now)):
+    current = status.observed_text if observe else _in_force(status)
+    if status.number != before.number and (
+        bool(current) != bool(text) or not text.decode("utf-8-sig").startswith(current)
+    ):
         raise NetworkError(
             "another machine changed the policy in the meantime: check 'zmesh policy history', and try again"
         )
@@ -203,9 +211,8 @@ async def put_in_force(
     if len(changes) > SHOWN_CHANGES:
         lines.append(f"  and {show_count(len(changes) - SHOWN_CHANGES, 'more change')}")
     if observe and _in_force(status):
-        lines.append(
-            "the enforced policy is unchanged" + ("; 'zmesh policy apply --observed' replaces it" if text else "")
-        )
+        advice = "; 'zmesh policy apply --observed' replaces it" if text else ""
+        lines.append(f"the enforced policy is unchanged{advice}")
     elif before.observed_text and not observe and before.observed_text != status.text:
         lines.append("the dry run of the observed policy has ended")
     report = Report("policy_applied", lines, {**_fields(status), "changes": changes})
@@ -313,14 +320,16 @@ async def _text_of(context: CommandContext, version: str) -> bytes:
 
 @network_command("policy history", "list earlier policies, with the changes that each made")
 async def history(context: CommandContext) -> Reports:
+    # The newest order comes first, so each is compared with the next one in the list.
     orders = await _history(context)
-    for at, order in enumerate(orders):
+    for index, order in enumerate(orders):
         try:
-            changes = await _changes(orders[at + 1].text, order.text) if at + 1 < len(orders) else None
-        except zmesh.security.PolicyError:  # it was written for a later version
+            changes = await _changes(orders[index + 1].text, order.text) if index + 1 < len(orders) else None
+        except zmesh.security.PolicyError:
+            # The policy was written for a later version of zmesh.
             changes = []
         version = version_of(order.text)
-        mark = "" if at else " (in force)"
+        mark = "" if index else " (in force)"
         line = f"{version}  {clock_time(order.at_ms)}  by {order.by}{mark}: {_summary(order, changes)}"
         fields = {"version": version, "number": order.number, "by": order.by, "at_ms": order.at_ms, "changes": changes}
         yield Report("policy_version", [line], fields)
@@ -389,7 +398,8 @@ async def undo(context: CommandContext, version: str | None) -> Reports:
     if version is not None:
         text = await _text_of(context, version)
     else:
-        text = next((order.text for order in (await _history(context))[1:]), b"")
+        orders = await _history(context)
+        text = orders[1].text if len(orders) > 1 else b""
     if not text:
         raise UsageError(
             "there is no such earlier policy to roll back to: to allow everything, run 'zmesh policy remove'"
@@ -432,7 +442,7 @@ def explain_on_disk(settings: ClientSettings, words: Sequence[str], file: Path |
     on_disk=explain_on_disk,
 )
 async def explain(context: CommandContext, words: Sequence[str], file: Path | None = None) -> Reports:
-    """``file`` is only given at the prompt, because in a shell ``explain_on_disk`` has answered."""
+    """Explain a decision. ``file`` is only given at the prompt: in a shell, ``explain_on_disk`` handles it."""
     if file is not None:
         policy = await asyncio.to_thread(lambda: zmesh.security.read_policy(read_file(file), str(file)))
         sentence = zmesh.security.parse_sentence(" ".join(words), policy)
@@ -445,8 +455,9 @@ async def explain(context: CommandContext, words: Sequence[str], file: Path | No
 def answer_report(sentence: PolicySentence, answer: PolicyAnswer) -> Report:
     """The policy's answer, and the lines that it is based on."""
     lines = [str(replace(sentence, is_allowed=answer.is_allowed))]
+    extent = "" if answer.is_allowed else " allows some of it"
     for grant in answer.grants:
-        lines.append(f"  line {grant.line}{'' if answer.is_allowed else ' allows some of it'}: {grant}")
+        lines.append(f"  line {grant.line}{extent}: {grant}")
     if answer.missing:
         lines.append(f"  this line would allow it: {answer.missing}")
     fields = {"who": sentence.who, "act": str(sentence.act), "target": sentence.target, **msgspec.to_builtins(answer)}

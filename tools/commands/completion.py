@@ -14,7 +14,9 @@ SHELLS = ("bash", "zsh", "fish")
 
 
 def _known(shell: str) -> str:
-    return SHELLS[SHELLS.index(shell)]
+    if shell not in SHELLS:
+        raise ValueError(shell)
+    return shell
 
 
 SHELL = Argument("shell", "the shell to print the script for", "|".join(SHELLS), parse_as(_known, "bash, zsh or fish"))
@@ -22,7 +24,7 @@ SHELL = Argument("shell", "the shell to print the script for", "|".join(SHELLS),
 
 @disk_command("completion", "print a tab completion script for your shell", SHELL)
 def completion(choice: ClientSettings, shell: str) -> list[Report]:
-    """For the shell's start-up file: eval "$(zmesh completion bash)", or in fish: zmesh completion fish | source."""
+    """Print the script. Bash loads it with eval "$(zmesh completion bash)", and fish by piping it to source."""
     return [Report("completion", fields={"shell": shell}, data=_script(shell).encode())]
 
 
@@ -31,24 +33,26 @@ class Completion(NamedTuple):
 
     text: str
     help: str
-    takes_value: bool = False  # an option whose value is the next word
-    choices: Sequence[str] = ()  # of that value, if there are only a few
+    # Whether the word is an option whose value is the next word.
+    takes_value: bool = False
+    # The possible values of that option, if there are only a few.
+    choices: Sequence[str] = ()
 
 
 def _words() -> Iterator[tuple[str, list[Completion]]]:
     """For each start of a command line, the words that may follow."""
     yield "zmesh-node", _flags(NODE_SETTINGS)
-    commands = {name: each for name, each in listed_commands().items() if each.in_shell}
+    commands = {name: command for name, command in listed_commands().items() if command.in_shell}
     inner: dict[str, list[Completion]] = {group: [] for group in GROUPS}
     for name, command in commands.items():
         group, _, last = name.rpartition(" ")
         if group:
             inner[group].append(Completion(last, command.help))
-        own = {word.text: word for each in command.all_arguments() for word in _words_of(each)}
+        own = {word.text: word for argument in command.all_arguments() for word in _words_of(argument)}
         yield f"zmesh {name}", [*own.values(), *(flag for flag in _flags(CLIENT_SETTINGS) if flag.text not in own)]
     for group, words in inner.items():
         yield f"zmesh {group}", words
-    plain = [Completion(name, each.help) for name, each in commands.items() if " " not in name]
+    plain = [Completion(name, command.help) for name, command in commands.items() if " " not in name]
     yield "zmesh", plain + [Completion(group, text) for group, text in GROUPS.items()] + _flags(CLIENT_SETTINGS)
 
 
@@ -60,7 +64,10 @@ def _words_of(argument: Argument) -> list[Completion]:
 
 
 def _flags(settings: Sequence[Setting]) -> list[Completion]:
-    return [Completion(each.flag, each.help, each.kind is not ValueKind.SWITCH, each.choices) for each in settings]
+    return [
+        Completion(setting.flag, setting.help, setting.kind is not ValueKind.SWITCH, setting.choices)
+        for setting in settings
+    ]
 
 
 def _script(shell: str) -> str:
@@ -84,7 +91,9 @@ def _script(shell: str) -> str:
         f"    '{line}') words='{_joined(words)}' valued='{valued[line]}' ;;\n" for line, words in known.items()
     )
     values = "".join(f"    {option}) words='{values}' ;;\n" for option, values in choices.items())
-    return (_ZSH if shell == "zsh" else "") + _BASH % (cases, values)
+    script = _BASH % (cases, values)
+    # zsh runs the script for bash, through its compatibility layer.
+    return _ZSH + script if shell == "zsh" else script
 
 
 def _joined(words: Iterable[Completion]) -> str:

@@ -47,7 +47,8 @@ if TYPE_CHECKING:
     from zmesh.node.files.file_service import FileClient
     from zmesh.security import Keystore
 
-MAX_NAMED: Final = 20  # an error message lists at most this many dead-letter ids
+# An error message lists at most this many ids of dead letters.
+MAX_NAMED: Final = 20
 EXIT_POLL_S: Final = 0.05
 USED_TABLES: Final = ("outbox_streams", "inbox_streams", "dead_letters")  # They are empty until the first message.
 HINT: Final = "'zmesh dead-letters list --everywhere' covers all nodes of the mesh"
@@ -91,7 +92,8 @@ def _parse_letter_and_receiver(words: str) -> tuple[int | None, int | Capability
 )
 async def replay(context: CommandContext, which: tuple[int | None, int | Capability | None]) -> Reports:
     letter, to = which
-    async for report in replay_in_node(context, None, [] if letter is None else [letter], to, letter is None):
+    letters = [] if letter is None else [letter]
+    async for report in replay_in_node(context, None, letters, to, every=letter is None):
         yield report
 
 
@@ -108,7 +110,8 @@ async def replay(context: CommandContext, which: tuple[int | None, int | Capabil
 )
 async def purge(context: CommandContext, letter: int | None) -> Reports:
     """Delete a dead letter. ``letter`` is None for all of them."""
-    async for report in purge_in_node(context, None, [] if letter is None else [letter], letter is None):
+    letters = [] if letter is None else [letter]
+    async for report in purge_in_node(context, None, letters, every=letter is None):
         yield report
 
 
@@ -131,7 +134,8 @@ async def replay_in_node(
 ) -> Reports:
     selected = _found(_chosen("replay", letters, every), await context.network.dead_letters())
     replayed = await context.network.replay_dead_letters(selected, to=to)
-    for report in _replay_reports(selected, to, replayed, not isinstance(to, int) or context.has_agent(to)):
+    receiver_exists = not isinstance(to, int) or context.has_agent(to)
+    for report in _replay_reports(selected, to, replayed, receiver_exists):
         yield report
 
 
@@ -173,7 +177,8 @@ async def purge_in_node(
 
 def _chosen(verb: str, letters: Sequence[int], every: bool) -> list[int] | None:
     """The dead letters to replay or purge, or None for all. Raises ``UsageError`` unless the choice is clear."""
-    if bool(letters) == every:  # exactly one of the two must be given
+    # Exactly one of the two must be given.
+    if bool(letters) == every:
         raise UsageError(
             f"specify which dead letters to {verb}: their numbers from 'zmesh dead-letters list', or --all"
         )
@@ -188,7 +193,8 @@ async def _act_everywhere(
     every: bool = False,
     **local: Any,
 ) -> Reports:
-    from zmesh.node.network import node_of  # slow to import
+    # The import is deferred, because it is slow.
+    from zmesh.node.network import node_of
 
     if local.get("waiting") or local.get("to") is not None:
         raise UsageError("--waiting and --to do not work with --everywhere: run the command on the node's machine")
@@ -200,12 +206,12 @@ async def _act_everywhere(
     if not results and not unreached:
         raise UsageError(f"the mesh has no node {node!r} with stored messages ('zmesh members' lists the running ones)")
     done = {"list": "", "replay": "replayed", "purge": "purged"}[action]
-    found = sorted((each for each in results if each.count), key=lambda each: each.node_id)
-    for each in found:
-        line = f"{each.node_id}: {show_count(each.count, 'dead letter')} {done}".rstrip()
-        yield Report(done, [line], {"node_id": each.node_id, "letters": chosen, done: each.count})
-        for report in table_reports("dead_letter", each.letters, _letter_row, _letter_fields):
-            yield Report(report.event, [f"  {report.lines[0]}"], {"node_id": each.node_id, **report.fields})
+    found = sorted((result for result in results if result.count), key=lambda result: result.node_id)
+    for result in found:
+        line = f"{result.node_id}: {show_count(result.count, 'dead letter')} {done}".rstrip()
+        yield Report(done, [line], {"node_id": result.node_id, "letters": chosen, done: result.count})
+        for report in table_reports("dead_letter", result.letters, _letter_row, _letter_fields):
+            yield Report(report.event, [f"  {report.lines[0]}"], {"node_id": result.node_id, **report.fields})
     if not found and not unreached:
         yield Report("", ["no dead letters"])
     for report in unreached_reports(zmesh.security.Reach((), tuple(unreached)), "the result is incomplete"):
@@ -335,10 +341,12 @@ def _purge_reports(selected: list[int] | None, purged: int) -> list[Report]:
 
 
 def _waiting_reports(counts: Mapping[int, int]) -> list[Report]:
+    if not counts:
+        return [Report("", ["no undelivered messages"])]
     return [
         Report("waiting", [f"{count:,} for agent {to}"], {"to_agent": to, "messages": count})
         for to, count in counts.items()
-    ] or [Report("", ["no undelivered messages"])]
+    ]
 
 
 def _purge_waiting(stored: StoredDeadLetters | None, to: int | None) -> list[Report]:
@@ -352,15 +360,17 @@ def _with_letters(
     on_running: Callable[[FileClient], list[Report]],
 ) -> list[Report]:
     """Act on a node's file, or ask the program that has it open. Raises ``NodeIsRunning`` if that cannot be asked."""
-    from zmesh.node.files.file_service import FileClient, NoFileService  # slow to import
+    # The import is deferred, because it is slow.
+    from zmesh.node.files.file_service import FileClient, NoFileService
 
-    node = _node_with_letters(settings) if node is None else node
+    if node is None:
+        node = _node_with_letters(settings)
     try:
         return _with_stored(settings, node, on_stopped)
     except NodeIsRunning as error:
         name = error.node_id
     config = settings.network_config()
-    pid = next((each.pid for each in keystore_of(config).running() if each.node_id == name), None)
+    pid = next((process.pid for process in keystore_of(config).running() if process.node_id == name), None)
     if pid is None:
         return _with_stored(settings, node, on_stopped)
     try:
@@ -378,9 +388,9 @@ def _node_with_letters(settings: ClientSettings) -> str | None:
     """The only node that may have dead letters. A running node may have its journal just for the list of groups."""
     keystore = keystore_of(settings.network_config())
     names = list(_used_journals(keystore))
-    for name in sorted({each.node_id for each in keystore.running()}.intersection(names)):
+    for name in sorted({process.node_id for process in keystore.running()}.intersection(names)):
         with suppress(NodeIsRunning):
-            if len(names) > 1 and list_on_disk(settings, name) == _letter_reports([]):
+            if len(names) > 1 and list_on_disk(settings, name) == NO_LETTERS:
                 names.remove(name)
     return names[0] if len(names) == 1 else None
 
@@ -405,7 +415,7 @@ def _stop_delivery_process(keystore: Keystore, name: str, timeout_s: float) -> b
         pid = int(keystore.journals()[name].with_name(DELIVERY_PID_FILE).read_text())
     deadline = time.monotonic() + timeout_s
     is_signalled = False
-    while running := next((each for each in keystore.running() if each.node_id == name), None):
+    while running := next((process for process in keystore.running() if process.node_id == name), None):
         if running.pid != pid or time.monotonic() > deadline:
             return False
         if not is_signalled:
@@ -429,7 +439,8 @@ def _with_stored(
         return act(None)
     with zmesh.StoredDeadLetters(path) as stored:
         reports = act(stored)
-    return [*damage_reports(stored.losses, path), *reports]  # complete only after closing
+    # The list of losses is complete only after the journal is closed.
+    return [*damage_reports(stored.losses, path), *reports]
 
 
 def _used_journals(keystore: Keystore) -> dict[str, Path]:
@@ -501,10 +512,10 @@ def _check_exist(selected: Sequence[int], letters: Sequence[DeadLetter]) -> None
     existing = dict.fromkeys(letter.letter for letter in letters)
     missing = [number for number in selected if number not in existing]
     if missing:
-        raise UsageError(
-            f"there is no dead letter {_some(missing)} on this node (existing: {_some(list(existing)) or 'none'})"
-            + ("" if existing else f": {HINT}")
-        )
+        problem = f"there is no dead letter {_some(missing)} on this node"
+        if existing:
+            raise UsageError(f"{problem} (existing: {_some(list(existing))})")
+        raise UsageError(f"{problem} (existing: none): {HINT}")
 
 
 def _some(numbers: list[int]) -> str:

@@ -42,10 +42,11 @@ if TYPE_CHECKING:
 
 @network_command("members", "list the nodes of the mesh", LIST_ALL, listed_as="nodes")
 async def members(context: CommandContext, every: bool = False) -> Reports:
-    """JSON has all fields of ``NodeInfo``."""
+    """List the nodes. The JSON has all fields of ``NodeInfo``."""
     await context.wait_for_sync()
     nodes = [node for node in context.network.registry.nodes() if not (context.is_client and node.is_self)]
-    if context.is_shell:  # hide the answering node's special role, and the clients of earlier commands
+    # In a shell, the answering node is listed like any other, and the clients of earlier commands are hidden.
+    if context.is_shell:
         nodes = [node for node in nodes if not node.is_client or node.status is NodeStatus.ACTIVE]
         nodes = [replace(node, is_self=False, last_heartbeat=now_ms()) if node.is_self else node for node in nodes]
     status = context.network.coordinator.status()
@@ -87,7 +88,8 @@ def _nodes_summary(context: CommandContext, nodes: list[NodeInfo], cut_off: set[
 
 
 PATH_PROBLEMS = (IncidentKind.NO_PATH, IncidentKind.ONE_SIDED, IncidentKind.NOT_DIALLED)
-LOCAL_ANSWER_S = 3.0  # for a node of this machine; a node that is blocked must not delay the list for long
+# How long a node of this machine may take to answer. One that is blocked must not delay the list for long.
+LOCAL_ANSWER_S = 3.0
 
 
 async def _path_problems(context: CommandContext) -> dict[str, str]:
@@ -156,35 +158,37 @@ def _route(node: NodeInfo) -> str:
     listed_as="agents",
 )
 async def agents(context: CommandContext, capability: str | None = None, every: bool = False) -> Reports:
-    """JSON has all fields of ``AgentNode``, and the agent's routing data."""
+    """List the agents. The JSON has all fields of ``AgentNode``, and the agent's routing data."""
     await context.wait_for_sync()
     network = context.network
     routes = {(route.agent_id, route.node_id): route for route in network.routes(capability)}
-    found = [
-        (agent, routes.get((agent.agent_id, agent.node_id))) for agent in network.registry.agents(capability=capability)
-    ]
-    shared = Counter(agent.agent_id for agent, _ in found if agent.status is not NodeStatus.DISCONNECTED)
+    found = network.registry.agents(capability=capability)
+    id_counts = Counter(agent.agent_id for agent in found if agent.status is not NodeStatus.DISCONNECTED)
 
-    def row(each: tuple[AgentNode, RouteInfo | None]) -> list[str]:
-        *columns, status_text = agent_row(*each)
-        status_text += ", on two nodes" if shared[each[0].agent_id] > 1 else ""
-        return [*columns, status_text, "built-in" if is_builtin(each[0]) else ""]
+    def route_of(agent: AgentNode) -> RouteInfo | None:
+        return routes.get((agent.agent_id, agent.node_id))
+
+    def row(agent: AgentNode) -> list[str]:
+        *columns, status_text = agent_row(agent, route_of(agent))
+        if id_counts[agent.agent_id] > 1:
+            status_text += ", on two nodes"
+        return [*columns, status_text, "built-in" if is_builtin(agent) else ""]
 
     # The lines have the user's agents first, while the fields keep the order of the registry. Output uses only one.
-    lines = table([row(each) for each in sorted(found, key=lambda each: is_builtin(each[0]))])
+    lines = table([row(agent) for agent in sorted(found, key=is_builtin)])
     reports: Iterable[Report] = [
-        Report("agent", [line], _agent_fields(*each)) for line, each in zip(lines, found, strict=True)
+        Report("agent", [line], _agent_fields(agent, route_of(agent))) for line, agent in zip(lines, found, strict=True)
     ]
-    node_count = len({agent.node_id for agent, _ in found})
+    node_count = len({agent.node_id for agent in found})
     if node_count > MAX_LISTED and not every:
-        unwell = [each for each in found if each[0].status is not NodeStatus.ACTIVE or shared[each[0].agent_id] > 1]
+        unwell = [agent for agent in found if agent.status is not NodeStatus.ACTIVE or id_counts[agent.agent_id] > 1]
         summary = [
-            f"{len(found):,} agents on {node_count:,} nodes: {counts_text(agent.status.value for agent, _ in found)}",
-            f"built-in agents: {sum(is_builtin(agent) for agent, _ in found):,}",
-            f"capabilities: {counts_text(name for agent, _ in found for name in agent.capabilities or ['none'])}",
+            f"{len(found):,} agents on {node_count:,} nodes: {counts_text(agent.status.value for agent in found)}",
+            f"built-in agents: {sum(is_builtin(agent) for agent in found):,}",
+            f"capabilities: {counts_text(name for agent in found for name in agent.capabilities or ['none'])}",
         ]
         if unwell:
-            summary += ["these need attention:", *first_rows([row(each) for each in unwell])]
+            summary += ["these need attention:", *first_rows([row(agent) for agent in unwell])]
         reports = summarized(reports, summary, "agents")
     for report in reports:
         yield report
@@ -196,9 +200,10 @@ async def agents(context: CommandContext, capability: str | None = None, every: 
 def agent_row(agent: AgentNode, route: RouteInfo | None = None) -> list[str]:
     """The columns of ``agents``."""
     status_text = _status_text(agent)
-    if route is not None:
-        status_text += f", load {route.load}" if route.load else ""
-        status_text += f", breaker {route.breaker}" if route.breaker != "closed" else ""
+    if route is not None and route.load:
+        status_text += f", load {route.load}"
+    if route is not None and route.breaker != "closed":
+        status_text += f", breaker {route.breaker}"
     return [str(agent.agent_id), ", ".join(agent.capabilities) or "-", agent.node_id, status_text]
 
 
@@ -213,13 +218,20 @@ def _status_text(node: NodeInfo | AgentNode) -> str:
 
 # -- maintenance -------------------------------------------------------------------------------------------------------
 
-DRAIN_TIMEOUT_S = 10.0  # short, because the prompt is blocked meanwhile; the command can be repeated
+# The timeout is short, because the prompt is blocked meanwhile. The user can repeat the command.
+DRAIN_TIMEOUT_S = 10.0
+
+
+def _on_or_off(word: str) -> bool:
+    if word not in ("on", "off"):
+        raise ValueError(word)
+    return word == "on"
 
 
 @network_command(
     "maintenance",
     "turn maintenance mode on or off; in maintenance mode, this node receives no new load-balanced work",
-    Argument("is_on", "the new mode", "on|off", parse_as(lambda word: bool(["off", "on"].index(word)), "on or off")),
+    Argument("is_on", "the new mode", "on|off", parse_as(_on_or_off, "on or off")),
     in_shell=False,
 )
 async def maintenance(context: CommandContext, is_on: bool) -> Reports:
@@ -249,11 +261,10 @@ async def drain(context: CommandContext, node: str | None = None, end: bool = Fa
     left = await context.network.drain(timeout_s, node_id=node)
     counts: dict[str, int] = msgspec.to_builtins(left)
     rest = ", ".join(f"{number} {what}" for what, number in counts.items() if number)
-    line = (
-        f"in maintenance; still unfinished after {timeout_s:g} s: {rest}"
-        if left
-        else "drained: no work is left on the node"
-    )
+    if left:
+        line = f"in maintenance; still unfinished after {timeout_s:g} s: {rest}"
+    else:
+        line = "drained: no work is left on the node"
     yield Report("drained", [line], {"node": node, "drained": not left, **counts})
     if left:
         raise Incomplete(f"{node} is not drained yet: run the command again, or give a longer --timeout")

@@ -44,24 +44,38 @@ _NULL_WORDS: Final = ("", "null", "none")
 _QUOTING_ADVICE: Final = "in a shell or at the prompt, it needs single quotes around it"
 _AS_STRING_ADVICE: Final = "to pass it as text, write it as a JSON string after :="
 _NO_MATCH: Final = object()
+_TYPES: Final[Mapping[Any, Any]] = {"integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
+_MOMENTS: Final[Mapping[str, type[date | time]]] = {"date-time": datetime, "date": date, "time": time}
+_ONE_DIGIT_HOUR: Final = re.compile(r"(?<![^ T])\d:")
+_CLOCK: Final = re.compile(r"(\d+):(\d\d):(\d\d(?:\.\d+)?)")
+_LINE_END: Final = re.compile(r"\r\n?|\n")
+# Matches text that only begins like a JSON array, such as "[INFO] started".
+_BRACKETED_PREFIX: Final = re.compile(r"""\[[^][{"'\r\n]*\]\s*+(?!//|/\*|#)\S""")
+# Longer text is not tried as a Python literal, because that parser is slow, and runs on a node's event loop.
+LITERAL_CHARS: Final = 100_000
 
 
 class Assignment(msgspec.Struct, frozen=True):
     """One word: ``NAME=VALUE``, ``NAME:=JSON`` or a value alone. ``@FILE`` stands for a file's contents."""
 
-    name: str  # "" for a value alone
+    # The name is empty for a positional value.
+    name: str
     text: str
     is_json: bool = False
-    is_file: bool = False  # then ``text`` is its path, or - for standard input
+    # Whether ``text`` is the path of a file, or "-" for standard input.
+    is_file: bool = False
 
 
 def parse_assignment(word: str) -> Assignment:
     """Parse one word of the command line. Raises ``UsageError``."""
     named = _NAMED.fullmatch(word)
     name, colon, text = named.groups() if named else ("", "", word)
-    if text.startswith("@") and not text.startswith("@@") and text != "@":
-        return Assignment(name, text[1:], bool(colon), is_file=True)
-    return Assignment(name, check_utf_8(text[1:] if text.startswith("@@") else text), bool(colon))
+    if text.startswith("@@"):
+        # A doubled @ stands for a literal one.
+        text = text.removeprefix("@")
+    elif text.startswith("@") and text != "@":
+        return Assignment(name, text.removeprefix("@"), is_json=bool(colon), is_file=True)
+    return Assignment(name, check_utf_8(text), is_json=bool(colon))
 
 
 def arguments_of(
@@ -71,23 +85,26 @@ def arguments_of(
     schema = linked(schema)
     known = list(schema.get("properties", ()))
     by_name: dict[str, list[Assignment]] = {}
-    for each in assignments:
-        if each.name:
-            first, dot, rest = each.name.partition(".")
+    for assignment in assignments:
+        if assignment.name:
+            first, dot, rest = assignment.name.partition(".")
             first = first.replace("-", "_")
             if first not in known:
                 advice = nearest(first, known) if known else "; it takes no arguments"
                 raise InvalidArguments.at(
                     function, first, f"unknown{advice} (write a value that contains = as NAME=TEXT)"
                 )
-            by_name.setdefault(first + dot + rest, []).append(each)
-    positional = [each for each in assignments if not each.name]
+            by_name.setdefault(first + dot + rest, []).append(assignment)
+    positional = [assignment for assignment in assignments if not assignment.name]
     free = [name for name in known if name not in {path.partition(".")[0] for path in by_name}]
     arguments: dict[str, Any] = {}
     if positional and known:
-        _refuse_malformed_arguments(function, schema, (free or known)[0], positional[0], files)
-    if len(positional) == 1 and positional[0].is_file and known:
-        arguments = _argument_file(function, schema, (free or known)[0], positional[0].text, files)
+        # The first positional value may be meant as a JSON object with all the arguments.
+        first_value = positional[0]
+        parameter = (free or known)[0]
+        _refuse_malformed_arguments(function, schema, parameter, first_value, files)
+        if len(positional) == 1 and first_value.is_file:
+            arguments = _argument_file(function, schema, parameter, first_value.text, files)
     if arguments:
         positional = []
     if len(positional) > len(free):
@@ -96,7 +113,7 @@ def arguments_of(
             f"{function}: too many arguments at {surplus!r:.60}: it takes {', '.join(known) or 'none'}; quote values "
             "that contain spaces"
         )
-    by_name |= {name: [each] for name, each in zip(free, positional, strict=False)}
+    by_name |= {name: [assignment] for name, assignment in zip(free, positional, strict=False)}
 
     from_words: dict[str, Any] = {}
     for path, given in by_name.items():
@@ -123,7 +140,7 @@ def ignored_fields(schema: Schema, arguments: object) -> list[str]:
 
 def unread_arguments(schema: Schema, assignments: Sequence[Assignment], arguments: Mapping[str, Any]) -> list[str]:
     """A warning for each unnamed value that looks like a JSON object of arguments, but is passed as a string."""
-    named = {each.name.replace("-", "_") for each in assignments}
+    named = {assignment.name.replace("-", "_") for assignment in assignments}
     return [
         f"warning: the JSON is passed as the text of `{name}`; write {name}=... if you mean that. Arguments in JSON "
         "must come from @FILE or @-, and have only parameter names as keys"
@@ -144,7 +161,7 @@ def _looks_like_arguments(schema: Schema, text: str) -> bool:
 def _refuse_malformed_arguments(
     function: str, schema: Schema, parameter: str, given: Assignment, files: Mapping[str, bytes]
 ) -> None:
-    """Otherwise the source of the arguments would become the value of ``parameter``."""
+    """Refuse a JSON object of arguments that has a syntax error. It would become the text of ``parameter``."""
     try:
         text = _text_of(files[given.text], given.text) if given.is_file else given.text
     except ValueError:
@@ -158,7 +175,7 @@ def _refuse_malformed_arguments(
         if _fits(target, _python_literal(text)):
             return
         problem = _syntax_problem(error, text)
-        if any(each.get("type") in (None, "object") for each in alternatives(target)):
+        if any(member.get("type") in (None, "object") for member in alternatives(target)):
             advice = f" ({_AS_STRING_ADVICE})" if _takes_text(target) else ""
         else:
             value = f"@{given.text}" if given.is_file else "TEXT"
@@ -170,8 +187,8 @@ def _refuse_malformed_arguments(
 def _fits(schema: Schema, fields: object) -> bool:
     """Whether a value is an object that has only keys of the schema's class or dict."""
     return isinstance(fields, dict) and any(
-        each.get("type") == "object" and fields.keys() <= each.get("properties", fields).keys()
-        for each in alternatives(schema)
+        member.get("type") == "object" and fields.keys() <= member.get("properties", fields).keys()
+        for member in alternatives(schema)
     )
 
 
@@ -203,20 +220,21 @@ def _merged(base: Any, override: Any) -> Any:
 
 
 def _put(parent: Any, path: Sequence[str], value: Any) -> None:
-    for step in path[:-1]:
+    *outer, name = path
+    for step in outer:
         parent = parent.setdefault(step, {}) if isinstance(parent, dict) else None
-    if not isinstance(parent, dict) or path[-1] in parent:
+    if not isinstance(parent, dict) or name in parent:
         raise ValueError("given twice")
-    parent[path[-1]] = value
+    parent[name] = value
 
 
 def _schema_at(schema: Schema, path: str) -> Schema:
     for step in path.split("."):
-        objects = [each for each in alternatives(schema) if each.get("type") == "object"]
-        found = [each["properties"][step] for each in objects if step in each.get("properties", ())]
-        if not found and objects and all("properties" in each for each in objects):
+        objects = [member for member in alternatives(schema) if member.get("type") == "object"]
+        found = [member["properties"][step] for member in objects if step in member.get("properties", ())]
+        if not found and objects and all("properties" in member for member in objects):
             # The function would ignore it, and the user would believe that it had an effect.
-            raise ValueError(f"unknown{nearest(step, [name for each in objects for name in each['properties']])}")
+            raise ValueError(f"unknown{nearest(step, [name for member in objects for name in member['properties']])}")
         if found:
             schema = {"anyOf": found}
         elif objects:
@@ -231,9 +249,9 @@ def _part(schema: Schema, key: str) -> Schema:
     return part if isinstance(part, dict) else {}
 
 
-def _item(array: Schema, at: int) -> Schema:
+def _item(array: Schema, index: int) -> Schema:
     fixed = array.get("prefixItems", ())
-    return fixed[at] if at < len(fixed) else _part(array, "items")
+    return fixed[index] if index < len(fixed) else _part(array, "items")
 
 
 def _combined(schema: Schema, given: Sequence[Assignment], files: Mapping[str, bytes]) -> Any:
@@ -242,13 +260,13 @@ def _combined(schema: Schema, given: Sequence[Assignment], files: Mapping[str, b
         return _value(schema, given[0], files)
     for array in alternatives(schema):
         if array.get("type", "array") == "array" and "enum" not in array:
-            return [_value(_item(array, at), each, files) for at, each in enumerate(given)]
+            return [_value(_item(array, index), assignment, files) for index, assignment in enumerate(given)]
     raise ValueError("given twice")
 
 
 def _value(schema: Schema, given: Assignment, files: Mapping[str, bytes]) -> Any:
     data = files[given.text] if given.is_file else given.text.encode()
-    if not given.is_json and any(is_bytes(each) for each in alternatives(schema)):
+    if not given.is_json and any(is_bytes(member) for member in alternatives(schema)):
         return base64.b64encode(data).decode()
     text = _text_of(data, given.text) if given.is_file else given.text
     if not given.is_json:
@@ -273,39 +291,39 @@ def _text_of(data: bytes, file: str) -> str:
 
 
 def _takes_text(schema: Schema) -> bool:
-    return any(each.get("type", "string") == "string" and not _choices(each) for each in alternatives(schema))
+    return any(member.get("type", "string") == "string" and not _choices(member) for member in alternatives(schema))
 
 
 def _from_text(schema: Schema, text: str) -> Any:
+    """Convert a word by the first member of the schema's union that it fits. Otherwise it stays a string."""
     members = alternatives(schema)
     is_text = _takes_text(schema)
-    for each in members:
-        if is_text and not _choices(each):
-            value = _exact_json(each, text)
+    for member in members:
+        if _choices(member):
+            value = _chosen(member, text)
+        elif is_text:
+            value = _exact_json(member, text)
         else:
-            value = _chosen(each, text) if _choices(each) else _converted(each, text)
+            value = _converted(member, text)
         if value is not _NO_MATCH:
             return value
-    return _time(members, text)
+    return _normalized_time(members, text)
 
 
-def _time(members: Sequence[Schema], text: str) -> str:
-    """A time in the one form that functions read, such as ``2030-12-31 9:30`` or ``1h30m``. Other text stays."""
-    texts = [each for each in members if each.get("type", "string") == "string"]
+def _normalized_time(members: Sequence[Schema], text: str) -> str:
+    """Rewrite a time such as ``2030-12-31 9:30`` or ``1h30m`` in ISO 8601. Other text is returned as it is."""
+    texts = [member for member in members if member.get("type", "string") == "string"]
     form = str(texts[0].get("format")).removeprefix("iso-") if len(texts) == 1 else ""
     word = text.strip()
     with suppress(ValueError, OverflowError):
-        if form in _MOMENTS and not word.isdigit():  # digits alone may be seconds since 1970
+        # Digits alone are left as they are, because they may be seconds since 1970.
+        if form in _MOMENTS and not word.isdigit():
             return _MOMENTS[form].fromisoformat(_ONE_DIGIT_HOUR.sub(r"0\g<0>", word)).isoformat()
         if form == "duration":
-            clock = _CLOCK.fullmatch(word)
-            return str(msgspec.to_builtins(duration(clock.expand(r"\1h\2m\3s") if clock else word)))
+            if clock := _CLOCK.fullmatch(word):
+                word = clock.expand(r"\1h\2m\3s")
+            return str(msgspec.to_builtins(duration(word)))
     return text
-
-
-_MOMENTS: Final[Mapping[str, type[date | time]]] = {"date-time": datetime, "date": date, "time": time}
-_ONE_DIGIT_HOUR: Final = re.compile(r"(?<![^ T])\d:")
-_CLOCK: Final = re.compile(r"(\d+):(\d\d):(\d\d(?:\.\d+)?)")
 
 
 def _choices(schema: Schema) -> Sequence[Any]:
@@ -317,7 +335,7 @@ def _chosen(schema: Schema, text: str) -> Any:
     if text in choices:
         return text
     word = text.strip().casefold()
-    alike = [each for each in choices if word == str(each).casefold() or (each is None and word in _NULL_WORDS)]
+    alike = [choice for choice in choices if word == str(choice).casefold() or (choice is None and word in _NULL_WORDS)]
     return alike[0] if len(alike) == 1 else _NO_MATCH
 
 
@@ -340,9 +358,6 @@ def _exact_json(schema: Schema, text: str) -> Any:
     return value if is_exact and not isinstance(value, str) else _NO_MATCH
 
 
-_TYPES: Final[Mapping[Any, Any]] = {"integer": int, "number": float, "boolean": bool, "array": list, "object": dict}
-
-
 def _converted(schema: Schema, text: str) -> Any:
     kind = schema.get("type")
     word = text.strip()
@@ -355,7 +370,9 @@ def _converted(schema: Schema, text: str) -> Any:
         return _NO_MATCH if number is None else number
     if _is_structure(schema, word):
         return _structure(text)
-    return _listed(schema, word) if kind == "array" and word.lower() not in ("null", "none") else _NO_MATCH
+    if kind == "array" and word.lower() not in ("null", "none"):
+        return _listed(schema, word)
+    return _NO_MATCH
 
 
 def _is_structure(schema: Schema, word: str) -> bool:
@@ -394,27 +411,20 @@ def _syntax_problem(error: Exception, text: str) -> str:
     return f"{problem}; {_QUOTING_ADVICE}" if has_lost_its_quotes else problem
 
 
-LITERAL_CHARS: Final = 100_000  # Python's parser is slow, and this runs on a node's event loop
-
-
 def _listed(schema: Schema, word: str) -> list[Any]:
-    """An item on each line, or items between commas. A sentence with a comma is one item."""
+    """Parse a list with one item per line, or with items between commas. A sentence with a comma is one item."""
     lines = _LINE_END.split(word)
     if schema.get("format") == "ndarray":
         return parse_table(lines, has_integers=_has_integers(schema))
     parts = [line for line in lines if line.strip()]
     if len(parts) == 1 and not word.startswith("{") and not (_has_strings(schema) and " " in word):
         parts = word.split(",")
-    return [_from_text(_item(schema, at), part) for at, part in enumerate(parts)]
+    return [_from_text(_item(schema, index), part) for index, part in enumerate(parts)]
 
 
 def _has_strings(array: Schema) -> bool:
-    return any(each.get("type") == "string" and not _choices(each) for each in alternatives(_item(array, 0)))
+    return any(member.get("type") == "string" and not _choices(member) for member in alternatives(_item(array, 0)))
 
 
 def _has_integers(array: Schema) -> bool:
     return str(array.get("dtype", "")).startswith(("int", "uint"))
-
-
-_LINE_END: Final = re.compile(r"\r\n?|\n")
-_BRACKETED_PREFIX: Final = re.compile(r"""\[[^][{"'\r\n]*\]\s*+(?!//|/\*|#)\S""")  # as in "[INFO] started"

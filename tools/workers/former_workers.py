@@ -27,7 +27,8 @@ from zmesh.tools.workers.reloader import WorkingDirectory
 
 CHECK_S: Final = 2.0  # Journals are checked repeatedly, because a dead letter may be replayed at any time.
 OVERDUE_S: Final = 15.0  # A journal that is not empty after this long is reported.
-RETRY_S: Final = 30.0  # after a delivery process has failed
+# How long to wait after a delivery process has failed.
+RETRY_S: Final = 30.0
 
 
 class FormerWorkers:
@@ -41,7 +42,8 @@ class FormerWorkers:
         self._keystore = keystore_of(network.config.with_changes(mesh=network.info().mesh))
         self._incidents = node_of(network).plane.runtime.incidents
         self._deliveries: dict[str, asyncio.Task[None]] = {}
-        self._empty: dict[str, tuple[int, ...]] = {}  # the version in which each journal was last found empty
+        # The ``_version_of`` each journal when it was last found empty.
+        self._empty: dict[str, tuple[int, ...]] = {}
         self.workers_changed = asyncio.Event()
 
     async def run(self) -> None:
@@ -97,7 +99,9 @@ class FormerWorkers:
 
     async def _run_process(self, name: str, pid_file: Path) -> WorkerProcess:
         settings = worker_settings(self._network, self._settings, name)
-        process = WorkerProcess(0, name, Load(settings, name.partition("/")[2], False, WorkingDirectory(b"", b"")))
+        _, _, label = name.partition("/")
+        load = Load(settings, label, shares_prompt=False, directory=WorkingDirectory(b"", b""))
+        process = WorkerProcess(0, name, load)
         fork_server = ForkServer(seed_of(node_of(self._network).home.identity.gate_public), None)
         watching = asyncio.ensure_future(process.watch(fork_server))
         try:

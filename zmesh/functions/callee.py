@@ -28,7 +28,8 @@ from zmesh.serialization.sending import accepts_class_names, has_instances, with
 from zmesh.serialization.wire import NAMES_CLASSES
 
 Target = Callable[..., Any] | FunctionInfo | str
-MAP_AHEAD: Final = 64  # calls of ``map`` that are open, or whose results are not read yet
+# By default, ``map`` has at most this many calls that are open, or whose results are not read yet.
+MAP_AHEAD: Final = 64
 _SIGNATURES: Final = WeakKeyDictionary[Callable[..., Any], dict[tuple[bool, str | None], Signature]]()
 P = ParamSpec("P")
 R_co = TypeVar("R_co", covariant=True)
@@ -89,16 +90,19 @@ class Callee(NamedTuple):
     """A function as its caller sees it: enough to encode arguments and decode results. Any thread may use it."""
 
     name: str
-    signature: Signature | None = None  # None if the function is known by its name alone
-    marks: FunctionOptions = FunctionOptions()  # the options of its decorator
+    # The signature is None if the function is known by its name alone.
+    signature: Signature | None = None
+    # The options of the function's decorator.
+    marks: FunctionOptions = FunctionOptions()
     is_stream: bool = False
-    read: Callable[[bytes], Any] = read_untyped  # decodes a result, or an item
+    # Decodes a result, or an item of a stream.
+    read: Callable[[bytes], Any] = read_untyped
     key: str | None = None  # Each call of an actor's method gets this as its argument ``key``.
     info: FunctionInfo | None = None  # A function that is given by its description takes and returns JSON values.
 
     @classmethod
     def of(cls, target: Target, key: str | None = None) -> Callee:
-        """Raises ``UsageError``."""
+        """Describe the argument of ``remote``: a name, a description or a function. Raises ``UsageError``."""
         if not isinstance(key, str | None):
             raise UsageError(f"key={key!r:.100} must be a string")
         if isinstance(target, str) and target:
@@ -119,7 +123,7 @@ class Callee(NamedTuple):
 
     @property
     def read_job_result(self) -> Callable[[bytes], Any]:
-        """A job stores its result as MessagePack, whatever the encoding of its arguments."""
+        """The decoder of a job's result, which is stored as MessagePack whatever the encoding of its arguments."""
         return self.read if self.info is None else read_untyped
 
     def may_need_class_names(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
@@ -148,7 +152,8 @@ class Callee(NamedTuple):
                 return pack_named(self.name, _without_defaults(self.info, named), partial(write, as_json=True))
             if info is not None and info.arguments.get(NAMES_CLASSES):
                 return pack_named(self.name, named, write_with_class_names)
-            for name, schema in info.arguments.get("properties", {}).items() if info is not None else ():
+            schemas = {} if info is None else info.arguments.get("properties", {})
+            for name, schema in schemas.items():
                 if name in named and has_instances([named[name]]) and accepts_class_names(schema):
                     named[name] = with_likely_names(named[name])
             return pack_named(self.name, named)
@@ -158,7 +163,10 @@ class Callee(NamedTuple):
 
 
 def _without_defaults(info: FunctionInfo, arguments: dict[str, Any]) -> dict[str, Any]:
-    """Frameworks pass the defaults of a schema, or None if it shows none. Only the worker has the real defaults."""
+    """Drop the arguments that only repeat a default, so that the worker's real default applies.
+
+    Agent frameworks pass the defaults of a schema, or None where the schema shows none.
+    """
     defaults = {
         name: schema.get("default")
         for name, schema in info.arguments.get("properties", {}).items()
@@ -176,13 +184,14 @@ def _read_json(info: FunctionInfo, reply: bytes) -> Any:
 
 
 def _signature_of(function: Any, name: str | None) -> Signature:
-    """Reading a signature takes as long as dozens of calls, and many programs make a remote for each call."""
+    """Return a cached signature. Reading one costs dozens of calls, and many programs make a remote per call."""
     is_method = inspect.ismethod(function)
     key = function.__func__ if is_method else function
     if not inspect.isfunction(key):
         return Signature(function, name)
     known = _SIGNATURES.setdefault(key, {})
-    if (is_method, name) not in known:  # a caller may name a method by its class, since it has no instance
+    if (is_method, name) not in known:
+        # A caller has no instance, so it may take a method from its class. Binding it hides ``self``.
         bound = MethodType(function, object()) if is_unbound(function) else function
         known[is_method, name] = Signature(bound, name)
     return known[is_method, name]

@@ -95,22 +95,25 @@ def _constructed(record: Record, values: dict[str, Any]) -> Any:
     if record.flavor is Flavor.STRUCT:
         return cls(**values)
     instance = object.__new__(cls)
-    getattr(instance, "__attrs_pre_init__", _nothing)()
+    if hasattr(instance, "__attrs_pre_init__"):
+        instance.__attrs_pre_init__()
     for name, value in values.items():
         object.__setattr__(instance, name, value)
     for attribute in getattr(cls, "__attrs_attrs__", ()):
         if attribute.validator is not None:
             attribute.validator(instance, attribute, values[attribute.name])
-    getattr(instance, "__attrs_post_init__" if record.flavor is Flavor.ATTRS else "__post_init__", _nothing)()
+    post_init = "__attrs_post_init__" if record.flavor is Flavor.ATTRS else "__post_init__"
+    if hasattr(instance, post_init):
+        getattr(instance, post_init)()
     return instance
-
-
-def _nothing() -> None:
-    pass
 
 
 class Loader:
     """Loads one payload. Its methods raise ``Mismatch`` or ``RecursionError``.
+
+    The loader walks the decoded data along its type. ``_load`` hands a whole part to msgspec where that is exact, and
+    otherwise ``build`` takes the part apart. For a type that pydantic validates, ``_prepare`` first resolves what
+    pydantic would get wrong: class names, arrays, and the members of unions.
 
     The choice of a union's member is remembered for each part of the data. Without that, trying the members of a
     recursive union would take exponential time, as it does in pydantic.
@@ -141,11 +144,13 @@ class Loader:
         self._is_plain = not (self._names_classes or self._has_decimals or (decoded and decoded.has_arrays))
         self._checks_floats = False
         self._chosen: dict[tuple[Type, int], tuple[Type, Any] | Mismatch] = {}
-        self._instances = 0  # how many were built for pydantic
+        # How many instances ``_prepare`` has built. Data that contains one cannot be given to pydantic as JSON.
+        self._instances = 0
         self._matched_names = 0
         self._ignored_names = 0
         self._nearest: dict[tuple[object, ...], tuple[type, int] | None] = {}
-        self._losses: list[str] = []  # warnings, which are logged only if the whole value is accepted
+        # These warnings are logged only if the whole value is accepted.
+        self._losses: list[str] = []
 
     def load_whole(self, kind: Type, value: Any) -> Any:
         loaded = self._load_or_coerce(kind, value)
@@ -158,20 +163,26 @@ class Loader:
         return loaded
 
     def _load_or_coerce(self, kind: Type, value: Any) -> Any:
-        """Version 0.4.0 left a whole argument to pydantic if msgspec could not check it, and so took "5" for 5."""
+        """Load a value, and let pydantic coerce it if it has the wrong type.
+
+        The fallback keeps the behaviour of version 0.4.0, which left a whole argument to pydantic if msgspec could not
+        check it, and so accepted "5" for 5.
+        """
         try:
             return self._load(kind, value)
         except Mismatch as error:
             if _COERCIBLE.match(error.problem) and (whole := _whole_for_pydantic(kind)) is not None:
                 with suppress(Mismatch):
                     coerced = self._by_pydantic(whole, value)
-                    if graph.is_instance(kind, coerced):  # pydantic does not check an ``Iterable``, for example
+                    # pydantic leaves some types unchecked, such as ``Iterable``.
+                    if graph.is_instance(kind, coerced):
                         return coerced
             raise
 
     def _load(self, kind: Type, value: Any) -> Any:
         if self._names_classes and not isinstance(kind.core, Alternatives):
-            value = wire.untagged(value)  # the sender's version of the type has a union here
+            # The sender's version of the type may have a union here.
+            value = wire.untagged(value)
             record = kind.inner if isinstance(kind, Delegated) and kind.annotation is kind.inner.annotation else kind
             if isinstance(record, Record) and self._names_class(record, value):
                 return self._named_instance(kind, record, value)
@@ -201,14 +212,15 @@ class Loader:
             case Wrapper():
                 return self._load(kind.inner, value)
             case Alternatives():
-                return self.choose(kind, value)[1]
+                _, loaded = self.choose(kind, value)
+                return loaded
             case Record():
                 return self._record(kind, value)
             case Container():
                 return self._items(kind, value)
             case FixedTuple():
                 _check_length(value, len(kind.items), len(kind.items))
-                return tuple(_each(self._load, zip(range(len(value)), kind.items, value, strict=True)))
+                return tuple(_convert_parts(self._load, zip(range(len(value)), kind.items, value, strict=True)))
             case Dictionary():
                 return self._dictionary(kind, value)
             case Array():
@@ -235,7 +247,8 @@ class Loader:
         if cls is msgspec.Raw:
             return msgspec.Raw(wire.write(self._untyped(value), self._is_json))
         if self._is_json and "int" in kind.shapes and cls is not float and is_whole(value):
-            value = int(value)  # for JSON Schema, 5.0 is an integer
+            # JSON Schema counts 5.0 as an integer.
+            value = int(value)
         elif type(value) is decimal.Decimal:
             value = wire.as_float(value)
         if cls is float and type(value) is int and not is_exact_as_float(value, is_json=self._is_json):
@@ -254,7 +267,7 @@ class Loader:
         item = kind.item
         if isinstance(item, Scalar) and set(map(type, value)) <= {item.cls}:
             return kind.cls(value)
-        items = _each(self._load, ((at, item, part) for at, part in enumerate(value)))
+        items = _convert_parts(self._load, ((index, item, part) for index, part in enumerate(value)))
         try:
             return kind.cls(map(_hashable, items) if kind.cls in (set, frozenset) else items)
         except TypeError as error:
@@ -281,7 +294,8 @@ class Loader:
             return self._load(kind, key)
         except Mismatch as error:
             problem = error.problem
-        if self._is_json and "int" in kind.shapes and _NUMBER.fullmatch(key):  # JSON has only strings as keys
+        # All keys in JSON are strings, so try the number that the string spells.
+        if self._is_json and "int" in kind.shapes and _NUMBER.fullmatch(key):
             try:
                 return self._load(kind, int(key) if key.lstrip("-").isdigit() else decimal.Decimal(key))
             except Mismatch as error:
@@ -323,9 +337,10 @@ class Loader:
             raise wrong_shape("object", value)
         if kind.tag_field and value.get(kind.tag_field, kind.tag) != kind.tag:
             raise Mismatch(kind.tag_field, f"expected {kind.tag!r}, got {shown(value[kind.tag_field])}")
-        for key in value if kind.forbids_unknown else ():
-            if key not in kind.keys and key != CLASS_KEY:
-                raise Mismatch("", UNKNOWN).inside(key if isinstance(key, str) else (key,))
+        if kind.forbids_unknown:
+            for key in value:
+                if key not in kind.keys and key != CLASS_KEY:
+                    raise Mismatch("", UNKNOWN).inside(key if isinstance(key, str) else (key,))
 
     # -- subclasses ----------------------------------------------------------------------------------------------------
 
@@ -352,7 +367,10 @@ class Loader:
         return self._nearest[key]
 
     def _named_instance(self, kind: Type, declared: Record, value: dict[Any, Any]) -> Any:
-        """The outcome is remembered, because each level of a recursive value may be tried as two classes."""
+        """Build an instance whose map names a subclass.
+
+        The outcome is remembered, because each level of a recursive value may be tried as two classes.
+        """
         key = (declared, id(value))
         if key not in self._chosen:
             try:
@@ -362,17 +380,19 @@ class Loader:
         outcome = self._chosen[key]
         if isinstance(outcome, Mismatch):
             raise Mismatch(outcome.path, outcome.problem)
-        return outcome[1]
+        _, instance = outcome
+        return instance
 
     def _subclass_or_declared(self, kind: Type, declared: Record, value: dict[Any, Any]) -> Any:
-        cls, at = self._nearest_class(declared, value) or (declared.cls, 0)
+        # The distance is 0 if the named class itself is loaded, and greater if only one of its bases is.
+        cls, distance = self._nearest_class(declared, value) or (declared.cls, 0)
         if cls is graph.generic_origin(declared.cls):
             return self._as_base(kind, value, None)
         subclass = classes.type_of(cls, declared)
         if subclass is None:
             return self._as_base(kind, value, "its class has an annotation that cannot be resolved or serialized")
         try:
-            return self._as_base(subclass, value, None) if at else self.build(subclass, value)
+            return self._as_base(subclass, value, None) if distance else self.build(subclass, value)
         except Mismatch as error:
             # The text of the error is left out, because it may show a secret.
             where = f"its field {shown(error.path)}" if error.path else "it"
@@ -406,7 +426,8 @@ class Loader:
                     return member, self._load(member, value)
         candidates = candidates_for(union, value, is_json=self._is_json)
         if len(candidates) == 1:
-            return candidates[0], self._with_all_keys(union, candidates[0], value, self._load(candidates[0], value))
+            (member,) = candidates
+            return member, self._with_all_keys(union, member, value, self._load(member, value))
         key = (union, id(value))
         outcome = self._chosen.get(key)
         if outcome is None:
@@ -438,7 +459,8 @@ class Loader:
         return best or errors[0]
 
     def _with_all_keys(self, union: Alternatives, member: Type, value: Any, loaded: Any) -> Any:
-        """Among several ``TypedDict``s, the choice is a guess from the keys, so it must not lose any of them.
+        """Add the undeclared keys to a loaded ``TypedDict``. Its choice among several was a guess, which must lose
+        none.
 
         The caller loads the member, because another frame in the recursion would lower the limit on nesting.
         """
@@ -461,7 +483,8 @@ class Loader:
                 loaded = kind.adapter.validate_python(prepared, strict=False, **by_name)
         except sys.modules["pydantic"].ValidationError as error:
             raise _pydantic_error(error.errors()[0]) from None
-        except TypeError as error:  # a constraint on a value to which it does not apply
+        except TypeError as error:
+            # pydantic raises this for a constraint on a value to which it does not apply.
             raise Mismatch("", _lowered(str(error))) from None
         check_constraints(kind.inner, loaded)
         return loaded
@@ -482,7 +505,8 @@ class Loader:
 
         match core:
             case Scalar() if core.cls is decimal.Decimal and type(value) is decimal.Decimal:
-                return str(value)  # pydantic reads a number in JSON as a float
+                # As a JSON number, pydantic would read the value as a float, and lose digits.
+                return str(value)
             case Scalar() if core.is_strict or (core.cls is float and type(value) is int):
                 self._scalar(core, value)
             case Array() if is_packed_array(value):
@@ -497,12 +521,12 @@ class Loader:
             case Record() if type(value) is dict:
                 return self._prepare_map(core, value, by_alias)
             case Record() | FixedTuple() if type(value) is list and len(value) == len(types := list(core.parts())):
-                return _each(prepare, zip(range(len(value)), types, value, strict=True))
+                return _convert_parts(prepare, zip(range(len(value)), types, value, strict=True))
             case Container() if type(value) is list:
-                return _each(prepare, ((at, core.item, part) for at, part in enumerate(value)))
+                return _convert_parts(prepare, ((index, core.item, part) for index, part in enumerate(value)))
             case Dictionary() if type(value) is dict and not is_packed_array(value):
                 keys = [key for key in value if key != CLASS_KEY]
-                parts = _each(prepare, (((key,), core.value, value[key]) for key in keys))
+                parts = _convert_parts(prepare, (((key,), core.value, value[key]) for key in keys))
                 return dict(zip([_hashable(prepare(core.key, key)) for key in keys], parts, strict=True))
         return self._untyped(value)
 
@@ -521,7 +545,10 @@ class Loader:
                 part = self._prepare(field.type, part, by_alias)
             except Mismatch as error:
                 raise error.inside(key) from None
-            _put(prepared, (*field.aliases, (field.key,))[0] if by_alias else (key,), part)
+            path: tuple[str | int, ...] = (key,)
+            if by_alias:
+                path = field.aliases[0] if field.aliases else (field.key,)
+            _put(prepared, path, part)
         return prepared
 
     def _prepare_union(self, union: Alternatives, value: Any, by_alias: bool) -> Any:
@@ -529,36 +556,43 @@ class Loader:
         is_map = type(value) is dict
         if self._must_choose(union, value):
             self._instances += 1
-            return self.choose(union, value)[1]
+            _, loaded = self.choose(union, value)
+            return loaded
         try:
             candidates = candidates_for(union, value, is_json=self._is_json)
         except Mismatch:
             return self._untyped(value)
         if is_map and len(candidates) > 1 and not union.is_discriminated:
-            matters = by_alias or self._checks_floats or not self._is_plain  # how the map is prepared
+            # In these cases, the preparation of the map depends on its member.
+            matters = by_alias or self._checks_floats or not self._is_plain
             if matters or (not self._is_json and _has_earlier_rival(union, candidates[0], value)):
                 self._instances += 1
-                return self.choose(union, value)[1]
+                _, loaded = self.choose(union, value)
+                return loaded
         elif not (is_map or self._is_json) and (type(value) is not list or len(candidates) > 1):
             with suppress(Mismatch):
                 member, loaded = self.choose(union, value)
-                if graph.VALIDATORS not in member.traits:  # which pydantic would run a second time
+                # pydantic would run the validators of a loaded value a second time.
+                if graph.VALIDATORS not in member.traits:
                     return loaded
         if len(candidates) == 1 or (self._names_classes if is_map else self._is_json):
             return self._prepare(candidates[0], value, by_alias)
         return self._untyped(value)
 
     def _must_choose(self, union: Alternatives, value: Any) -> bool:
-        """pydantic validates all that is below a map or a list for each member, even after it has found an error."""
+        """Whether the member must not be left to pydantic: the data names its class, or the union is recursive.
+
+        pydantic validates all that is below a map or a list for each member, even after it has found an error.
+        """
         if union.is_discriminated or not isinstance(value, dict | list):
             return False
         if isinstance(value, dict) and CLASS_KEY in value:
             return True
         shape = SHAPES[type(value)]
-        return graph.RECURSIVE in union.traits and sum(shape in each.shapes for each in union.leaves) > 1
+        return graph.RECURSIVE in union.traits and sum(shape in member.shapes for member in union.leaves) > 1
 
 
-def _each(convert: Callable[[Type, Any], Any], parts: Iterable[tuple[Step, Type, Any]]) -> list[Any]:
+def _convert_parts(convert: Callable[[Type, Any], Any], parts: Iterable[tuple[Step, Type, Any]]) -> list[Any]:
     converted = []
     for step, kind, part in parts:
         try:
@@ -570,7 +604,11 @@ def _each(convert: Callable[[Type, Any], Any], parts: Iterable[tuple[Step, Type,
 
 @lru_cache(CACHED_TYPES)
 def _whole_for_pydantic(kind: Type) -> Delegated | None:
-    """None for a type that msgspec checks, and for a recursive one, for which pydantic may take exponential time."""
+    """Wrap a whole type for validation by pydantic.
+
+    The result is None for a type that msgspec checks, and for a recursive one, for which pydantic may take exponential
+    time.
+    """
     if kind.is_for_msgspec or isinstance(kind, Delegated) or graph.RECURSIVE in kind.traits:
         return None
     whole = Delegated(kind.annotation, kind)
@@ -585,11 +623,11 @@ def _unknown_keys(kind: Record, value: dict[Any, Any]) -> list[Any]:
 def _has_earlier_rival(union: Alternatives, best: Type, value: dict[Any, Any]) -> bool:
     """Whether pydantic would prefer an earlier class, which has all the keys of a map and further fields."""
     earlier = [member.core for member in union.leaves[: union.leaves.index(best)]]
-    return any(isinstance(each, Record) and each.written_keys > value.keys() for each in earlier)
+    return any(isinstance(rival, Record) and rival.written_keys > value.keys() for rival in earlier)
 
 
 def _enum_literal(kind: Scalar, value: Any) -> Any:
-    """msgspec supports no members of enums in a ``Literal``."""
+    """Load a ``Literal`` that has members of enums, which msgspec does not support."""
     for choice, encoded in zip(kind.choices, kind.encoded_choices, strict=True):
         if type(encoded) is type(value) and encoded == value:
             return choice
@@ -606,14 +644,15 @@ def _fields_by_key(kind: Record, value: dict[Any, Any], *, is_json: bool) -> dic
     if not is_json:
         declared = getattr(kind.cls, "model_fields", {})
         by_output = {getattr(declared.get(key), "serialization_alias", None) or key: by_name[key] for key in by_name}
-        for spelling in (by_name, by_output) if wire.validates_by_name() else (by_output, by_name):
+        spellings = (by_name, by_output) if wire.validates_by_name() else (by_output, by_name)
+        for spelling in spellings:
             if spelling.keys() <= value.keys():
                 return spelling
     return by_name | {path[0]: field for field in kind.fields for path in field.aliases if len(path) == 1}
 
 
 def _put(root: dict[Any, Any], path: tuple[str | int, ...], value: Any) -> None:
-    """pydantic looks up the index in an ``AliasPath`` in a dict, too."""
+    """Store a value at an ``AliasPath``. An index becomes the key of a dict, where pydantic finds it too."""
     for step in path[:-1]:
         if not isinstance(root.get(step), dict):
             root[step] = {}
@@ -628,7 +667,12 @@ def _check_length(value: Any, least: int, most: float) -> None:
     if not isinstance(value, list | tuple):
         raise wrong_shape("array", value)
     if not least <= len(value) <= most:
-        length = f"{least}" if least == most else f">= {least}" if most == math.inf else f"{least} to {most}"
+        if least == most:
+            length = f"{least}"
+        elif most == math.inf:
+            length = f">= {least}"
+        else:
+            length = f"{least} to {most}"
         raise Mismatch("", f"expected `array` of length {length}, got {shown(value)}")
 
 
@@ -647,7 +691,9 @@ def _scalar_error(kind: Scalar, value: object, text: str) -> Mismatch:
 def _choice_name(choice: object) -> str:
     if not isinstance(choice, enum.Enum):
         return repr(choice)
-    return repr(choice.value) + ("" if isinstance(choice.value, str) else f" ({choice.name})")
+    if isinstance(choice.value, str):
+        return repr(choice.value)
+    return f"{choice.value!r} ({choice.name})"
 
 
 def _pydantic_error(details: dict[str, Any]) -> Mismatch:

@@ -28,6 +28,8 @@ from zmesh.serialization.mismatch import MISSING, Mismatch, name_of, not_among, 
 from zmesh.serialization.wire import CLASS_KEY
 
 _QUALIFIER: Final = re.compile(r"(?:\w+|<locals>)\.(?=[\w<])")
+# The result of ``_rank`` for a type that cannot fit.
+_CANNOT_FIT: Final = (-1, False, False)
 
 
 def candidates_for(union: Alternatives, value: Any, *, is_json: bool) -> list[Type]:
@@ -43,7 +45,7 @@ def candidates_for(union: Alternatives, value: Any, *, is_json: bool) -> list[Ty
     elif len(members) > 1:
         members.sort(key=lambda member: _distance(member.core, value))
     # Only pydantic knows what a validator or a coercion makes of other shapes.
-    members += [each for each in union.leaves if _is_lenient(each) and not shapes & each.shapes]
+    members += [member for member in union.leaves if _is_lenient(member) and not shapes & member.shapes]
     if not members:
         raise wrong_shape(" | ".join(dict.fromkeys(_shape_name(member.core) for member in union.leaves)), value)
     return members
@@ -53,9 +55,11 @@ def member_of(union: Alternatives, value: Any) -> Type | None:
     """The member of which a value is an instance. For a dict, it is the member that uses most of its keys."""
     members = members_for(union.leaves, value)
     if members and isinstance(value, dict):
-        if not any(isinstance(each.core, Dictionary) for each in members):
-            members += [each for each in union.leaves if isinstance(each.core, Record) and each not in members]
-        possible = [each for each in members if "object" in each.shapes and _has_required_keys(each.core, value)]
+        if not any(isinstance(member.core, Dictionary) for member in members):
+            members += [member for member in union.leaves if isinstance(member.core, Record) and member not in members]
+        possible = [
+            member for member in members if "object" in member.shapes and _has_required_keys(member.core, value)
+        ]
         with suppress(Mismatch):
             members = _members_for_map(possible, value, prefers_dicts=True) if possible else members
     return members[0] if members and members[0].is_class_of(value) else None
@@ -79,12 +83,15 @@ def is_whole(value: object) -> bool:
 def wrong_shape(expected: str, value: object) -> Mismatch:
     if is_packed_array(value):
         return Mismatch("", f"expected `{expected}`, got a numpy array: pass its tolist()")
-    came = SHAPES.get(type(value), "ext")
+    shape = SHAPES.get(type(value), "ext")
     value = float(value) if isinstance(value, decimal.Decimal) else value
-    return Mismatch("", f"expected `{expected}`, got `{came}`" + ("" if value is None else f": {shown(value)}"))
+    if value is None:
+        return Mismatch("", f"expected `{expected}`, got `{shape}`")
+    return Mismatch("", f"expected `{expected}`, got `{shape}`: {shown(value)}")
 
 
 def _is_lenient(kind: Type) -> bool:
+    """Whether pydantic may accept data of another shape for this type, by coercion or through a validator."""
     while isinstance(kind, Wrapper):
         if isinstance(kind, Delegated):
             return not kind.is_model or bool(kind.inner.cls.__pydantic_decorators__.model_validators)  # type: ignore[attr-defined]  # a record
@@ -93,7 +100,10 @@ def _is_lenient(kind: Type) -> bool:
 
 
 def _distance(kind: Type, value: object) -> int:
-    """A member that takes plain data as it is comes before one that converts it. Any string is a path."""
+    """Rank a member for a value: 0 if it takes the value as it is, and 1 if it converts it.
+
+    Paths and bytes come last with 2, because nearly any string would fit them.
+    """
     cls = {decimal.Decimal: float, tuple: list}.get(type(value), type(value))
     if getattr(kind, "cls", None) is cls or (isinstance(kind, Scalar) and kind.choices and kind.is_class_of(value)):
         return 0
@@ -101,16 +111,16 @@ def _distance(kind: Type, value: object) -> int:
 
 
 def _members_for_map(members: list[Type], value: dict[Any, Any], *, prefers_dicts: bool) -> list[Type]:
-    """The member that a map names. Or else those whose constants it has, by how many of its keys they use."""
+    """Return the members that a map names, or else those whose constants it has, by how many keys they use."""
     records = {member: member.core for member in members if isinstance(member.core, Record)}
     if CLASS_KEY in value and (named := _named_members(members, value)):
         return named
     if isinstance(value.get(CLASS_KEY), str):
-        raise not_among([repr(each.cls.__name__) for each in records.values()], value[CLASS_KEY]).inside(CLASS_KEY)
+        raise not_among([repr(record.cls.__name__) for record in records.values()], value[CLASS_KEY]).inside(CLASS_KEY)
     if is_packed_array(value):
         return [member for member in members if isinstance(member.core, Array)] or members
     ranks = {member: _rank(member.core, value, prefers_dicts) for member in members}
-    possible = [member for member in members if ranks[member][0] >= 0]
+    possible = [member for member in members if ranks[member] != _CANNOT_FIT]
     if not possible and len(records) == len(members):
         _refuse_constant(list(records.values()), value)
     return sorted(possible or members, key=ranks.__getitem__, reverse=True)
@@ -122,7 +132,9 @@ def _named_members(members: list[Type], value: dict[Any, Any]) -> list[Type]:
     names = names_in(value)
     for name in names:
         named = [(member, cls) for member, cls in classes if full_name(cls) == name]
-        named = named or [(each, cls) for each, cls in classes if has_name(cls, name) and full_name(cls) not in names]
+        named = named or [
+            (member, cls) for member, cls in classes if has_name(cls, name) and full_name(cls) not in names
+        ]
         if named:
             # Only the first entry tells ``Page[int]`` from ``Page[str]``.
             named.sort(key=lambda pair: pair[1].__name__ != value[CLASS_KEY][0])
@@ -137,16 +149,17 @@ def _classes_of(kind: Type) -> list[type]:
 
 
 def _rank(kind: Type, value: dict[Any, Any], prefers_dicts: bool) -> tuple[int, bool, bool]:
-    """How many keys of a map a type uses, or -1 if it cannot fit, and then what decides a tie in MessagePack.
+    """Rank a type for a map. The result is (number of keys used, is a dict, has exactly these keys).
 
-    There, an instance would have its name beside a dict. Without a name, it has all the fields of its class.
+    The last two break ties, but only for MessagePack. Its sender would have named an instance that competes with a
+    dict, and writes all the fields of an instance that it does not name.
     """
     if not isinstance(kind, Record) or kind.is_root:
         return len(value), prefers_dicts and isinstance(kind, Dictionary), prefers_dicts
     if kind.tag_field and kind.tag_field not in value:
-        return -1, False, False
+        return _CANNOT_FIT
     if any(key in value and value[key] not in choices for key, choices in kind.constants.items()):
-        return -1, False, False
+        return _CANNOT_FIT
     is_dict = kind.flavor is Flavor.TYPED_DICT
     is_complete = is_dict or kind.written_keys == value.keys()
     return sum(key in value for key in kind.keys), prefers_dicts and is_dict, prefers_dicts and is_complete
@@ -165,5 +178,6 @@ def _refuse_constant(records: list[Record], value: dict[Any, Any]) -> None:
 
 def _shape_name(kind: Type) -> str:
     if isinstance(kind, Scalar) and kind.cls in TIME_EXAMPLES:
-        return TIME_EXAMPLES[kind.cls][0]
+        name, _ = TIME_EXAMPLES[kind.cls]
+        return name
     return next(shape for shape in ("str", "float", *SHAPES.values()) if shape in kind.shapes)

@@ -20,7 +20,8 @@ FORMAT: Final = (
     "write 'MINUTE HOUR DAY MONTH WEEKDAY', such as '30 2 * * MON-FRI', an alias such as '@daily', or an interval "
     "such as '@every 90m'"
 )
-MAX_INTERVAL_DAYS: Final = 366  # a larger number most likely has the wrong unit
+# A longer interval most likely has the wrong unit.
+MAX_INTERVAL_DAYS: Final = 366
 UNIT_S: Final = {"s": 1, "m": 60, "h": 3600, "d": 24 * 3600}
 _INTERVAL_PART: Final = re.compile(r" ?([0-9]{1,9}) ?((?:second|sec|minute|min|hour|day)s?|[smhd])")
 _ALIASES: Final = {
@@ -102,16 +103,22 @@ def cron_fields(expression: str) -> list[str]:
     return fields
 
 
+def _abbreviated(match: re.Match[str]) -> str:
+    """Shorten the name of a weekday or a month, or the beginning of one, to its three letters."""
+    word = match.group()
+    return word[:3] if f" {word}" in _NAMES else word
+
+
 def _translated(field: Field, term: str) -> str:
     """Translate ``?``, full names, and ranges that wrap around. Raises ``CronSimError``."""
     if term == "?" and field in (Field.DAY, Field.DOW):
         return "*"
-    term = re.sub("[A-Z]{4,}", lambda name: name[0][:3] if f" {name[0]}" in _NAMES else name[0], term)
-    span = re.fullmatch(r"(\w+)-(\w+)(?:/([1-9][0-9]?))?", term)
+    term = re.sub("[A-Z]{4,}", _abbreviated, term)
+    span = re.fullmatch(r"(?P<first>\w+)-(?P<last>\w+)(?:/(?P<step>[1-9][0-9]?))?", term)
     if span is None:
         return term
-    first = field.int(span[1])
-    last = field.int(span[2])
+    first = field.int(span["first"])
+    last = field.int(span["last"])
     if first <= last:
         return term
     if field is Field.HOUR and first <= 12 and last:
@@ -121,20 +128,21 @@ def _translated(field: Field, term: str) -> str:
         )
     values = _CYCLES[field].values
     wrapped = [*range(first, values.stop), *range(values.start, last + 1)]
-    return ",".join(map(str, wrapped[:: int(span[3] or 1)]))
+    step = int(span["step"] or 1)
+    return ",".join(map(str, wrapped[::step]))
 
 
 def pitfalls_of(fields: Sequence[str]) -> Iterator[str]:
     """For each valid part of an expression that does not mean what it seems to: its effect, and what to write."""
     for field, word in zip(Field, fields, strict=True):
-        stepped = re.fullmatch(r"(\*|\d+|\w+-\w+)/(\d+)", word)
+        stepped = re.fullmatch(r"(?P<range>\*|\d+|\w+-\w+)/(?P<step>\d+)", word)
         # With both kinds of day, a step is the idiom that requires both to match, and a list would not replace it.
         is_idiom = field in (Field.DAY, Field.DOW) and "*" not in (fields[Field.DAY], fields[Field.DOW])
         if stepped is None or is_idiom:
             continue
-        step = int(stepped[2])
+        step = int(stepped["step"])
         values, unit, period, _ = _CYCLES[field]
-        is_uneven = stepped[1] in ("*", "0") and len(values) % step != 0
+        is_uneven = stepped["range"] in ("*", "0") and len(values) % step != 0
         if is_uneven or step > len(values):
             matched = ",".join(map(str, sorted(field.parse(word))))
             interval = "" if field is Field.MONTH else f"schedule='@every {step}{unit[0]}' for a fixed interval, or "
@@ -156,11 +164,12 @@ def zone_of(name: object) -> tzinfo:
     if name is None or text.upper() == "UTC":
         return UTC
     try:
-        if text != "localtime":  # it differs between machines
+        # The zone "localtime" is refused, because it differs between machines.
+        if text != "localtime":
             return ZoneInfo(text)
     except (KeyError, ValueError, OSError):
         pass
-    known = {each.lower(): each for each in available_timezones() - {"localtime"}}
+    known = {zone.lower(): zone for zone in available_timezones() - {"localtime"}}
     if not known:
         raise UsageError(f"timezone={name!r:.100} needs the time zone database: run 'pip install tzdata'")
     raise UsageError(f"timezone={name!r:.100} is not a time zone: {_zone_advice(text.lower(), known)}")

@@ -56,7 +56,8 @@ if TYPE_CHECKING:
     import random
 
 FOREVER: Final = float("inf")
-GREET_INTERVAL_S: Final = 1.0  # two members whose views differ for a while must not greet each other endlessly
+# Greetings are rate-limited, so that two members whose views differ for a while do not greet each other endlessly.
+GREET_INTERVAL_S: Final = 1.0
 
 
 class Membership:
@@ -110,7 +111,8 @@ class Membership:
         self._heartbeats = HeartbeatSender(self.state, self._detector, self._self_state, lambda: self._rulings.digest)
         self.greetings = RateLimit(GREET_INTERVAL_S)
         self._due = -FOREVER
-        self._rare_due = -FOREVER  # of everything but heartbeats and the detector
+        # The next deadline of all parts except the heartbeats and the failure detector.
+        self._rare_due = -FOREVER
         self.excused_at = -FOREVER
         self.left = False
 
@@ -152,9 +154,10 @@ class Membership:
         before = self.state.now - silence_s
         extra_s = 0.0 if self.view.is_small_mesh else self._detector.timings.accuse_after_s
         return [
-            each.alive.contact
-            for each in self._detector
-            if each.is_monitored and each.silent_since < (before - extra_s if each.has_answered else before)
+            neighbour.alive.contact
+            for neighbour in self._detector
+            if neighbour.is_monitored
+            and neighbour.silent_since < (before - extra_s if neighbour.has_answered else before)
         ]
 
     def silent_since(self, node_id: str) -> float | None:
@@ -177,7 +180,7 @@ class Membership:
 
     @property
     def interval_s(self) -> float:
-        """Between two heartbeats, at the present size of the mesh."""
+        """The interval between two heartbeats, at the present size of the mesh."""
         return self._detector.timings.interval_s
 
     def has_asked_above(self, incarnation: int) -> bool:
@@ -206,7 +209,8 @@ class Membership:
         """Process a message. ``sender`` is the name that the connection has authenticated."""
         if sender in self.state.excluded:
             return ()
-        if type(message) is Heartbeat:  # the fast path: nearly all messages are heartbeats that change nothing
+        # Nearly all messages are heartbeats that change nothing, so those get a fast path.
+        if type(message) is Heartbeat:
             neighbour = self._detector.get(sender)
             if (
                 neighbour is not None
@@ -219,7 +223,8 @@ class Membership:
                 neighbour.heard_at = now
                 neighbour.paused_until = now + message.pause * neighbour.timings.interval_s
                 neighbour.number = message.number + message.pause
-                if self._due < self._heartbeats.due:  # else the node would wake to find that nobody is silent
+                # Move the detector's deadline, or the node would wake up only to find that nobody is silent.
+                if self._due < self._heartbeats.due:
                     self._detector.postpone()
                     self._due = min(self._heartbeats.due, self._detector.due, self._rare_due)
                 return ()
@@ -252,7 +257,8 @@ class Membership:
         self.begin(now)
         if not self.left and self.state.is_new(alive) and self.state.verifies(alive):
             self.state.meet(alive.contact)
-            self._self_state.seeds.pop(alive.node_id, None)  # this node admits it, and must not ask it for the same
+            # This node admits the newcomer, so it must not ask the newcomer for admission in turn.
+            self._self_state.seeds.pop(alive.node_id, None)
             self.records.expect(alive, alive.node_id)
         return self._end()
 
@@ -379,7 +385,8 @@ class Membership:
             for neighbour in self._detector:
                 if neighbour.alive.node_id not in leaders and (neighbour.is_connected or neighbour.is_monitored):
                     state.send_to(neighbour.alive.contact, Proposal(LAST_RANK, (left,)))
-            if len(state.view) == 1:  # others may be about to admit this node
+            # A node that is alone tells its seeds, which may be about to admit it.
+            if len(state.view) == 1:
                 for contact in self._self_state.seeds.values():
                     state.send_to(contact, Proposal(0, (left,)))
         self.left = True
@@ -405,7 +412,8 @@ class Membership:
             if message.incarnation != neighbour.alive.incarnation:
                 return
         elif neighbour.may_be_replaced:
-            return  # else the successor keeps it alive, and is refused for as long
+            # The message may be from a successor, which would keep the old process alive, and so be refused forever.
+            return
         neighbour.has_answered = True
         self._detector.heard(neighbour)
         if isinstance(message, Heartbeat) and message.number >= 0:
@@ -453,14 +461,15 @@ class Membership:
         if hello.alive.incarnation < member.incarnation:
             state.send_to(hello.alive.contact, JoinRefusal("superseded", member.incarnation))
             return
-        is_question = hello.size == 0  # from the sender's timer; any other may be the answer to an answer
+        # Only a hello of size 0 is sure to come from the sender's timer. Any other may answer an answer.
+        is_question = hello.size == 0
         if hello.digest != state.view.digest and (is_question or self.greetings.allows(member.node_id, state.now)):
             state.send(member.node_id, Hello(state.own, state.view.digest, len(state.view)))
         if hello.size > 0:
             self.exchange.process_digest(member.node_id, hello.digest)
 
     def _on_proposal(self, sender: str, message: Proposal) -> None:
-        """The sender need not be a member here: a joiner may be a leader before it has received the view."""
+        """Handle a proposal, even from a non-member: a joining node may be a leader before it has the view."""
         for statement in message.statements:
             if isinstance(statement, Left) and self.state.verifies(statement):
                 self._detector.record_leave(statement)
@@ -521,8 +530,9 @@ class Membership:
 
     def _on_view_update(self, sender: str, message: ViewUpdate) -> None:
         state = self.state
+        # Only the current view is skipped. An earlier one can return, when the member that joined last leaves.
         if message.digest == state.view.digest:
-            return  # an earlier view counts as new: a member that joined last and left leads back to it
+            return
         put, refuted = self._merger.select_alive(message)
         drop = self._merger.select_departures(sender, message, put)
         if refuted:
@@ -578,11 +588,13 @@ class Membership:
     def begin(self, now: float) -> None:
         """Start an input. If the input is late, this process did not run, and that time is nobody's silence."""
         state = self.state
-        if now < state.now:  # checked first: formatting two floats costs more than most inputs
+        # The test is outside ``check``, because formatting two floats costs more than most inputs.
+        if now < state.now:
             check(False, f"the monotonic time went back from {state.now} to {now}")
         state.now = now
         state.effects = []
-        late_s = now - max(self._due, self.excused_at)  # a delay is excused once, however many messages follow
+        # A delay is excused only once, however many messages follow it.
+        late_s = now - max(self._due, self.excused_at)
         if late_s > self._detector.timings.interval_s and late_s != FOREVER:
             self.excused_at = now
             self._detector.ignore_silence(late_s)
@@ -628,7 +640,8 @@ class Membership:
         self.records.follow(put, drop, source)
         self._leader.view_changed()
         for alive in put:
-            self._rulings.admitted(alive.node_id)  # its certificate was verified
+            # The member's certificate has been verified.
+            self._rulings.admitted(alive.node_id)
         self._detector.follow()
         self._heartbeats.hurry()
         self._proposals.view_changed()
@@ -719,9 +732,11 @@ class ViewMerger:
         """Process the departure of a node that is unknown here."""
         state = self.state
         if len(state.view) == 1:
-            state.record_unverified(gone)  # a joining node cannot check it, and trusts the member that admits it
+            # A joining node cannot check the departure, and trusts the member that admits it.
+            state.record_unverified(gone)
         elif is_answer:
-            state.send(gone.node_id, ViewUpdate(0, 0, (), (gone,)))  # this node has proposed that one, so notify it
+            # This node has proposed the departed one, which must now learn that it was removed.
+            state.send(gone.node_id, ViewUpdate(0, 0, (), (gone,)))
 
     @staticmethod
     def _has_returned(returning: dict[str, Alive], gone: Departure) -> bool:

@@ -18,7 +18,7 @@ import inspect
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from types import CodeType, FunctionType
+from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
 
 from zmesh.base.interpreter.internals import has_raise_statement, import_statements
@@ -35,13 +35,14 @@ def find_class(name: ClassName, function: object) -> type[Exception] | None:
     """Return the exception class with this name, or None. ``function`` is the step that raised the exception."""
     if not is_local(name):
         if not _is_error_class(loaded_object(*name)):
-            _rerun_imports(function, name[0].partition(".")[0])
+            module, _ = name
+            _rerun_imports(function, _package_of(module))
         found = loaded_object(*name)
         return found if _is_error_class(found) else _find_unique_by_name(name)
     # The class is defined inside a function, so each call of that function creates a new class. Search the step's
     # closures for the class that this job uses.
-    for each in _reachable_functions(function):
-        for value in _closure_of(each):
+    for helper in _reachable_functions(function):
+        for value in _closure_of(helper):
             if _is_error_class(value) and (value.__module__, value.__qualname__) == name:
                 return value  # type: ignore[no-any-return]  # it was just checked
     return None if is_private_to(name, function) else _find_unique_by_name(name)
@@ -49,7 +50,8 @@ def find_class(name: ClassName, function: object) -> type[Exception] | None:
 
 def is_local(name: ClassName) -> bool:
     """Whether the class is defined inside a function."""
-    return "<locals>" in name[1]
+    _, qualified_name = name
+    return "<locals>" in qualified_name
 
 
 def is_private_to(name: ClassName, function: object) -> bool:
@@ -60,9 +62,9 @@ def is_private_to(name: ClassName, function: object) -> bool:
     module, qualified_name = name
     owner = qualified_name.rpartition(".<locals>.")[0]
     owners = [
-        each
-        for each in _reachable_functions(function)
-        if (each.__module__, each.__code__.co_qualname) == (module, owner)
+        helper
+        for helper in _reachable_functions(function)
+        if (helper.__module__, helper.__code__.co_qualname) == (module, owner)
     ]
     # ``owners`` holds the function that defines the class. If that function never raises anything, it is probably a
     # class factory. Code outside the step can call a factory too, so the class is not private.
@@ -104,7 +106,12 @@ def _may_have_moved(old: str, new: str) -> bool:
 
     Moves between packages do not count, because unrelated packages use the same names, such as ``HTTPError``.
     """
-    return "__main__" in (old, new) or old.partition(".")[0] == new.partition(".")[0]
+    return "__main__" in (old, new) or _package_of(old) == _package_of(new)
+
+
+def _package_of(module: str) -> str:
+    package, _, _ = module.partition(".")
+    return package
 
 
 def placeholder_class(name: ClassName, bases: tuple[type[Exception], ...]) -> type[Exception]:
@@ -116,9 +123,9 @@ def placeholder_class(name: ClassName, bases: tuple[type[Exception], ...]) -> ty
 
 def _rerun_imports(function: object, package: str) -> None:
     """Execute the imports from ``package`` that occur in the function, or in functions that it refers to."""
-    for each in _reachable_functions(function):
-        for module, names in _imports_of(each):
-            if module.partition(".")[0] == package:
+    for helper in _reachable_functions(function):
+        for module, names in _imports_of(helper):
+            if _package_of(module) == package:
                 # An import may fail harmlessly, for example if the step wraps it in ``except ImportError``.
                 with suppress(Exception):
                     importlib.__import__(module, fromlist=names)
@@ -154,11 +161,15 @@ def _reachable_functions(function: Any) -> list[FunctionType]:
     """
     owner = type(getattr(function, "__self__", function))
     start = function if inspect.isroutine(function) else type(function).__call__
-    found = [each for each in [getattr(start, "__func__", start)] if type(each) is FunctionType]
-    for each in found:
-        names = [name for code in _codes_of(each.__code__) for name in code.co_names]
-        values = [*_closure_of(each), *map(each.__globals__.get, names)]
-        namespaces = [*owner.__mro__, *(value for value in values if type(value) is type(sys))]
+    start = getattr(start, "__func__", start)
+    if type(start) is not FunctionType:
+        return []
+    found = [start]
+    # The list grows while it is traversed.
+    for helper in found:
+        names = [name for code in _codes_of(helper.__code__) for name in code.co_names]
+        values = [*_closure_of(helper), *map(helper.__globals__.get, names)]
+        namespaces = [*owner.__mro__, *(value for value in values if type(value) is ModuleType)]
         values += [vars(space).get(name) for space in namespaces for name in names]
         for value in values:
             if type(value) is FunctionType and value not in found and len(found) < MAX_FUNCTIONS:
