@@ -6,7 +6,7 @@ import pytest
 
 from zmesh.base.records import AgentRecord
 from zmesh.errors import UnknownAgent
-from zmesh.registry.agent_index import NAMED_IDLERS, AgentIndex
+from zmesh.registry.agent_index import MAX_NAMED_AGENTS, AgentIndex
 
 
 def reason(directory: AgentIndex, capability: str, idle: dict[str, str]) -> str:
@@ -35,6 +35,6 @@ def test_those_that_have_it_are_named_with_what_keeps_them_from_work() -> None:
 
 def test_many_idle_agents_are_counted_and_not_named() -> None:
     directory = AgentIndex()
-    for agent_id in range(NAMED_IDLERS + 3):
+    for agent_id in range(MAX_NAMED_AGENTS + 3):
         directory.add("a", AgentRecord(agent_id, ("work",), healthy=False))
-    assert reason(directory, "work", {"a": ""}).endswith(f"agent {NAMED_IDLERS - 1} is unhealthy, and 3 more")
+    assert reason(directory, "work", {"a": ""}).endswith(f"agent {MAX_NAMED_AGENTS - 1} is unhealthy, and 3 more")

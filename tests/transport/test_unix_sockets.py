@@ -24,7 +24,14 @@ from zmesh.security import Identity
 from zmesh.security.crypto.handshake import PROOF_BYTES
 from zmesh.security.crypto.keys import z85_decode
 from zmesh.transport.connections import RETRY
-from zmesh.transport.unix_sockets import ACCEPT_AGAIN_S, HANDSHAKE_TIMEOUT_S, LISTEN_AGAIN_S, MAGIC, WELCOME, abstract_name
+from zmesh.transport.unix_sockets import (
+    ACCEPT_AGAIN_S,
+    HANDSHAKE_TIMEOUT_S,
+    LISTEN_AGAIN_S,
+    MAGIC,
+    WELCOME,
+    abstract_name,
+)
 from zmesh.transport.zeromq import NoMoreFiles
 
 NOBODY = 65_534  # a user without rights

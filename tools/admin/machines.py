@@ -241,7 +241,8 @@ def _revoked(node: str, outcome: Outcome) -> Iterator[Report]:
                 f"{zmesh.security.some_of(others)}"
             )
         lines.append(
-            f"withdrew the invitation {invitation.id}, which the revoked machine {used} (uses left: {invitation.left}){check}"
+            f"withdrew the invitation {invitation.id}, which the revoked machine {used} "
+            f"(uses left: {invitation.left}){check}"
         )
     lines += signed_again(outcome, name)
     lines.append(f"to undo this, run 'zmesh reinstate {name}'. To reuse the name, run 'zmesh invite --name {name}'")

@@ -102,6 +102,11 @@ LIVENESS_EVENTS: Final = (
 )
 
 
+def _parent_of(key: str) -> str:
+    parent, _, _ = key.rpartition("/")
+    return parent
+
+
 @exported_from("zmesh")
 class Coordination(Locks):
     """``network.coordinator``: locks, elections, singletons and keyed agents for the whole mesh.
@@ -156,8 +161,9 @@ class Coordination(Locks):
         for prefix in LOCKS:
             items, _ = await self._store.items(prefix, timeout_s)
             if prefix == WORK:
-                items = [item for item in items if item.key.rpartition("/")[0].endswith(QUEUE)]
-            for name, queue in groupby(items, lambda item: item.key.rpartition("/")[0]):
+                items = [item for item in items if _parent_of(item.key).endswith(QUEUE)]
+            # The keys of all candidates for one lock have the same parent.
+            for name, queue in groupby(items, lambda item: _parent_of(item.key)):
                 waiting = list(queue)
                 first = min(waiting, key=queue_position)
                 kind = prefix.strip("~/")
@@ -224,9 +230,12 @@ class Coordination(Locks):
         """
         interval_s = parse_interval(interval)
         work = with_term(function)
-        code = getattr(function, "__code__", None) if name is None else None
-        source = PurePath(code.co_filename).name if code is not None else ""
-        name = getattr(function, "__name__", "") if name is None else name
+        source = ""
+        if name is None:
+            name = getattr(function, "__name__", "")
+            code = getattr(function, "__code__", None)
+            if code is not None:
+                source = PurePath(code.co_filename).name
         if not name or name == "<lambda>":
             raise UsageError(
                 f"cannot derive a task name from {function!r:.80}: pass name=, with the same value on all nodes"
@@ -380,7 +389,7 @@ class Coordination(Locks):
                 self._node_changed(event.node.node_id)
 
     def _node_changed(self, node_id: str) -> None:
-        """Most nodes of a large mesh are no hosts or workers, and their changes must not cause a check of those."""
+        """Recheck all work if it depends on this node. Most nodes of a large mesh are neither hosts nor workers."""
         if self._processes.note_change(node_id):
             self._nodes_changed()
 
@@ -399,17 +408,17 @@ class Coordination(Locks):
         self._is_draining = True
         for work in self._drainables:
             work.drain()
-        singletons = self._singletons.values()
-        keyed = self._keyed.values()
-        await asyncio.gather(*(each.pause() for each in singletons), *(each.rest(is_on=True) for each in keyed))
+        pausing = [singleton.pause() for singleton in self._singletons.values()]
+        draining = [keyed.rest(is_on=True) for keyed in self._keyed.values()]
+        await asyncio.gather(*pausing, *draining)
 
     @property
     def unfinished(self) -> int:
         """Internal. The number of singletons, jobs and keyed-agent shards that this node still runs."""
-        singletons = self._singletons.values()
-        keyed = self._keyed.values()
-        jobs = sum(each.unfinished for each in self._drainables)
-        return jobs + sum(each.is_running for each in singletons) + sum(each.owned for each in keyed)
+        singletons = sum(1 for singleton in self._singletons.values() if singleton.is_running)
+        slots = sum(keyed.owned for keyed in self._keyed.values())
+        jobs = sum(work.unfinished for work in self._drainables)
+        return jobs + singletons + slots
 
     async def leave(self, timeout_s: float) -> None:
         """Internal. Hand all work over before the node leaves, and wait at most ``timeout_s`` for the work to end."""
@@ -419,7 +428,7 @@ class Coordination(Locks):
         # The node waits for its own tasks at shutdown. Use a separate ``Tasks`` group, because draining may hang.
         draining = Tasks(self._incidents).spawn(self.rest())
         try:
-            leaving = (each.leave(timeout_s) for each in self._drainables)
+            leaving = (work.leave(timeout_s) for work in self._drainables)
             await asyncio.gather(asyncio.wait((draining,), timeout=timeout_s), *leaving)
             if not draining.done():
                 singletons = [singleton.name for singleton in self._singletons.values() if singleton.is_running]

@@ -101,7 +101,7 @@ class NetworkInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The relays that forward traffic to this node, for peers that cannot connect directly."""
 
 
-# This is the time between checks of free disk space, as a multiple of ``Timers.idle_interval_s``.
+# The time between checks of free disk space, as a multiple of ``Timers.idle_interval_s``.
 DISK_CHECK_INTERVALS: Final = 5
 DRAIN_TIMEOUT_S: Final = 5.0
 # After a failed start, each component gets this long to close.
@@ -179,6 +179,7 @@ class Node:
         verifier = Verifier(identity.mesh_id, identity.authority_public)
         self._rulings = self.home.open_rulings()
         self._revocations = Verifier(identity.mesh_id, identity.authority_public, self._rulings)
+        # ``is_revoked`` caches the two dicts below, for one digest of the rulings and one version of the registry.
         self._revoked_version = (0, 0)
         self._revoked_at_ms: dict[str, int] = {}
         self._certificates: dict[str, bytes] = {}
@@ -419,11 +420,17 @@ class Node:
 
     @property
     def state_host(self) -> StateHost:
-        return self._state_host or self.begin_state()[0]
+        if self._state_host is not None:
+            return self._state_host
+        state_host, _ = self.begin_state()
+        return state_host
 
     @property
     def coordination(self) -> Coordination:
-        return self._coordination or self.begin_state()[1]
+        if self._coordination is not None:
+            return self._coordination
+        _, coordination = self.begin_state()
+        return coordination
 
     def begin_state(self) -> tuple[StateHost, Coordination]:
         """Return the shared state and coordination components, starting them if needed. Call this on the event loop."""
@@ -714,7 +721,7 @@ class Node:
             with suppress(KeystoreError):
                 self._certificates = self._rulings.members() if self._revoked_at_ms else {}
             self._revoked_version = version
-        machine = node_id.partition("/")[0]
+        machine, _, _ = node_id.partition("/")
         if machine not in self._revoked_at_ms:
             return False
         certificate = self.registry.certificate_of(node_id) or self._certificates.get(machine)
@@ -776,7 +783,7 @@ class Node:
         # Wait before reporting, because an agent that moves is briefly listed on both nodes.
         await asyncio.sleep(self._settling_s)
         both = [self.registry.agents_of(node).get(agent_id) for node in (self.record.node_id, other)]
-        if any(each is None or UNREACHABLE_KEY in each.metadata for each in both):
+        if any(agent is None or UNREACHABLE_KEY in agent.metadata for agent in both):
             return
         is_ours = self.registry.home_of(agent_id) == self.record.node_id
         owner = "this node" if is_ours else f"node {other}"

@@ -459,8 +459,7 @@ class Loader:
         return best or errors[0]
 
     def _with_all_keys(self, union: Alternatives, member: Type, value: Any, loaded: Any) -> Any:
-        """Add the undeclared keys to a loaded ``TypedDict``. Its choice among several was a guess, which must lose
-        none.
+        """Add the undeclared keys to a loaded ``TypedDict``. Choosing it was a guess, so no key may be lost.
 
         The caller loads the member, because another frame in the recursion would lower the limit on nesting.
         """

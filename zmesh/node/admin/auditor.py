@@ -376,7 +376,7 @@ class Auditor:
     # -- when the log cannot be written --------------------------------------------------------------------------------
 
     def _on_write_error(self, reason: str) -> None:
-        """Pass a write error from the log's thread to the event loop. An empty reason means that writing works again."""
+        """Pass a write error from the log's thread to the event loop. An empty reason means that it has ended."""
         try:
             self._runtime.loop.call_soon_threadsafe(self._handle_write_error, reason)
         except RuntimeError:

@@ -286,7 +286,7 @@ class MeshInventory:
                     self._rpc.notify(record.node_id, InventoryChanged())
 
     async def _fetch(self, record: NodeRecord, timeout_s: float) -> Unreached | None:
-        """Fetch and store the entries of an issuer. Return None on success, and otherwise the reason for the failure."""
+        """Fetch and store the entries of an issuer. Return None on success, and otherwise why it has failed."""
         name = record.node_id
         pages: list[bytes] = []
         # Where the next page starts. The last page sets this to 0.
