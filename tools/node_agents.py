@@ -116,8 +116,7 @@ def load_application(specs: Sequence[str]) -> Application:
             is_repeated = (definition.start, definition.stop) in hooks
             hooks.append((definition.start, definition.stop))
             definitions.append(replace(definition, start=None, stop=None) if is_repeated else definition)
-        module_name, _, _ = spec.partition(":")
-        module = _imported(module_name, spec)
+        module = _imported(spec.partition(":")[0], spec)
         lifespans.update(dict.fromkeys(_lifespans(module)))
         _warn_of_undeclared_lifespan(module)
         middleware.update(dict.fromkeys(_middleware(module)))

@@ -331,8 +331,7 @@ def run_program(program: str, body: Callable[[], int]) -> int:
 
 def output_lost(error: OSError) -> NoReturn:
     """End the program because it cannot write any more. The reason is only printed if there may be a reader."""
-    # EIO means that the terminal is gone.
-    if error.errno in (errno.EPIPE, errno.EIO):
+    if error.errno in (errno.EPIPE, errno.EIO):  # EIO means that the terminal is gone
         raise BrokenPipeError from error
     discard_output()
     raise NetworkError(f"cannot write to standard output: {error.strerror}") from error

@@ -18,7 +18,7 @@ _DAY_AND_CLOCK: Final = re.compile(
 
 
 def past_time(text: str) -> datetime:
-    """A duration counts back from now, and a time of day is today's. Raises ``UsageError``."""
+    """Parse a past time. A duration counts back from now, and a time of day is today's. Raises ``UsageError``."""
     with suppress(ValueError, OverflowError):
         ago_s = duration(text.removesuffix("ago")).total_seconds()
         return datetime.fromtimestamp(max(0, datetime.now(UTC).timestamp() - ago_s), UTC)
@@ -30,7 +30,7 @@ def past_time(text: str) -> datetime:
 
 
 def future_time(text: str) -> datetime:
-    """A duration counts from now, and a time of day is its next occurrence. Raises ``UsageError``."""
+    """Parse a future time. A duration counts from now, and a time of day is the next one. Raises ``UsageError``."""
     now = datetime.now(UTC)
     with suppress(ValueError, OverflowError):
         return now + duration(text.strip().removeprefix("in"))
@@ -44,7 +44,7 @@ def future_time(text: str) -> datetime:
 
 
 def _moment(text: str, default_day: date) -> datetime:
-    """Raises ``ValueError``."""
+    """Parse a date, a time of day or both, and return the moment in UTC. Raises ``ValueError``."""
     words = " ".join(text.lower().split())
     if words == "now":
         return datetime.now(UTC)
@@ -58,6 +58,10 @@ def _moment(text: str, default_day: date) -> datetime:
     if match["half"]:
         if not 1 <= hour <= 12:
             raise ValueError(text)
-        hour = hour % 12 + (12 if match["half"] == "pm" else 0)
-    offset = "Z" if match["offset"] in ("z", "utc") else match["offset"] or ""
+        hour %= 12
+        if match["half"] == "pm":
+            hour += 12
+    offset = match["offset"] or ""
+    if offset in ("z", "utc"):
+        offset = "Z"
     return datetime.fromisoformat(f"{day}T{hour:02}{match['rest'] or ':00'}{offset}").astimezone(UTC)

@@ -29,6 +29,7 @@ def summarize(payload: bytes, encoding: Encoding) -> str:
     value = _value_summary(payload, is_json=encoding == Encoding.JSON)
     if encoding and value is not None:
         return value
+    # A character has at most four bytes in UTF-8.
     text = payload[: 4 * SHOWN_CHARACTERS].decode(errors="backslashreplace")
     shown = SHOWN_CHARACTERS if value is None else 4 * SHOWN_ITEMS
     if len(text) > shown or len(payload) > 4 * SHOWN_CHARACTERS:
@@ -57,11 +58,15 @@ def _abbreviated(value: Any) -> Any:
         return _array_summary(value)
     if isinstance(value, dict):
         fields = islice(((key, part) for key, part in value.items() if key != wire.CLASS_KEY), SHOWN_FIELDS)
-        more = {"...": f"{len(value):,} keys"} if len(value) > SHOWN_FIELDS else {}
-        return {str(key): _abbreviated(part) for key, part in fields} | more
+        shown = {str(key): _abbreviated(part) for key, part in fields}
+        if len(value) > SHOWN_FIELDS:
+            shown["..."] = f"{len(value):,} keys"
+        return shown
     if isinstance(value, list):
-        rest = [f"... {len(value):,} items"] if len(value) > SHOWN_ITEMS else []
-        return [*map(_abbreviated, value[:SHOWN_ITEMS]), *rest]
+        items = list(map(_abbreviated, value[:SHOWN_ITEMS]))
+        if len(value) > SHOWN_ITEMS:
+            items.append(f"... {len(value):,} items")
+        return items
     if isinstance(value, str) and len(value) > SHOWN_CHARACTERS:
         return f"{value[:SHOWN_CHARACTERS]}... {len(value):,} characters"
     if isinstance(value, float) and not math.isfinite(value):
@@ -72,9 +77,11 @@ def _abbreviated(value: Any) -> Any:
 def _array_summary(value: dict[str, Any]) -> Any:
     """The items of a small array; the type and shape of any other. This needs no numpy."""
     dtype, shape = arrays.layout_of(value)
-    items = arrays.as_lists(dtype, shape, value["data"].view) if 0 < math.prod(shape) <= SHOWN_ITEMS else None
-    if items is not None:
-        return _abbreviated(items)
+    if 0 < math.prod(shape) <= SHOWN_ITEMS:
+        items = arrays.as_lists(dtype, shape, value["data"].view)
+        if items is not None:
+            return _abbreviated(items)
+    # A dtype such as "<f4" is shown as "float32".
     kind = {"f": "float", "i": "int", "u": "uint", "c": "complex"}.get(dtype[1])
     name = f"{kind}{8 * int(dtype[2:])}" if kind else dtype
     return f"<array {'x'.join(map(str, shape))} {name}>"

@@ -28,7 +28,8 @@ Network = TypeVar("Network")
 OPTIONS_ATTRIBUTE: Final = "_zmesh_function"
 ACTOR_ATTRIBUTE: Final = "__zmesh_actor__"
 LIFESPAN_ATTRIBUTE: Final = "_zmesh_lifespan"
-MAX_DURABLE_NAME_CHARS: Final = 200  # it is a part of keys in the Raft store
+# The name of a durable function is limited, because it becomes a part of keys in the Raft store.
+MAX_DURABLE_NAME_CHARS: Final = 200
 
 
 class FunctionOptions(NamedTuple):
@@ -58,8 +59,17 @@ class ActorOptions(NamedTuple):
     methods: list[tuple[FunctionType, FunctionOptions]]
 
 
-_OPTIONS: Final = FunctionOptions._fields
-JOB_OPTIONS: Final = _OPTIONS[_OPTIONS.index("retries") : _OPTIONS.index("read_only")]  # they need ``durable``
+# These options need ``durable=True``.
+JOB_OPTIONS: Final = (
+    "retries",
+    "backoff_s",
+    "time_limit_s",
+    "schedule",
+    "timezone",
+    "rate_limit",
+    "concurrency_key",
+    "concurrency_per_key",
+)
 
 # The options of each scheduled function, by its module, name and schedule. ``zmesh-node`` reports the unserved ones.
 declared_schedules: Final[dict[tuple[str, str, str], FunctionOptions]] = {}
@@ -168,7 +178,8 @@ def function(
         register_source(inner, name)
         try:
             setattr(inner, OPTIONS_ATTRIBUTE, own_options)
-        except AttributeError:  # a bound method or a built-in function takes no attributes
+        except AttributeError:
+            # A bound method or a built-in function takes no attributes, so it gets a wrapper that does.
             inner = partial(inner)
             setattr(inner, OPTIONS_ATTRIBUTE, own_options)
             return inner
@@ -220,10 +231,12 @@ def actor(cls: Any = None, /, *, name: str | None = None, idle_s: float = 300.0)
         if not isinstance(target, type):
             raise UsageError(f"@zmesh.actor decorates a class, not {target!r:.100}")
         own_name = name or target.__name__
-        names = [each for each in dir(target) if is_decorated(inspect.getattr_static(target, each, None))]
+        names = [
+            attribute for attribute in dir(target) if is_decorated(inspect.getattr_static(target, attribute, None))
+        ]
         if not names:
             raise UsageError(f"the actor {target.__name__} has no method with @zmesh.function, so nobody could call it")
-        methods = [_mark_method(target, each, own_name) for each in names]
+        methods = [_mark_method(target, attribute, own_name) for attribute in names]
         if len({options.name for _, options in methods}) < len(methods):
             raise UsageError(f"two methods of the actor {target.__name__} have the same name=: rename one of them")
         setattr(target, ACTOR_ATTRIBUTE, ActorOptions(own_name, idle_s, methods))
@@ -293,7 +306,7 @@ def is_lifespan(value: object) -> bool:
 
 
 def check_function_options(options: FunctionOptions) -> None:
-    """Raises ``UsageError``."""
+    """Raise ``UsageError`` if an option is invalid, or needs another one that is missing."""
     name = options.name
     durable = options.durable
     if name is not None and (type(name) is not str or not name):
@@ -311,13 +324,13 @@ def check_function_options(options: FunctionOptions) -> None:
 
 def _checked_raises(raises: Raises) -> tuple[type[Exception], ...]:
     classes: tuple[Any, ...] = tuple(raises) if isinstance(raises, Iterable) else (raises,)
-    if not all(isinstance(each, type) and issubclass(each, Exception) for each in classes):
+    if not all(isinstance(cls, type) and issubclass(cls, Exception) for cls in classes):
         raise UsageError(f"raises={raises!r:.100} must be a tuple of exception classes, such as (KeyError, ValueError)")
     return classes
 
 
 def check_durable_name(name: object) -> str:
-    """Raises ``UsageError``."""
+    """Return the name of a durable function. Raises ``UsageError`` if it is no valid one."""
     if callable(name):
         given = (function_options_of(name) or FunctionOptions()).name or getattr(name, "__name__", "NAME")
         raise UsageError(f"expected the name of a durable function, not the function itself: pass {given!r}")

@@ -125,11 +125,13 @@ def plain_checksum(
     """Return the checksum of an argument. ``key`` is its position, or its ``name`` if it has no position."""
     if _is_volatile(name, value, _Place.DATA):
         return WILDCARD
+    place = _Place.PROMPT if as_prose else _place_under(name, _Place.DATA)
     try:
-        form = canonical((key, _plain(value, _Place.PROMPT if as_prose else _place_under(name, _Place.DATA))))
+        form = canonical((key, _plain(value, place)))
     except (Mismatch, RecursionError):
         return WILDCARD
-    form = TEMPORARY_NAME.sub(b"/tmp", form) if ignores_temporary else form
+    if ignores_temporary:
+        form = TEMPORARY_NAME.sub(b"/tmp", form)
     return int.from_bytes(hashlib.blake2b(form, digest_size=8).digest())
 
 
@@ -200,6 +202,7 @@ def _place_under(name: object, place: _Place) -> _Place:
 
 
 def _plain(value: Any, place: _Place) -> Any:
+    """Return a value without its volatile parts, ready for ``canonical``."""
     is_prose = place in (_Place.PROMPT, _Place.MESSAGE)
     if isinstance(value, str):
         return _plain_text(value, place)
@@ -222,7 +225,8 @@ def _plain(value: Any, place: _Place) -> Any:
     if fields is not None:
         is_of_framework = any(cls.__module__.startswith(_MESSAGE_MODULES) for cls in type(value).__mro__)
         is_message = is_of_framework or _is_message(fields_of(value) or fields)
-        return type(value).__name__.partition("[")[0], _plain_fields(fields, _Place.MESSAGE if is_message else place)
+        class_name, _, _ = type(value).__name__.partition("[")
+        return class_name, _plain_fields(fields, _Place.MESSAGE if is_message else place)
     return [_plain(item, place) for item in value] if isinstance(value, list | tuple | deque) else value
 
 
@@ -240,7 +244,10 @@ def _plain_text(text: str, place: _Place) -> str:
     start = text[: 2 * MAX_TEXT_CHARS]
     as_prose = _compiled(_VOLATILE_IN_PROSE).sub("", start)
     is_data = place is _Place.DATA and len(list(islice(_WORD.finditer(as_prose), MIN_PROSE_WORDS))) < MIN_PROSE_WORDS
-    return (_compiled(_CLOCK).sub("", start) if is_data and as_prose != start else as_prose)[:MAX_TEXT_CHARS]
+    if is_data and as_prose != start:
+        # In data, dates and ids count. Only the readings of a clock are removed.
+        return _compiled(_CLOCK).sub("", start)[:MAX_TEXT_CHARS]
+    return as_prose[:MAX_TEXT_CHARS]
 
 
 def _is_message(fields: Mapping[Any, Any]) -> bool:

@@ -27,9 +27,11 @@ if TYPE_CHECKING:
 else:
     AgentNetwork = forward_reference("AgentNetwork")
 
-MAX_WAITING_REPORTS: Final = 64  # from a thread to the loop; beyond them, the oldest are dropped
+# At most this many progress reports of a thread wait for the event loop. Beyond that, the oldest are dropped.
+MAX_WAITING_REPORTS: Final = 64
 MAX_SLEEP_S: Final = 100 * 365 * 24 * 3600
-MAX_ID_CHARS: Final = 200  # of a step or a question
+# The limit on the id of a step or a question.
+MAX_ID_CHARS: Final = 200
 P = ParamSpec("P")
 R = TypeVar("R")
 

@@ -20,7 +20,7 @@ from zmesh.state.protocol.kv_store import VALUE_BYTES
 
 
 def codec_for(key: str, kind: object) -> ValueCodec:
-    """Raises ``UsageError`` for a type that cannot be serialized."""
+    """Return the codec for a key's values. Raises ``UsageError`` for a type that cannot be serialized."""
     try:
         return UNTYPED if kind is None else TypedCodec(key, kind)
     except Mismatch as error:
@@ -42,8 +42,10 @@ class TypedCodec(ValueCodec):
         if self._kind is bytes:
             return bytes(value)
         data = self._exact_json(value, packed)
+        if data is None:
+            return PACKED_MARK + packed
         # ``zmesh.unpack`` would take a single digit for MessagePack, so a space follows it.
-        return PACKED_MARK + packed if data is None else data.ljust(2)
+        return data.ljust(2)
 
     def from_bytes(self, data: bytes | None) -> Any:
         if data is None or self._kind is bytes:
@@ -92,11 +94,12 @@ class TypedCodec(ValueCodec):
         return value
 
     def _pack(self, value: object) -> bytes:
+        """Encode a value as MessagePack, and check that it can be read as the key's type. Raises ``UsageError``."""
         try:
             packed = self._writer.write(value)
             received = self._read(packed)
             # An unrelated class would be read as the declared one, if that has defaults for its fields.
-            are_records = all(wire.field_names(type(each)) is not None for each in (value, received))
+            are_records = all(wire.field_names(type(item)) is not None for item in (value, received))
             if are_records and not isinstance(value, type(received)):
                 raise Mismatch("", f"got `{type(value).__name__}`")
         except Mismatch as error:
@@ -134,9 +137,9 @@ def readable_value(value: Any) -> Any:
     """Like ``readable_bytes``, for any result of ``State.contents``."""
     value = wire.untyped(value, for_json=True)
     if isinstance(value, list):
-        return [_readable_part(each) for each in value]
+        return [_readable_part(item) for item in value]
     if isinstance(value, dict):
-        return {field: _readable_part(each) for field, each in value.items()}
+        return {field: _readable_part(item) for field, item in value.items()}
     return readable_bytes(value) if isinstance(value, bytes) else value
 
 

@@ -21,7 +21,7 @@ logger = logging.getLogger("zmesh.topics")
 
 
 def check_event(runtime: NodeRuntime, agent_id: int, event: DeferredEvent) -> None:
-    """Raises ``MessageTooLarge`` or ``Refused`` if publishing the event would."""
+    """Check that an event can be published. Raises ``MessageTooLarge`` or ``Refused``."""
     checked_payload(event.payload, runtime.max_message_bytes)
     if event.is_durable:
         checked_payload(event.payload, ATTACHMENT_BYTES, "the limit for durable messages")

@@ -65,7 +65,7 @@ class StateCodec:
         report_assignments(cls, _new_drafts)
 
     def decode(self, data: bytes) -> Any:
-        """Raises ``TypeError``."""
+        """Create an instance from a stored state. Raises ``TypeError`` if the state does not match the class."""
         if not data:
             return self._cls()
         instance = self._read(data)
@@ -85,7 +85,7 @@ class StateCodec:
             raise TypeError(f"the state of {self._name} does not match the types of its fields: {error}") from None
 
     def encode(self, instance: object) -> bytes:
-        """Raises ``TypeError``."""
+        """Encode an instance with all its fields. Raises ``TypeError`` if one cannot be serialized."""
         try:
             data = self._reader.writer.write(instance)
         except Mismatch as error:
@@ -123,7 +123,8 @@ class Draft:
         self._attributes = codec.fields.union(getattr(self.instance, "__dict__", ()))
         # Each entry refers to its object, so that no other object gets the same id.
         self._unknown: dict[int, tuple[object, Fields]] = {}
-        self.assigned: set[str] = set()  # It is filled only for a new actor.
+        # The names of the attributes that the method has set. They are tracked only for a new actor.
+        self.assigned: set[str] = set()
         if not stored:
             _new_drafts[id(self.instance)] = self
         elif codec.encode(self.instance) != stored:
@@ -143,6 +144,7 @@ class Draft:
             data = bytes(_visit_records(self.instance, Raw(data), self._restore_unknown))
         if data == self._stored or (not self._stored and self._is_untouched(data)):
             return self._stored
+        # Check now that the next call can read this state.
         self._codec.decode(data)
         return data
 
@@ -161,7 +163,8 @@ class Draft:
 
     def _restore_unknown(self, value: object, _record: Record, fields: Fields) -> None:
         if id(value) in self._unknown:
-            fields.update(self._unknown[id(value)][1])
+            _, unknown = self._unknown[id(value)]
+            fields.update(unknown)
 
 
 def _visit_records(value: Any, encoded: Raw, visit: Callable[[object, Record, Fields], None]) -> Raw:
@@ -198,7 +201,7 @@ class ActorState:
         raise UsageError(f"{self._value.key} is a typed actor: call its methods with remote(), not with keyed()")
 
     async def load(self) -> bytes:
-        """Raises ``MinorityPartition``, ``Refused``."""
+        """Return the state, and read it from the store if needed. Raises ``MinorityPartition`` or ``Refused``."""
         async with self._loading:
             if self.cached is None:
                 item = await self._value.item()

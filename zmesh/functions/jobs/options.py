@@ -19,12 +19,14 @@ from zmesh.functions.jobs.status import JobStatus
 from zmesh.messaging.validation import check_seconds
 
 JOB_ONLY_OPTIONS: Final = ("delay_s", "start_at", "time_limit_s")
-MAX_SECONDS: Final = 10 * 365 * 24 * 3600  # a larger number is most likely a timestamp
+# A larger number of seconds is most likely a timestamp.
+MAX_SECONDS: Final = 10 * 365 * 24 * 3600
 DEFAULT_BACKOFF: Final = Backoff(1.0, 300.0)
 # A job with this tag can only shorten its function's time limit. Nodes of earlier versions keep a tag when they rewrite
 # a job's record, but would drop a new field.
 CAPPED_TAG: Final = "time_limit_capped"
-# What to use for a job instead. ``idempotent`` is missing, because every job moves on when its worker is lost.
+# The options that apply only to calls, each with advice for jobs. ``idempotent`` is not among them, because every job
+# moves on when its worker is lost.
 _CALL_ONLY_OPTIONS: Final = {
     "timeout_s": "use time_limit_s= to limit the job, or result(timeout_s=) to limit the wait for it",
     "idle_timeout_s": "use time_limit_s= to limit the job",
@@ -57,7 +59,10 @@ class RetryPolicy(NamedTuple):
     backoff: Backoff = DEFAULT_BACKOFF
 
     def delay_ms(self, failures: int, identity: str) -> int:
-        """The jitter is derived from the identity of the job or step, so it is the same in each run of a simulation."""
+        """Return the delay before the next retry.
+
+        The jitter is derived from the identity of the job or step, so it is the same in each run of a simulation.
+        """
         import random  # Only workers need it, and a client starts sooner without it.
 
         return ceil(self.backoff.pause_s(failures, random.Random(ascii((identity, failures)))) * 1000)
@@ -68,7 +73,7 @@ NO_RETRIES: Final = RetryPolicy()
 
 
 def checked_retry_policy(retries: int, backoff_s: float | tuple[float, float] | None) -> RetryPolicy:
-    """Raises ``UsageError``."""
+    """Build a policy from the user's options. Raises ``UsageError`` if they are invalid."""
     if type(retries) is not int or retries < 0:
         raise UsageError(f"retries={retries!r:.60} must be a non-negative integer")
     if backoff_s is None:
@@ -110,7 +115,7 @@ def checked_job_options(given: Mapping[str, Any]) -> JobOptions:
 
 
 def checked_time_limit(time_limit_s: float | None) -> float | None:
-    """Raises ``UsageError``."""
+    """Return a time limit as a float. Raises ``UsageError`` if it is invalid."""
     check_seconds(time_limit_s=time_limit_s)
     if time_limit_s is not None and time_limit_s > MAX_SECONDS:
         raise UsageError(f"time_limit_s={time_limit_s!r:.60} is more than 10 years: pass a duration in seconds")

@@ -27,11 +27,9 @@ from zmesh.security.policy.enforcer import machine_of
 from zmesh.security.propagation import Reach, Unreached
 from zmesh.security.rulings_file import Rulings
 
-# How long to wait for this node to apply a change. That normally takes milliseconds.
-LOCAL_APPLY_TIMEOUT_S: Final = 5.0
+OWN_S: Final = 5.0  # for the control thread of this node, which needs milliseconds
 FIRST_POLL_S: Final = 0.02
-# In a large mesh, nodes are asked in turns. One whose turn comes near the timeout still gets up to this long.
-LATE_TURN_S: Final = 2.0
+LATE_TURN_S: Final = 2.0  # for a node of a large mesh whose turn comes when the timeout is nearly over
 LONGEST_POLL_S: Final = 0.5
 OFF: Final = "offline or unreachable: will be updated when it reconnects"
 NOT_STORED: Final = "cannot store the change, and will lose it on restart: run 'zmesh doctor' on that machine"
@@ -64,10 +62,8 @@ class PropagationCheck:
         self._rpc = rpc
         self._problems = problems
         self._revocation_of = revocation_of
-        # This copy of the rulings is updated only from the disk, so it shows what is stored.
-        self._stored: Rulings | None = None
-        # The tickets of the requests that wait for an answer, by the node that has asked.
-        self._answering: dict[Outbox, list[int]] = {}
+        self._stored: Rulings | None = None  # it learns only from the disk
+        self._answering: dict[Outbox, list[int]] = {}  # the tickets that wait for an answer
         plane.dispatcher.register_control(AskRulings, self._handle_request)
 
     async def wait(
@@ -87,7 +83,7 @@ class PropagationCheck:
         ]
         until = self._runtime.clock() + timeout_s
         try:
-            async with asyncio.timeout(self._runtime.with_min_wait(LOCAL_APPLY_TIMEOUT_S)):
+            async with asyncio.timeout(self._runtime.with_min_wait(OWN_S)):
                 await self._until_own_applied()
         except TimeoutError:
             return Reach(
@@ -99,15 +95,15 @@ class PropagationCheck:
         async def confirm(record: NodeRecord) -> Unreached | None:
             return await self._confirm(record, max(until - self._runtime.clock(), least_s), timeout_s, ignored)
 
-        failures = await query_each(
+        verdicts = await query_each(
             confirm, records, least_s, lambda record: Unreached(record.node_id, "not_asked", NOT_ASKED)
         )
         reached = [
             machine_of(record.node_id) if record.client else record.node_id
-            for record, failure in zip(records, failures, strict=True)
-            if failure is None
+            for record, verdict in zip(records, verdicts, strict=True)
+            if verdict is None
         ]
-        unreached = await self.unreached([record.node_id for record in records], failures, concerns, OFF)
+        unreached = await self.unreached([record.node_id for record in records], verdicts, concerns, OFF)
         return Reach(tuple(sorted(set(reached))), tuple(unreached))
 
     def is_awaited(self, node_id: str) -> bool:
@@ -130,46 +126,36 @@ class PropagationCheck:
         concerns: Callable[[str], bool] = lambda machine: True,
         why_off: str = "offline or unreachable",
     ) -> list[Unreached]:
-        """List the nodes that a command has not reached.
-
-        These are the failures among the ``answers`` of the asked ``nodes``, and all other expected machines and nodes,
-        which are offline or cut off.
-        """
-        asked = {machine_of(node_id) for node_id in (self._runtime.node_id, *nodes)}
+        """The failures among the answers of these nodes, and the other machines and nodes, which are off or cut off."""
+        asked = {machine_of(each) for each in (self._runtime.node_id, *nodes)}
         expected = await self.expected()
-        off = {
-            machine.name
-            for machine in expected
-            if concerns(machine.name) and asked.isdisjoint((machine.name, machine.home))
-        }
+        off = {each.name for each in expected if concerns(each.name) and asked.isdisjoint((each.name, each.home))}
         off |= {
             name for name in await self._lost(expected) if concerns(machine_of(name)) and machine_of(name) not in off
         }
-        failed = [answer for answer in answers if isinstance(answer, Unreached) and self.is_awaited(answer.node_id)]
+        failed = [each for each in answers if isinstance(each, Unreached) and self.is_awaited(each.node_id)]
         failed += [Unreached(name, "off", why_off) for name in off.difference(nodes)]
-        return sorted(failed, key=lambda answer: answer.node_id)
+        return sorted(failed, key=lambda each: each.node_id)
 
     async def expected(self) -> list[Machine]:
         """The other machines that can take part."""
         now_ms = self._runtime.wall_ms()
-        # Without an inventory, fall back on the registry. The error is reported where the inventory is written.
-        with suppress(KeystoreError):
+        with suppress(KeystoreError):  # reported where the inventory is written; the decision is made all the same
             if (inventory := await in_thread(self._home.inventory)) is not None:
                 listing = await in_thread(inventory.listing, now_ms, warns=False)
-                return [machine for machine in listing.expected(now_ms) if machine.name not in inventory.own]
-        names = [node.node_id for node in self._registry.nodes() if not (node.is_client or node.is_ephemeral)]
+                return [each for each in listing.expected(now_ms) if each.name not in inventory.own]
+        names = [each.node_id for each in self._registry.nodes() if not (each.is_client or each.is_ephemeral)]
         return [Machine(name=machine_of(name)) for name in names if not self._revocation_of(name)]
 
     async def _lost(self, expected: list[Machine]) -> set[str]:
         """Nodes that may be frozen or cut off, although another node of their machine has answered."""
-        machines = {machine.name for machine in expected}
-        gone = [node for node in self._registry.nodes() if self._registry.table.is_gone(node.node_id)]
-        silent = {node.node_id for node in gone if not (node.has_left or node.is_client)}
-        # A silent node of this machine counts only if its process is still running.
-        running: set[str] = set()
+        machines = {each.name for each in expected}
+        gone = [each for each in self._registry.nodes() if self._registry.table.is_gone(each.node_id)]
+        silent = {each.node_id for each in gone if not (each.has_left or each.is_client)}
+        running: set[str] = set()  # on this machine, the others are known to have ended
         if silent:
             with suppress(KeystoreError):
-                running = {node.node_id for node in await in_thread(self._home.local_nodes)}
+                running = {each.node_id for each in await in_thread(self._home.local_nodes)}
         return {name for name in silent if name in running or machine_of(name) in machines}
 
     async def _until_own_applied(self) -> None:
@@ -182,7 +168,6 @@ class PropagationCheck:
             await asyncio.sleep(FIRST_POLL_S)
 
     async def _confirm(self, record: NodeRecord, wait_s: float, timeout_s: float, ignored: str) -> Unreached | None:
-        """Poll one node. Return None once it has the rulings, and otherwise the reason why it has not."""
         name = record.node_id
         if not record.has_policies:
             return Unreached(name, "earlier_version", IGNORES)
@@ -206,14 +191,12 @@ class PropagationCheck:
     async def _report_of(self, record: NodeRecord) -> RulingsReport | None:
         if record.node_id == self._runtime.node_id:
             return await self._own_report()
-        # An earlier version cannot be asked. Its heartbeats have a digest, which is assumed to be stored too.
-        if not record.supports_rulings:
+        if not record.supports_rulings:  # an earlier version, whose heartbeats say nothing about its disk
             digest = self._control.rulings_digest(record.node_id)
             return RulingsReport(0, digest, digest)
         try:
             return await self._rpc.call(record.node_id, AskRulings, RulingsReport)
-        except NetworkError:
-            # The node has restarted, or is gone.
+        except NetworkError:  # it has restarted, or is gone
             return None
 
     # -- this node -----------------------------------------------------------------------------------------------------
@@ -239,7 +222,7 @@ class PropagationCheck:
         self._answering.setdefault(reply_to, []).append(request.ticket)
 
     async def _answer(self, reply_to: Outbox) -> None:
-        """Answer all waiting requests of a node with one report, so that it occupies at most one thread."""
+        """One thread for each node that asks, however often it does."""
         try:
             own = await self._own_report()
         finally:

@@ -23,7 +23,10 @@ RETRY_WATCH_S: Final = 0.5
 
 
 class StateOperations:
-    """A write is answered only when it is on disk, because the client may outlive this node."""
+    """Carries out the requests of clients for shared state. A request has its key in the field ``function``.
+
+    A write is answered only when it is on disk, because the client may outlive this node.
+    """
 
     def __init__(self, network: AgentNetwork, reference: NodeReference) -> None:
         self._reference = reference
@@ -34,6 +37,7 @@ class StateOperations:
 
     async def perform(self, request: Request, _on_progress: object) -> bytes:
         given = decode(request.payload, type=StateArguments)
+        # The reads are exactly the operations that a client may always send again.
         carry_out = self._read if request.op.rules.resend is ResendRule.ALWAYS else self._write
         with _sending_states():
             return encode(await carry_out(request.op, request.function, given))
@@ -82,7 +86,7 @@ class StateOperations:
                     yield encode(value)
 
     def _watch(self, request: Request) -> AsyncGenerator[Any]:
-        """The client applies the timeout of a watch, because only the client knows when its reader waits."""
+        """Open a watch without a timeout. The client applies that, because only it knows when its reader waits."""
         given = decode(request.payload, type=StateArguments)
         key = request.function
         match request.op:
@@ -112,7 +116,7 @@ def _timeout_s(given: StateArguments) -> float:
 
 
 def _checked_txn(data: bytes) -> Txn:
-    """Raises ``UsageError`` for the reserved keys of locks and jobs."""
+    """Decode a client's transaction. Raises ``UsageError`` if it uses the reserved keys of locks and jobs."""
     txn = decode_command(data)
     if not isinstance(txn, Txn):
         raise UsageError("a client can send only transactions to the Raft store")

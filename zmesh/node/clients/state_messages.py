@@ -41,10 +41,18 @@ class StateArguments(Struct, omit_defaults=True):
 
 
 def state_request(op: Op, key: str, timeout_s: float | None = None, **arguments: Any) -> Request:
-    """Raises ``UsageError``. The timeout also limits the wait for a node that is stalled or restarts."""
-    timeout_s = None if timeout_s is None or isinstance(timeout_s, DefaultTimeout) else float(timeout_s)
+    """Build the request for an operation on a key. Raises ``UsageError`` for an argument that cannot be sent.
+
+    The timeout also limits the wait for a node that is stalled or restarts.
+    """
+    if timeout_s is None or isinstance(timeout_s, DefaultTimeout):
+        timeout_s = None
+        options = Options()
+    else:
+        timeout_s = float(timeout_s)
+        options = Options(timeout_s=max(timeout_s, MIN_NODE_WAIT_S))
     try:
         payload = write(StateArguments(timeout_s=timeout_s, **arguments))
     except Mismatch as error:
         raise UsageError(f"an operation on {key!r} got an invalid argument: {error}") from None
-    return Request(op, key, payload, Options(timeout_s=None if timeout_s is None else max(timeout_s, MIN_NODE_WAIT_S)))
+    return Request(op, key, payload, options)

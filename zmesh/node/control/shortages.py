@@ -61,12 +61,11 @@ class ShortageMonitor:
         self._was_paused = is_paused
         if not is_low:
             return Shortage.NONE
-        if is_paused:
-            reason = f"this node can neither accept nor open connections, because {too_many_files()}"
-        else:
-            reason = (
-                f"this process has nearly reached its limit of {file_limit()} open files, at which it cannot "
-                "connect to other nodes: close some, or raise it with `ulimit -n`"
-            )
+        reason = (
+            f"this node can neither accept nor open connections, because {too_many_files()}"
+            if is_paused
+            else f"this process has nearly reached its limit of {file_limit()} open files, at which it cannot "
+            "connect to other nodes: close some, or raise it with `ulimit -n`"
+        )
         self._incidents.begin(IncidentKind.NO_MORE_FILES, source=self._node_id, reason=reason)
         return Shortage.FILES

@@ -43,12 +43,12 @@ def batch_name(last_position: int) -> str:
 def read_batch(key: str, value: bytes) -> Iterator[tuple[int, OutputItem]]:
     """The items of a batch, with their positions."""
     items = _decode(value)
-    last_position = int(key.rpartition(" ")[2])
-    return enumerate(items, start=last_position - len(items) + 1)
+    _, _, last_position = key.rpartition(" ")
+    return enumerate(items, start=int(last_position) - len(items) + 1)
 
 
 def encode_emitted(value: object) -> bytes:
-    """Raises ``TypeError`` and ``MessageTooLarge``."""
+    """Encode a value of ``Context.emit`` as JSON. Raises ``TypeError`` and ``MessageTooLarge``."""
     try:
         json = write(value, as_json=True)
     except Mismatch as error:

@@ -84,7 +84,7 @@ class OutputReader:
         return page.items, record.has_ended and not page.more
 
     async def _wait(self) -> None:
-        """Raises the error that has ended a watch."""
+        """Wait for new output or the job's end. The first call starts the watches, and a failed one raises here."""
         if not self._watches:
             output = watch_forever(self._store.strong, self._prefix + JOB_OUTPUT, self._read_again, self._buffer)
             self._watches = [asyncio.create_task(output), asyncio.create_task(self._watch_status())]
