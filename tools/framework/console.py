@@ -230,7 +230,7 @@ class ConsoleLogHandler(logging.Handler):
         self._console.lines(self.format(record).splitlines())
 
 
-# This is the size of the largest message.
+# No message can be larger than this.
 MAX_INPUT_BYTES = 64 * 1024 * 1024
 
 
