@@ -4,7 +4,6 @@ Nothing here knows about meshes, peers or agents beyond their plain data types, 
 of zmesh except ``zmesh.errors``. Put code here only if several components need it.
 
     model.py        the public data types: agents, nodes, messages, shared values
-    config.py       ``NetworkConfig``, timings and presets, address parsing, settings from variables and files
     records.py      what a node announces about itself to the other members
     incidents.py    faults and refusals that an operator should know of, and the log that deduplicates them
     statistics.py   counters and histograms, and their snapshots
@@ -18,6 +17,7 @@ of zmesh except ``zmesh.errors``. Put code here only if several components need 
     extras.py       the optional dependencies, and the command that installs them
     lazy.py         deferred imports and cached properties, which keep the start of a program short
     version.py      the version of zmesh
+    config/         ``NetworkConfig``, timings and presets, address parsing, settings from variables and files
     http/           HTTP clients for etcd and Consul
     interpreter/    all patches of Python, and all uses of asyncio's private names
     process/        this process and its operating system: event loop, tasks, timers, threads, forks

@@ -1,6 +1,6 @@
 """Detects neighbours that are silent or lose heartbeats, and decides when to accuse them.
 
-To *accuse* a neighbour is to propose its removal from the mesh. The timeouts are in ``zmesh/base/config.py``.
+To *accuse* a neighbour is to propose its removal from the mesh. The timeouts are in ``zmesh/base/config/timings.py``.
 
 The accusing node may itself be faulty. So, as in HashiCorp's Lifeguard, a node waits longer if its recent accusations
 were wrong, or if most neighbours fall silent at once.
