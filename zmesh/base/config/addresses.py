@@ -1,7 +1,7 @@
 """Parses the addresses of nodes, gateways and discovery services.
 
-A node's address is ``tcp://HOST:PORT``. The scheme and the port (default 7650) are optional. Two forms are refused
-because they are ambiguous:
+A node's address is ``tcp://HOST:PORT``, with an optional scheme and port (default 7650). Two forms are refused because
+they are ambiguous:
 - A single word such as "desk", which might not be meant as a host name.
 - An IPv6 address without brackets, whose last part could be a port. Brackets are optional if the address names an
   interface, as in ``fe80::1%eth0:7650``.
@@ -25,11 +25,12 @@ MAX_PORT = 65_535 - (PORTS_PER_NODE - 1)
 MAX_NAME_LENGTH = 253
 
 _SCHEME = "tcp://"
-_HOST_AND_PORT = re.compile(r"(\[[^\[\]/\s]+\]|[\da-fA-F:.]+%[^\[\]:/\s]+|[^\[\]:/\s]+)(?::(\d{1,5}))?")
+# The host is an IPv6 address in brackets, an IPv6 address with an interface, or anything without a colon.
+_HOST_AND_PORT = re.compile(r"(?P<host>\[[^\[\]/\s]+\]|[\da-fA-F:.]+%[^\[\]:/\s]+|[^\[\]:/\s]+)(?::(?P<port>\d{1,5}))?")
 _NAME = re.compile(r"\w([\w-]*\w)?(\.\w([\w-]*\w)?)*\.?")
 _EXAMPLES = f"tcp://10.0.0.5:{DEFAULT_PORT}, tcp://[fd00::2]:{DEFAULT_PORT} or tcp://desk.local:{DEFAULT_PORT}"
 LAST_PORT = 65_535
-_EVERYWHERE = ("*", "0.0.0.0", "::")
+_WILDCARD_HOSTS = ("*", "0.0.0.0", "::")
 _QUERY = r"/?(?:\?(?P<query>.*))?"
 # These query parameters configure TLS in an etcd or Consul URL. The names match the options of curl and etcdctl.
 _TLS_OPTIONS = ("cacert", "cert", "key")
@@ -49,7 +50,7 @@ class TlsFiles:
     """The PEM files for TLS connections to etcd or Consul."""
 
     cacert: Path | None = None  # None selects the system's certificate authorities.
-    cert: Path | None = None  # This is the client certificate.
+    cert: Path | None = None  # None means that the client presents no certificate.
     key: Path | None = None  # None means that the key is in ``cert``.
 
     def named(self) -> dict[str, Path]:
@@ -92,7 +93,7 @@ def parse_address(address: str) -> tuple[str, int]:
     The host ``*`` means all interfaces. Port 0 means any free port.
     """
     host, port = _split(address)
-    return host, _port(port, address)
+    return host, _parse_port(port, address)
 
 
 def parse_listen(address: str | None) -> tuple[str, int | None]:
@@ -100,11 +101,16 @@ def parse_listen(address: str | None) -> tuple[str, int | None]:
 
     If the address has no port, ``port`` is None, and the node looks for a free one.
     """
-    host, port = _split("*" if address is None else address)
-    return host, None if port is None else _port(port, str(address))
+    if address is None:
+        return "*", None
+    host, port = _split(address)
+    if port is None:
+        return host, None
+    return host, _parse_port(port, address)
 
 
 def _split(address: str) -> tuple[str, str | None]:
+    """Split a node's address into its validated host and the text of its port, if it has one."""
     if not isinstance(address, str):
         raise ConfigurationError(f"an address must be a string, such as {_EXAMPLES}, not {address!r:.80}")
     scheme, _, rest = address.strip().rpartition("://")
@@ -112,11 +118,10 @@ def _split(address: str) -> tuple[str, str | None]:
         raise ConfigurationError(f"address {address!r}: only tcp:// is supported, as in {_EXAMPLES}")
     match = _HOST_AND_PORT.fullmatch(rest.removesuffix("/"))
     if match is None:
-        raise ConfigurationError(f"address {address!r} is not {_form(rest)}")
-    host = match[1]
-    port = match[2]
-    if not scheme and port is None and not _is_clear(host):
-        raise ConfigurationError(f"address {address!r} is not {_form(host)}")
+        raise ConfigurationError(f"address {address!r} is not {_suggested_form(rest)}")
+    host, port = match.groups()
+    if not scheme and port is None and not _looks_like_host(host):
+        raise ConfigurationError(f"address {address!r} is not {_suggested_form(host)}")
     if "%" in host and not host.startswith("["):
         host = f"[{host}]"
     _check_host(host, f"address {address!r}")
@@ -126,7 +131,7 @@ def _split(address: str) -> tuple[str, str | None]:
 def parse_peer_address(address: str) -> tuple[str, int]:
     """Parse the address of another node into ``(host, port)``. Raises ``ConfigurationError``."""
     host, port = parse_address(address)
-    if host in _EVERYWHERE or port == 0:
+    if host in _WILDCARD_HOSTS or port == 0:
         raise ConfigurationError(
             f"address {address!r} can be listened on, but not connected to: use an address such as {_EXAMPLES}"
         )
@@ -139,19 +144,25 @@ def parse_http_address(address: str) -> tuple[str, int, bool]:
     Raises ``ConfigurationError``.
     """
     scheme, _, rest = address.strip().removesuffix("/").rpartition("://")
-    match = _HOST_AND_PORT.fullmatch(f"127.0.0.1:{rest}" if rest.isdecimal() else rest)
-    if scheme.lower() not in ("", "http", "https") or match is None or match[2] is None or int(match[2]) > LAST_PORT:
+    scheme = scheme.lower()
+    if rest.isdecimal():
+        rest = f"127.0.0.1:{rest}"
+    match = _HOST_AND_PORT.fullmatch(rest)
+    if scheme not in ("", "http", "https") or match is None or match["port"] is None or int(match["port"]) > LAST_PORT:
         raise ConfigurationError(f"address {address!r} must be HOST:PORT or https://HOST:PORT, as in 127.0.0.1:8080")
-    host = match[1].strip("[]")
-    return "0.0.0.0" if host == "*" else host, int(match[2]), scheme.lower() == "https"
+    host = match["host"].strip("[]")
+    if host == "*":
+        host = "0.0.0.0"
+    return host, int(match["port"]), scheme == "https"
 
 
 def parse_zmq_address(address: str) -> tuple[str, int]:
     """Parse the address of the ZeroMQ frontend. The default host is 127.0.0.1. Raises ``ConfigurationError``."""
     try:
-        return parse_http_address(f"http://{address.removeprefix('tcp://')}")[:2]
+        host, port, _has_tls = parse_http_address(f"http://{address.removeprefix('tcp://')}")
     except ConfigurationError:
         raise ConfigurationError(f"address {address!r} must be PORT or HOST:PORT, as in 0.0.0.0:5555") from None
+    return host, port
 
 
 def parse_etcd_address(address: str) -> EtcdAddress:
@@ -163,7 +174,9 @@ def parse_etcd_address(address: str) -> EtcdAddress:
     if match is None:
         raise ConfigurationError(f"an etcd address must have the form {_ETCD_FORM}; write '@' in a password as %40")
     scheme = "https" if match["scheme"] == "etcds" else "http"
-    members = [_server(member, _ETCD_PORT, "each etcd endpoint", _ETCD_FORM) for member in match["hosts"].split(",")]
+    members = [
+        _parse_server(member, _ETCD_PORT, "each etcd endpoint", _ETCD_FORM) for member in match["hosts"].split(",")
+    ]
     endpoints = tuple(f"{scheme}://{host}:{port}" for host, port in members)
     return EtcdAddress(endpoints, unquote(match["user"] or ""), unquote(match["password"] or ""), _tls_files(match))
 
@@ -186,14 +199,16 @@ def _tls_files(address: re.Match[str]) -> TlsFiles:
     return TlsFiles(**files)
 
 
-def _server(text: str, default_port: int, what: str, form: str) -> tuple[str, int]:
+def _parse_server(text: str, default_port: int, what: str, form: str) -> tuple[str, int]:
     """Parse the host and port of a server that is not a zmesh node. An IPv6 address stays in brackets."""
     match = _HOST_AND_PORT.fullmatch(text.strip())
-    port = int(match[2] or default_port) if match is not None else 0
-    if match is None or match[1] in _EVERYWHERE or not 0 < port <= 65_535:
-        raise ConfigurationError(f"{what} must be HOST or HOST:PORT, as in {form}")
-    _check_host(match[1], f"{what}, {text.strip()!r}")
-    return match[1], port
+    if match is not None:
+        host = match["host"]
+        port = int(match["port"] or default_port)
+        if host not in _WILDCARD_HOSTS and 0 < port <= LAST_PORT:
+            _check_host(host, f"{what}, {text.strip()!r}")
+            return host, port
+    raise ConfigurationError(f"{what} must be HOST or HOST:PORT, as in {form}")
 
 
 DiscoveryAddress = ConsulAddress | EtcdAddress | DnsAddress
@@ -221,7 +236,7 @@ def _parse_consul_address(address: str) -> ConsulAddress:
     match = _CONSUL.fullmatch(address)
     if match is None:
         raise ConfigurationError(f"a Consul address must have the form {_CONSUL_FORM}")
-    host, port = _server(match["host"], _CONSUL_PORT, "a Consul", _CONSUL_FORM)
+    host, port = _parse_server(match["host"], _CONSUL_PORT, "a Consul", _CONSUL_FORM)
     scheme = "https" if match["scheme"] == "consuls" else "http"
     return ConsulAddress(f"{scheme}://{host}:{port}", unquote(match["token"] or ""), _tls_files(match))
 
@@ -234,9 +249,9 @@ def _parse_dns_address(address: str) -> DnsAddress:
             "port"
         )
     if match["server"] is None:
-        return DnsAddress(match["name"], _port(match["port"], address))
-    host, port = _server(match["server"], _DNS_PORT, "a DNS server", _DNS_FORM)
-    return DnsAddress(match["name"], _port(match["port"], address), (host.strip("[]"), port))
+        return DnsAddress(match["name"], _parse_port(match["port"], address))
+    host, port = _parse_server(match["server"], _DNS_PORT, "a DNS server", _DNS_FORM)
+    return DnsAddress(match["name"], _parse_port(match["port"], address), (host.strip("[]"), port))
 
 
 def without_secrets(address: str) -> str:
@@ -252,14 +267,17 @@ def parse_advertised(text: str) -> tuple[str, int | None]:
     """
     host = re.sub(r"^tcp://|/$", "", text.strip(), flags=re.IGNORECASE)
     port = None
-    if not _is_ipv6(host) or ":" in host.partition("%")[2]:
+    _, _, interface = host.partition("%")
+    is_ipv6_without_port = _is_ipv6(host) and ":" not in interface
+    if not is_ipv6_without_port:
         if (match := _HOST_AND_PORT.fullmatch(host)) is None:
             raise ConfigurationError(f"address {text!r} is not {_advertised_form(host)}")
-        host = match[1]
-        port = None if match[2] is None else _port(match[2], text)
+        host = match["host"]
+        if match["port"] is not None:
+            port = _parse_port(match["port"], text)
         if not _is_ipv6(host):
             _check_host(host, f"address {text!r}")
-    if host.strip("[]") in _EVERYWHERE or port == 0:
+    if host.strip("[]") in _WILDCARD_HOSTS or port == 0:
         raise ConfigurationError(f"address {text!r} is not an address that other nodes can connect to")
     return host.strip("[]"), port
 
@@ -283,6 +301,7 @@ def endpoint_of(host: str, port: int) -> str:
 
 
 def normalize_advertised(text: str) -> str:
+    """Validate an ``advertise`` address, and return it as HOST or HOST:PORT."""
     host, port = parse_advertised(text)
     if port is None:
         return host
@@ -300,7 +319,7 @@ def _check_host(host: str, what: str) -> None:
         raise ConfigurationError(f"{what}: {host!r} is neither an IP address nor a host name")
 
 
-def _port(text: str | None, address: str) -> int:
+def _parse_port(text: str | None, address: str) -> int:
     port = int(text) if text is not None else DEFAULT_PORT
     if port > MAX_PORT:
         raise ConfigurationError(
@@ -310,12 +329,12 @@ def _port(text: str | None, address: str) -> int:
     return port
 
 
-def _is_clear(host: str) -> bool:
+def _looks_like_host(host: str) -> bool:
     """Whether ``host`` is clearly a host name or an IP address, rather than an arbitrary word."""
     return host in ("*", "localhost") or host.startswith("[") or "%" in host or "." in host.rstrip(".")
 
 
-def _form(host: str) -> str:
+def _suggested_form(host: str) -> str:
     """Suggest a valid form for an address. The result follows the words "is not" in an error message."""
     if _is_ipv6(host):
         shorter, _, port = host.rpartition(":")

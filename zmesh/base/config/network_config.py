@@ -184,20 +184,21 @@ class NetworkConfig:
     """
 
     def __post_init__(self) -> None:
-        left_out = [each.name for each in fields(self) if isinstance(getattr(self, each.name), _Default)]
-        elsewhere = chosen_elsewhere([SETTINGS_BY_FIELD[name] for name in left_out])
-        found = frozenset(name for name in left_out if SETTINGS_BY_FIELD[name].key in elsewhere)
+        omitted = [member.name for member in fields(self) if isinstance(getattr(self, member.name), _Default)]
+        external_values = chosen_elsewhere([SETTINGS_BY_FIELD[name] for name in omitted])
+        found = frozenset(name for name in omitted if SETTINGS_BY_FIELD[name].key in external_values)
+        # The dataclass is frozen, so plain assignment would raise.
         object.__setattr__(self, "found_elsewhere", found)
-        for each in fields(self):
-            if not each.init:
+        for member in fields(self):
+            if not member.init:
                 continue
-            value = getattr(self, each.name)
-            default = each.default
+            value = getattr(self, member.name)
+            default = member.default
             if isinstance(default, _Default):
                 default = default.value
-            if each.name in left_out:
-                value = elsewhere.get(SETTINGS_BY_FIELD[each.name].key, default)
-            object.__setattr__(self, each.name, _value_of_field(each.name, value, default))
+            if member.name in omitted:
+                value = external_values.get(SETTINGS_BY_FIELD[member.name].key, default)
+            object.__setattr__(self, member.name, _value_of_field(member.name, value, default))
         self._check_sizes()
         check_timings(self.effective_timings)
         if self.strong is not None and importlib.util.find_spec("aiohttp") is None:
@@ -275,7 +276,7 @@ def _unpickle(config: NetworkConfig, state: list[object]) -> None:
 
     ``state`` has values but no field names. Its length identifies the release, and therefore the fields.
     """
-    values = {each.name: getattr(each.default, "value", each.default) for each in fields(config)}
+    values = {member.name: getattr(member.default, "value", member.default) for member in fields(config)}
     released = (_FIRST_FIELDS.split(), _SECOND_FIELDS.split(), _THIRD_FIELDS.split())
     version_0_5 = [name for name in values if name not in ("hang_timeout_s", "store_limit_bytes")]
     layouts = {len(names): names for names in (*released, version_0_5, list(values))}
@@ -297,10 +298,12 @@ def _value_of_field(name: str, value: object, default: object) -> object:
     if value is None and setting.kind in (ValueKind.TEXT, ValueKind.LIST, ValueKind.DIRECTORY):
         # None selects the default, so that ``home=os.environ.get("DATA")`` works.
         value = default
-    return None if value is None and default is None else setting.read(value, name)
+    if value is None and default is None:
+        return None
+    return setting.read(value, name)
 
 
 # Passing these defaults to ``NetworkConfig`` makes it ignore environment variables and the settings file.
 PLAIN_SETTINGS: dict[str, Any] = {
-    each.name: each.default.value for each in fields(NetworkConfig) if isinstance(each.default, _Default)
+    member.name: member.default.value for member in fields(NetworkConfig) if isinstance(member.default, _Default)
 }

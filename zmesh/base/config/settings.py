@@ -98,7 +98,7 @@ class Setting(Struct, frozen=True):
                 form = f" ({self.metavar})" if ":" in self.metavar else ""
                 raise ConfigurationError(f"{source} must be {self.kind.value}{form}, not {describe_type(value)}")
         try:
-            return _NUMBERS[self.kind](value)
+            return _SCALAR_PARSERS[self.kind](value)
         except (KeyError, OverflowError, TypeError, ValueError):
             raise ConfigurationError(f"{source} is {value!r:.100}, but must be {self.kind.value}") from None
 
@@ -172,11 +172,13 @@ def _size_with_unit(value: Any) -> int:
     match = re.fullmatch(r"(\d{1,9}(?:\.\d+)?) ?([kmgt])(i?b?)", str(value).lower())
     if match is None:
         return _size(value)
-    base = 1000 if match[3] == "b" else 1024
-    return int(float(match[1]) * base ** " kmgt".index(match[2]))
+    number, prefix, suffix = match.groups()
+    base = 1000 if suffix == "b" else 1024
+    exponent = {"k": 1, "m": 2, "g": 3, "t": 4}[prefix]
+    return int(float(number) * base**exponent)
 
 
-_NUMBERS: Mapping[ValueKind, Callable[[object], Value]] = {
+_SCALAR_PARSERS: Mapping[ValueKind, Callable[[object], Value]] = {
     ValueKind.SWITCH: lambda value: SWITCH_WORDS[str(value).strip().lower()],
     ValueKind.SECONDS: positive,
     ValueKind.COUNT: count,
@@ -195,6 +197,7 @@ _TYPE_NAMES: Mapping[type, str] = {
 
 
 def describe_type(value: object) -> str:
+    """Name the type of a value for an error message, without showing the value."""
     return _TYPE_NAMES.get(type(value), f"a {type(value).__name__}")
 
 
@@ -462,6 +465,7 @@ _PROGRAM_ONLY = (
     Setting("handler_concurrency", kind=ValueKind.COUNT),
     Setting("idle_link_s", kind=ValueKind.SECONDS),
 )
+# The keys are the field names of ``NetworkConfig``. Only ``node_id`` differs from the key of its setting.
 SETTINGS_BY_FIELD = {
     {"name": "node_id"}.get(setting.key, setting.key): setting for setting in (*ALL_SETTINGS, *_PROGRAM_ONLY)
 }
@@ -519,12 +523,13 @@ def read_settings_file(path: str) -> dict[str, Value]:
         found = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         what, line = _split_toml_error(str(error), text)
-        typeset = re.search("[\N{NO-BREAK SPACE}\u2018-\u201f]", text.splitlines()[line - 1] if text else "")
-        advice = (
-            f" (the line contains {typeset[0]!a}, a non-breaking space or a curly quote: replace it with a plain one)"
-            if typeset
-            else ""
-        )
+        advice = ""
+        bad_line = text.splitlines()[line - 1] if text else ""
+        if typographic := re.search("[\N{NO-BREAK SPACE}\u2018-\u201f]", bad_line):
+            advice = (
+                f" (the line contains {typographic.group()!a}, a non-breaking space or a curly quote: replace it with "
+                "a plain one)"
+            )
         raise ConfigurationError(f"{path}, line {line}: not valid TOML: {what}{advice}") from None
     known = {setting.key: setting for setting in ALL_SETTINGS if setting.in_file}
     for key in found:
@@ -554,7 +559,10 @@ def _split_toml_error(message: str, text: str) -> tuple[str, int]:
     match = re.fullmatch(r"(.*) \(at (?:line (\d+), column \d+|end of document)\)", message, re.DOTALL)
     if match is None:
         return message, 1
-    return match[1], int(match[2]) if match[2] else max(1, len(text.splitlines()))
+    description, line = match.groups()
+    if line is None:
+        return description, max(1, len(text.splitlines()))
+    return description, int(line)
 
 
 def nearest(word: str, known: Collection[str]) -> str:

@@ -181,10 +181,19 @@ def membership_settings(timings: Timings) -> MembershipSettings:
     return structs.replace(settings, near=_heartbeats(timings), forget_after_s=timings.forget_after_s)
 
 
+# These fields of ``MembershipSettings`` are multiplied by the factor from ``timeout_scale_of``.
 _SCALED_FIELDS = (
-    "probe_wait_s ask_wait_s hold_s lossy_hold_s takeover_s batch_max_s join_quiet_s timeout_scale "
-    "proposal_retry_s "
-    "hello_interval_s reunion_interval_s"
+    "probe_wait_s",
+    "ask_wait_s",
+    "hold_s",
+    "lossy_hold_s",
+    "takeover_s",
+    "batch_max_s",
+    "join_quiet_s",
+    "timeout_scale",
+    "proposal_retry_s",
+    "hello_interval_s",
+    "reunion_interval_s",
 )
 
 
@@ -198,5 +207,5 @@ def _adapted(settings: MembershipSettings, timings: Timings) -> MembershipSettin
         suspect_after_s=max(settings.wide.suspect_after_s, timings.suspect_after_s),
         accuse_after_s=max(settings.wide.accuse_after_s, timings.dead_after_s),
     )
-    scaled = {name: getattr(settings, name) * timeout_scale_of(timings) for name in _SCALED_FIELDS.split()}
+    scaled = {name: getattr(settings, name) * timeout_scale_of(timings) for name in _SCALED_FIELDS}
     return structs.replace(settings, wide=wide, **scaled)
