@@ -15,16 +15,16 @@ from msgspec import Struct, field
 
 from tests.subjects.faults import faults_with_disks
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.anti_entropy import (
+from zmesh.state.protocol.anti_entropy.copies import AntiEntropySettings
+from zmesh.state.protocol.anti_entropy.effects import (
     Acked,
-    AntiEntropy,
-    AntiEntropySettings,
     Dropped,
     Effect,
     KeysChanged,
     SendShardMessage,
     Synchronised,
 )
+from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_codec import (
     decode_anti_entropy,
     encode_anti_entropy,
@@ -380,7 +380,7 @@ class StoreProcess(Process):
         """As a quorum would: have others say that they have it, and ask one for what it has."""
         self._count += 1
         self._claims[self._count] = claimed
-        self._perform(self.machine.request_acks(self._count, claimed.shard, claimed.key, claimed.removed))
+        self._perform(self.machine.quorums.request_acks(self._count, claimed.shard, claimed.key, claimed.removed))
         self.host.after(CLAIMED_S, self._forget, self._count)
         layout = self._layout()
         node = self._rng.choice(layout.replicas[claimed.shard])
@@ -390,7 +390,7 @@ class StoreProcess(Process):
             self._perform([SendShardMessage(node, read, is_urgent=True)])
 
     def _forget(self, ticket: int) -> None:
-        self.machine.forget(ticket)
+        self.machine.quorums.forget(ticket)
         del self._claims[ticket]
 
     def _change(self, shard: Shard, key: str, written: Written) -> None:

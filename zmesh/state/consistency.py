@@ -26,7 +26,8 @@ from zmesh.state.causal_history import (
     decode_causes,
 )
 from zmesh.state.lost_writes import LostWrites, missing_writes, skip_lost_dots
-from zmesh.state.protocol.anti_entropy import LOST_AFTER_S, QuorumRefused, ReadAnswered
+from zmesh.state.protocol.anti_entropy.copies import LOST_AFTER_S
+from zmesh.state.protocol.anti_entropy.effects import QuorumRefused, ReadAnswered
 from zmesh.state.protocol.anti_entropy_messages import ReadAnswer, ReadRequest
 from zmesh.state.protocol.crdt import SHARDS, Dot, ItemKind, Shard
 from zmesh.state.protocol.interests import Need

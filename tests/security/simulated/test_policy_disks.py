@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.support.directed import directed, knows
-from zmesh.state.protocol.anti_entropy import AntiEntropy
+from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.crdt import SHARDS
 from zmesh.state.weak.access_check import HAND_OVER_S
 from zmesh.testing.storage import SimulatedReplicaStorage, SimulatedShardsDisk

@@ -11,7 +11,9 @@ import pytest
 
 import zmesh
 from zmesh.state.consistency import Quorum, QuorumOperation
-from zmesh.state.protocol.anti_entropy import AntiEntropy, QuorumRefused, ReadAnswered, ShardCopy
+from zmesh.state.protocol.anti_entropy.copies import ShardCopy
+from zmesh.state.protocol.anti_entropy.effects import QuorumRefused, ReadAnswered
+from zmesh.state.protocol.anti_entropy.quorums import QuorumExchange
 from zmesh.state.protocol.crdt import SHARDS, shard_of
 from zmesh.state.protocol.kv_store import Get, Put
 from zmesh.state.protocol.placement import Epoch, Placement, PlacementCandidate
@@ -332,12 +334,12 @@ def written_and_read_after_a_restart() -> list[bytes | None]:
 def answer_as_released(monkeypatch: pytest.MonkeyPatch) -> None:
     """Holders answer before they know the epoch."""
 
-    def quorum_copy(self: AntiEntropy, number: int, epoch: int) -> ShardCopy | None:
+    def quorum_copy(self: QuorumExchange, number: int, epoch: int) -> ShardCopy | None:
         copy = self.copies.get(number)
-        return copy if copy is not None and copy.is_replica and epoch >= self.epoch else None
+        return copy if copy is not None and copy.is_replica and epoch >= self.placement.epoch else None
 
-    monkeypatch.setattr(AntiEntropy, "is_early", lambda *_: False)
-    monkeypatch.setattr(AntiEntropy, "quorum_copy", quorum_copy)
+    monkeypatch.setattr(QuorumExchange, "defer_if_early", lambda *_: False)
+    monkeypatch.setattr(QuorumExchange, "quorum_copy", quorum_copy)
 
 
 def count_as_released(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,7 +14,7 @@ from tests.support.real_meshes import PATIENCE_S, node_of, until
 from zmesh import ConsistencyLevel, MinorityPartition
 from zmesh.base.backoff import Backoff
 from zmesh.state import consistency as levels
-from zmesh.state.protocol.anti_entropy import AntiEntropy
+from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_messages import Message
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.strong.members import MemberSelector

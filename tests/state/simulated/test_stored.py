@@ -12,7 +12,8 @@ import pytest
 
 import zmesh
 from zmesh.errors import JournalError
-from zmesh.state.protocol.anti_entropy import AntiEntropy, AntiEntropySettings
+from zmesh.state.protocol.anti_entropy.copies import AntiEntropySettings
+from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.placement import EpochPlanner
 from zmesh.state.weak import store as weak_store

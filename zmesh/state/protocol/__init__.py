@@ -7,12 +7,10 @@ The drivers are in ``state/weak`` and ``state/strong``, and docs/spec/09 to 12 s
 For the weak store:
 
 - ``crdt``: a shard, the delta CRDT that all value types are built on
-- ``anti_entropy``: how the copies of a shard become equal
+- ``anti_entropy/``: how the copies of a shard become equal
 - ``anti_entropy_messages``: its messages
-- ``anti_entropy_pages``: how a shard is listed in pages, and how messages are split
-- ``anti_entropy_deltas``: how long contexts and vector clocks are sent only once
-- ``interests``: which changes of a shard each observer gets, and which part it compares
 - ``anti_entropy_codec``: the encoding of its messages, and of stored rows
+- ``interests``: which changes of a shard each observer gets, and which part it compares
 - ``placement``: which nodes store a shard, how shards move, and quorums
 
 For the Raft store:

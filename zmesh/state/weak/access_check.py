@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from zmesh.base.model import RESERVED_KEYS
 from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import ANYTHING, Act
-from zmesh.state.protocol.anti_entropy import ShardCopy
+from zmesh.state.protocol.anti_entropy.copies import ShardCopy
 from zmesh.state.protocol.anti_entropy_messages import (
     Digest,
     KeyListing,

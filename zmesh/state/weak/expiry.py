@@ -9,7 +9,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from zmesh.base.clock_steps import ClockSteps
-from zmesh.state.protocol.anti_entropy import ShardCopy
+from zmesh.state.protocol.anti_entropy.copies import ShardCopy
 from zmesh.state.protocol.anti_entropy_messages import MAX_LEFT_MS, ItemMessage, Push, ShardPage
 from zmesh.state.protocol.crdt import MAX_SKEW_MS, CrdtItem, Dot
 from zmesh.state.weak.committer import Committer

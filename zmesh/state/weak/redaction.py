@@ -17,7 +17,7 @@ from typing import Final
 from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.security.policy.enforcer import AccessControl
 from zmesh.security.policy.rules import Actor
-from zmesh.state.protocol.anti_entropy import ShardCopy
+from zmesh.state.protocol.anti_entropy.copies import ShardCopy
 from zmesh.state.protocol.anti_entropy_messages import Digest
 from zmesh.state.protocol.crdt import CausalContext, Commit, Dot, ItemKind, ItemRow, Shard
 from zmesh.state.weak.access_check import HAND_OVER_S, WeakAccessCheck

@@ -8,8 +8,13 @@ import pytest
 from msgspec.structs import replace
 
 from tests.subjects.replication import StoreProcess
-from zmesh.state.protocol import anti_entropy, crdt
-from zmesh.state.protocol.anti_entropy import AntiEntropy, Download, Effect, PeerCopy, SendShardMessage, ShardCopy
+from zmesh.state.protocol import crdt
+from zmesh.state.protocol.anti_entropy import downloads
+from zmesh.state.protocol.anti_entropy import effects as effects_module
+from zmesh.state.protocol.anti_entropy import machine as machine_module
+from zmesh.state.protocol.anti_entropy.copies import Download, PeerCopy, ShardCopy
+from zmesh.state.protocol.anti_entropy.effects import Effect, SendShardMessage
+from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_messages import Ack, Message, Push, ShardDigest, ShardPage
 from zmesh.state.protocol.crdt import CausalContext, Delta, Dot, Shard
 
@@ -35,7 +40,7 @@ def forgets_a_failed_commit(patch: Patch) -> None:
 
 
 def restarts_its_counter_where_it_had_a_copy(patch: Patch) -> None:
-    patch.setattr(anti_entropy, "Shard", lambda replica, last_counter=0: Shard(replica))
+    patch.setattr(machine_module, "Shard", lambda replica, last_counter=0: Shard(replica))
 
 
 def drops_a_copy_at_once(patch: Patch) -> None:
@@ -79,14 +84,14 @@ def joins_the_context_of_the_last_page(patch: Patch) -> None:
 
 
 def takes_a_page_for_the_whole(patch: Patch) -> None:
-    original = anti_entropy.read_page
-    patch.setattr(anti_entropy, "read_page", lambda shard, page: original(shard, replace(page, until=None)))
+    original = downloads.read_page
+    patch.setattr(downloads, "read_page", lambda shard, page: original(shard, replace(page, until=None)))
 
 
 def removes_what_the_other_has_never_seen(patch: Patch) -> None:
-    original = anti_entropy.read_page
+    original = downloads.read_page
     everything = CausalContext({f"n{number}~1": 1 << 40 for number in range(9)})
-    patch.setattr(anti_entropy, "read_page", lambda shard, page: original(shard, replace(page, context=everything)))
+    patch.setattr(downloads, "read_page", lambda shard, page: original(shard, replace(page, context=everything)))
 
 
 def takes_in_what_it_has_removed(patch: Patch) -> None:
@@ -142,7 +147,7 @@ def leaves_earlier_sums(patch: Patch) -> None:
 
 
 def never_compares(patch: Patch) -> None:
-    patch.setattr(anti_entropy, "pack", lambda digests, piece_bytes: ())
+    patch.setattr(effects_module, "pack", lambda digests, piece_bytes: ())
 
 
 def gives_a_replica_away_and_keeps_it(patch: Patch) -> None:
@@ -159,8 +164,8 @@ def asks_for_nothing_that_was_covered_since(patch: Patch) -> None:
     def may_differ(own: ShardDigest, _: PeerCopy | None, told: ShardDigest) -> bool:
         return told.context == own.context and told.total != own.total
 
-    patch.setattr(anti_entropy, "needs_listing", may_differ)
+    patch.setattr(machine_module, "needs_listing", may_differ)
 
 
 def keeps_to_itself_what_is_gone(patch: Patch) -> None:
-    patch.setattr(anti_entropy, "removed_since", lambda shard, page: ())
+    patch.setattr(downloads, "removed_since", lambda shard, page: ())

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 
-from zmesh.state.protocol.anti_entropy import AntiEntropy, AntiEntropySettings, Effect, SendShardMessage
+from zmesh.state.protocol.anti_entropy.copies import AntiEntropySettings
+from zmesh.state.protocol.anti_entropy.effects import Effect, SendShardMessage
+from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_codec import decode_anti_entropy, encode_anti_entropy
 from zmesh.state.protocol.anti_entropy_messages import Message
 from zmesh.state.protocol.crdt import SHARDS, Shard

@@ -7,7 +7,9 @@ import pytest
 from tests.state.protocol.anti_entropy import bugs
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.anti_entropy import AntiEntropy, AntiEntropySettings, Synchronised
+from zmesh.state.protocol.anti_entropy.copies import AntiEntropySettings
+from zmesh.state.protocol.anti_entropy.effects import Synchronised
+from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_messages import ReplicaIdTransfer
 from zmesh.state.protocol.crdt import CausalContext, Dot, put_versioned, shard_of, siblings
 

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
 from tests.state.protocol.crdt.reference import state
 from tests.support.former_writers import COUNTER, KEY, NUMBER, add_former_writers
-from zmesh.state.protocol.anti_entropy import Acked, SendShardMessage
-from zmesh.state.protocol.anti_entropy_deltas import with_patches, without_patches
+from zmesh.state.protocol.anti_entropy.deltas import with_patches, without_patches
+from zmesh.state.protocol.anti_entropy.effects import Acked, SendShardMessage
 from zmesh.state.protocol.anti_entropy_messages import PageRequest, PatchedPush, ReadRequest, ResendRequest, Unobserve
 from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, KeyDelta, Shard, put_versioned
 
@@ -91,7 +91,7 @@ def test_a_replica_that_lacks_the_base_acknowledges_only_the_full_value() -> Non
     mesh.settle()
     mesh.unsilence("a")
     put(mesh, "a")
-    mesh.do("a", mesh.machines["a"].request_acks(7, NUMBER, KEY))
+    mesh.do("a", mesh.machines["a"].quorums.request_acks(7, NUMBER, KEY))
     mesh.settle()
     to_a = [type(message).__name__ for sender, name, message in mesh.sent if (sender, name) == ("b", "a")]
     assert to_a == ["ResendRequest", "Ack"]

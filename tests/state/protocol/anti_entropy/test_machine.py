@@ -10,18 +10,17 @@ from tests.state.protocol.anti_entropy import bugs
 from tests.state.protocol.anti_entropy.large import compare
 from tests.state.protocol.anti_entropy.mesh import Mesh, everywhere, only
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.anti_entropy import (
+from zmesh.state.protocol.anti_entropy.copies import AntiEntropySettings, ShardCopy
+from zmesh.state.protocol.anti_entropy.effects import (
     Acked,
-    AntiEntropy,
-    AntiEntropySettings,
     Dropped,
     KeysChanged,
     QuorumRefused,
     ReadAnswered,
     SendShardMessage,
-    ShardCopy,
     Synchronised,
 )
+from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_messages import PageRequest, Push, ReadRequest, ShardPage
 from zmesh.state.protocol.crdt import Dot, ItemKind, shard_of
 
@@ -282,7 +281,7 @@ def test_a_write_is_acknowledged_when_it_is_on_the_disk(writer: str) -> None:
     mesh.do(writer, mesh.machines[writer].observe(NUMBER))
     mesh.run_for(3.0)
     write(mesh, writer, b"1")
-    mesh.do(writer, mesh.machines[writer].request_acks(7, NUMBER, KEY))
+    mesh.do(writer, mesh.machines[writer].quorums.request_acks(7, NUMBER, KEY))
     mesh.is_committing = False
     mesh.machines[writer].begin_commits()
     mesh.do(writer, mesh.machines[writer].committed(mesh.now, NUMBER))
@@ -297,13 +296,13 @@ def test_acks_are_requested_again_from_a_replica_that_comes_back() -> None:
     mesh = Mesh(["a", "b", "c"], only(NUMBER, "a", "b", "c"))
     mesh.cut("c")
     write(mesh, "a", b"1")
-    mesh.do("a", mesh.machines["a"].request_acks(7, NUMBER, KEY))
+    mesh.do("a", mesh.machines["a"].quorums.request_acks(7, NUMBER, KEY))
     mesh.settle()
     assert held(mesh, "a") == ["b"]
     mesh.connect("c")
     mesh.settle()
     assert "c" in held(mesh, "a")
-    mesh.machines["a"].forget(7)
+    mesh.machines["a"].quorums.forget(7)
     mesh.effects["a"].clear()
     mesh.cut("c")
     mesh.connect("c")
@@ -319,7 +318,7 @@ def test_a_request_for_acks_contains_what_others_have_written() -> None:
     mesh.settle()
     mesh.connect("b")
     mesh.lose_messages()  # what they would find out by themselves is lost
-    mesh.do("a", mesh.machines["a"].request_acks(7, NUMBER, KEY))
+    mesh.do("a", mesh.machines["a"].quorums.request_acks(7, NUMBER, KEY))
     mesh.settle()
     assert read(mesh, "b") == b"1"
 
@@ -349,7 +348,7 @@ def test_a_node_refuses_that_knows_a_later_epoch_or_holds_nothing() -> None:
         [SendShardMessage("b", ReadRequest(3, 1, NUMBER, KEY)), SendShardMessage("c", ReadRequest(4, 1, NUMBER, KEY))],
     )
     write(mesh, "a", b"1")
-    mesh.do("a", mesh.machines["a"].request_acks(5, NUMBER, KEY))
+    mesh.do("a", mesh.machines["a"].quorums.request_acks(5, NUMBER, KEY))
     mesh.settle()
     assert [effect for effect in mesh.effects["a"] if isinstance(effect, QuorumRefused)] == [
         QuorumRefused(3, "b", 2),
@@ -365,7 +364,7 @@ def test_what_is_committed_after_the_next_epoch_has_begun_is_refused() -> None:
     mesh.do("a", [SendShardMessage("b", Push(NUMBER, (), 1, (3,)))])
     mesh.settle()
     write(mesh, "a", b"1")
-    mesh.do("a", mesh.machines["a"].request_acks(4, NUMBER, KEY))
+    mesh.do("a", mesh.machines["a"].quorums.request_acks(4, NUMBER, KEY))
     mesh.do("a", mesh.machines["a"].committed(mesh.now, *mesh.machines["a"].begin_commits()))
     mesh.is_committing = False
     mesh.settle()
@@ -384,7 +383,7 @@ def test_a_node_that_became_a_replica_between_two_pieces_of_a_write_does_not_cou
     mesh.settle()
     for name in (b"x", b"y"):
         mesh.shard("a", NUMBER).put(KEY, ItemKind.SET, name, name * 200, 1)
-    mesh.do("a", mesh.machines["a"].request_acks(3, NUMBER, KEY))
+    mesh.do("a", mesh.machines["a"].quorums.request_acks(3, NUMBER, KEY))
     sent = len(mesh.sent)
     mesh.do("a", mesh.machines["a"].committed(mesh.now, *mesh.machines["a"].begin_commits()))
     first, last = (message for _, _, message in mesh.sent[sent:])
@@ -394,7 +393,7 @@ def test_a_node_that_became_a_replica_between_two_pieces_of_a_write_does_not_cou
     mesh.do("b", mesh.machines["b"].receive(mesh.now, "a", last))
     mesh.settle()
     assert not [effect for effect in mesh.effects["a"] if isinstance(effect, Acked)]
-    mesh.do("a", mesh.machines["a"].request_acks(4, NUMBER, KEY))
+    mesh.do("a", mesh.machines["a"].quorums.request_acks(4, NUMBER, KEY))
     mesh.settle()
     assert [effect.ticket for effect in mesh.effects["a"] if isinstance(effect, Acked)] == [4]
 
@@ -406,7 +405,7 @@ def test_what_a_quorum_asks_before_a_replica_knows_the_epoch_is_answered_then() 
     mesh.do("b", b.place(mesh.now, 0, mesh.replicas))
     mesh.connect("b")
     write(mesh, "a", b"1")
-    mesh.do("a", mesh.machines["a"].request_acks(3, NUMBER, KEY))
+    mesh.do("a", mesh.machines["a"].quorums.request_acks(3, NUMBER, KEY))
     mesh.do("a", [SendShardMessage("b", ReadRequest(4, 1, NUMBER, KEY))])
     mesh.settle()
     assert read(mesh, "b") == b"1"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.anti_entropy import AntiEntropy
+from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_messages import Digest, ObserveSome, Push
 from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.interests import Need, interest_in, interest_in_removals

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
 from zmesh.state.protocol import crdt
-from zmesh.state.protocol.anti_entropy import AntiEntropy, SendShardMessage, Synchronised
+from zmesh.state.protocol.anti_entropy.effects import SendShardMessage, Synchronised
+from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_messages import Digest, PageRequest, ShardPage
 from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, KeyDelta, Shard, shard_of
 from zmesh.state.protocol.interests import Need

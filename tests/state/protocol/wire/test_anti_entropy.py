@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from tests.support.wire.ends import check_ends
 from tests.support.wire.vectors import accepted, refused
 from zmesh.errors import ProtocolViolation
-from zmesh.state.protocol.anti_entropy import AntiEntropySettings
+from zmesh.state.protocol.anti_entropy.copies import AntiEntropySettings
+from zmesh.state.protocol.anti_entropy.pages import context_bytes, cut, item_bytes, pack
 from zmesh.state.protocol.anti_entropy_codec import (
     decode_anti_entropy,
     decode_context,
@@ -42,7 +43,6 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ShardPage,
     Unobserve,
 )
-from zmesh.state.protocol.anti_entropy_pages import context_bytes, cut, item_bytes, pack
 from zmesh.state.protocol.crdt import (
     BucketHashes,
     CausalContext,

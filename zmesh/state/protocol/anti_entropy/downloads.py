@@ -1,0 +1,154 @@
+"""Fetches the data that a copy of a shard lacks, one page at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from zmesh.state.protocol.anti_entropy.copies import (
+    LOST_AFTER_S,
+    PAGE_TIMEOUT_S,
+    AntiEntropySettings,
+    Download,
+    ShardCopy,
+)
+from zmesh.state.protocol.anti_entropy.effects import (
+    EffectQueue,
+)
+from zmesh.state.protocol.anti_entropy.pages import (
+    MAX_SPANS,
+    list_page,
+    read_page,
+    removed_since,
+)
+from zmesh.state.protocol.anti_entropy_messages import (
+    PageRequest,
+    ShardPage,
+    Unobserve,
+)
+from zmesh.state.protocol.crdt import (
+    total_of,
+)
+
+LAG_S: Final = 0.1  # data that a digest shows to be missing is probably on its way
+
+MAX_DOWNLOADS: Final = 8  # at once: 2 MiB in transit to this node
+
+
+class NextPage(NamedTuple):
+    """The next page can be requested."""
+
+    download: Download
+
+
+class ShardDownloads:
+    """Runs the downloads of this node's copies, and serves the page requests of other nodes.
+
+    A comparison that finds missing data sets ``ShardCopy.download_at``. At that time, ``advance`` chooses a node that
+    has the data, and requests the first page. Each further page is requested once the previous one is committed, so
+    the disk sets the pace. A download that stalls moves to another node.
+    """
+
+    def __init__(self, copies: Mapping[int, ShardCopy], effects: EffectQueue, settings: AntiEntropySettings) -> None:
+        self._copies = copies
+        self._effects = effects
+        self._settings = settings
+
+    def advance(self, now: float) -> None:
+        """Begin downloads that are due, and move those without progress to other nodes."""
+        for copy in self._copies.values():
+            download = copy.download
+            if download is not None and download.deadline is not None and download.deadline <= now:
+                download.is_late = True
+                download.deadline = now + PAGE_TIMEOUT_S
+                if copy.find_source(except_for=download.node) or now >= download.requested_at + LOST_AFTER_S:
+                    copy.forget_digest(download.node)
+                    copy.page_timeout_s = min(2 * copy.page_timeout_s, LOST_AFTER_S)
+                    copy.download = None
+                    copy.download_at = now
+            if copy.download_at is not None and copy.download_at <= now and self.may_start():
+                copy.download_at = None
+                node = copy.find_source()
+                if node is not None and copy.download is None:
+                    peer = copy.peers[node]
+                    is_projected = peer.is_projected and copy.announced is not None
+                    scope = copy.scope(*peer.context.replica_ids) if is_projected else None
+                    copy.download = Download(node, None, copy.announced, scope)
+                    self.request_page(now, copy, copy.download)
+
+    def may_start(self) -> bool:
+        downloads = [copy for copy in self._copies.values() if copy.download is not None and not copy.download.is_late]
+        return len(downloads) < MAX_DOWNLOADS
+
+    def request_page(self, now: float, copy: ShardCopy, download: Download) -> None:
+        """Request the next page, unless the download has ended."""
+        if copy.download is download:
+            download.requested_at = now
+            download.deadline = now + copy.page_timeout_s
+            buckets = copy.shard.hashes.buckets()
+            download.total = total_of(buckets)
+            context = copy.shard.committed_context
+            peer = copy.peers.get(download.node)
+            if peer is not None and peer.scope is not None:
+                context = context.of_writers(peer.scope.replica_ids)
+            scope = download.scope
+            if scope is not None:
+                # The page must cover each writer that has an item here, or that an earlier page has covered.
+                writers = (*scope.replica_ids, *context.replica_ids, *(download.context or context).replica_ids)
+                scope = replace(scope, replica_ids=tuple(dict.fromkeys(writers)))
+            request = PageRequest(copy.number, context.shortened(MAX_SPANS), buckets, download.after, scope)
+            self._effects.send(download.node, request)
+
+    def receive_page_request(self, _now: float, sender: str, request: PageRequest) -> None:
+        copy = self._copies.get(request.shard)
+        if copy is None:
+            self._effects.reply(sender, Unobserve(request.shard))
+        else:
+            self._effects.reply(sender, list_page(copy.shard, request, self._settings.piece_bytes))
+
+    def receive_page(self, now: float, sender: str, page: ShardPage) -> None:
+        copy = self._copies.get(page.shard)
+        download = copy.download if copy is not None else None
+        if copy is None or download is None:
+            return
+        if (download.node, download.total, download.after) != (sender, page.total, page.after):
+            return
+        if page.projected_for is not None and (download.scope is None or download.scope.tag != page.projected_for):
+            return
+        copy.page_timeout_s = PAGE_TIMEOUT_S
+        if download.context is not None and not page.context.includes(download.context):
+            copy.download = None  # the other copy has lost data that it had listed
+            copy.download_at = now
+            return
+        self._effects.report_joined(copy, sender, read_page(copy.shard, page))
+        gone = removed_since(copy.shard, page)
+        if gone:
+            self._effects.send_delta(copy, gone, [sender])
+            download.is_exact = False
+        download.context = download.context or page.context
+        download.after = page.until
+        download.deadline = None
+        if page.until is None:
+            self._finish_download(now, copy, download)
+        elif copy.shard.after_commit(NextPage(download)):
+            self.request_page(now, copy, download)
+
+    def _finish_download(self, now: float, copy: ShardCopy, download: Download) -> None:
+        """End a download: all buckets have been compared.
+
+        Only now is it certain that dots which the other copy has seen, and for which this one has no item, were
+        removed.
+        """
+        if download.context is not None:
+            copy.shard.join_context(download.context)
+        if download.node in copy.peers and download.is_exact:
+            copy.peers[download.node].may_differ = False
+        if copy.catches_up_with(download.node) and download.interests == copy.announced:
+            copy.is_behind = False
+        copy.download = None
+        self._effects.report_synchronised(copy)
+        if copy.find_source() is not None:
+            # the other copy must first commit the removals that it was sent
+            copy.download_at = now if download.is_exact else now + LAG_S

@@ -1,0 +1,190 @@
+"""The effects that anti-entropy returns to its driver, and the queue that collects them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from zmesh.state.protocol.anti_entropy.copies import (
+    AntiEntropySettings,
+    KnownPlacement,
+    ShardCopy,
+)
+from zmesh.state.protocol.anti_entropy.deltas import DigestHistory, with_patches
+from zmesh.state.protocol.anti_entropy.pages import (
+    MAX_SPANS,
+    cut,
+    pack,
+)
+from zmesh.state.protocol.anti_entropy_messages import (
+    Digest,
+    Message,
+    PatchedPush,
+    Push,
+    ReadAnswer,
+    ShardDigest,
+)
+from zmesh.state.protocol.crdt import (
+    Delta,
+    ItemKind,
+)
+
+
+class SendShardMessage(NamedTuple):
+    """Send a message, over a new connection if there is none. It may be lost. A user is waiting for an urgent one."""
+
+    node: str
+    message: Message
+    is_urgent: bool = False
+
+
+class KeysChanged(NamedTuple):
+    """Writes of other nodes to these keys have arrived: notify the watchers, and commit soon."""
+
+    shard: int
+    keys: tuple[str, ...]
+    stamp: int  # the highest stamp among these writes
+
+
+class Synchronised(NamedTuple):
+    """All data of another node is committed here. ``epoch`` is the one that it knew then."""
+
+    shard: int
+    node: str
+    epoch: int
+    is_projected: bool = False  # Only the part in this node's scope has been merged.
+
+
+class Dropped(NamedTuple):
+    """This node no longer needs its copy. Delete its rows, but keep ``last_counter``, or dots will be used twice."""
+
+    shard: int
+    last_counter: int
+
+
+class Acked(NamedTuple):
+    """The data that was here when this ticket was taken is on that node's disk."""
+
+    ticket: int
+    node: str
+    epoch: int
+
+
+class ReadAnswered(NamedTuple):
+    """A node has answered a read; its items have been joined with the local ones."""
+
+    ticket: int
+    node: str
+    answer: ReadAnswer
+
+
+class QuorumRefused(NamedTuple):
+    """The node's answer does not count for this ticket."""
+
+    ticket: int
+    node: str
+    epoch: int
+
+
+Effect = SendShardMessage | KeysChanged | Synchronised | Dropped | Acked | ReadAnswered | QuorumRefused
+
+
+class Forward(NamedTuple):
+    """Changes from another node can now be forwarded."""
+
+    source: str
+    delta: Delta
+
+
+class EffectQueue:
+    """Collects the effects of one input in order, until ``take`` hands them to the driver.
+
+    All parts of the state machine write to the same queue. It knows the connections, so it also decides the form of
+    each message: it splits large ones, and uses patches for the nodes that understand them.
+    """
+
+    def __init__(self, placement: KnownPlacement, settings: AntiEntropySettings) -> None:
+        self._placement = placement
+        self._settings = settings
+        self.pending: list[Effect] = []
+        # The dictionary serves as an ordered set of the connected nodes.
+        self.connected: dict[str, None] = {}
+        # For each node, this holds the contexts that were exchanged over the current connection.
+        self.histories: defaultdict[str, DigestHistory] = defaultdict(DigestHistory)
+
+    def take(self) -> list[Effect]:
+        effects = self.pending
+        self.pending = []
+        return effects
+
+    def send(self, node: str, message: Message, *, is_urgent: bool = False) -> None:
+        """Send only if the node is connected: its next connection begins with digests."""
+        if node in self.connected:
+            self.pending.append(SendShardMessage(node, message, is_urgent))
+
+    def reply(self, node: str, message: Message, *, is_urgent: bool = False) -> None:
+        """Send whether or not the node is connected: it may not be a partner of this one."""
+        self.pending.append(SendShardMessage(node, message, is_urgent))
+
+    def send_digests(self, node: str, digests: Iterable[ShardDigest], *, is_answer: bool) -> None:
+        shortened = (replace(digest, context=digest.context.shortened(MAX_SPANS)) for digest in digests)
+        for piece in pack(shortened, self._settings.piece_bytes):
+            self.reply(node, Digest(self._placement.epoch, piece, is_answer))
+
+    def send_delta(
+        self,
+        copy: ShardCopy,
+        delta: Delta,
+        nodes: Iterable[str],
+        tickets: Sequence[int] = (),
+        *,
+        may_patch: bool = True,
+    ) -> None:
+        """Send a delta in pieces, the tickets with the last one: a connection delivers messages in order.
+
+        If there are several pieces, none is urgent: a small last one could overtake the others, and be acknowledged
+        without them. For the same reason, only a single piece with tickets has patches, which the receiver may reject.
+        """
+        nodes = list(nodes)
+        if may_patch and copy.shard.replaced:
+            takers = [node for node in nodes if node in self.histories and self.histories[node].takes_deltas]
+            patched = tuple([with_patches(copy.shard, change) for change in delta]) if takers else delta
+            pieces = list(cut(patched, self._settings.piece_bytes)) if patched != delta else []
+            if len(pieces) == 1 or (pieces and not tickets):
+                self._send_pieces(PatchedPush, copy, pieces, takers, tickets)
+                nodes = [node for node in nodes if node not in takers]
+        if nodes:
+            self._send_pieces(Push, copy, list(cut(delta, self._settings.piece_bytes)) or [()], nodes, tickets)
+
+    def _send_pieces(
+        self, kind: type[Push], copy: ShardCopy, pieces: Sequence[Delta], nodes: Iterable[str], tickets: Sequence[int]
+    ) -> None:
+        last = len(pieces) - 1
+        for node in nodes:
+            for at, piece in enumerate(pieces):
+                message = kind(copy.number, piece, self._placement.epoch, tuple(tickets) if at == last else ())
+                self.send(node, message, is_urgent=bool(tickets) and not last)
+
+    def report_joined(self, copy: ShardCopy, source: str, changes: Delta) -> None:
+        """Process newly joined changes: users see them at once, other nodes after the commit."""
+        if changes:
+            stamps = [item.stamp for change in changes for item in change.added if item.kind != ItemKind.COUNTER]
+            keys = dict.fromkeys(change.key for change in changes)
+            self.pending.append(KeysChanged(copy.number, tuple(keys), max(stamps, default=0)))
+            copy.shard.after_commit(Forward(source, changes))
+
+    def report_synchronised(self, copy: ShardCopy) -> None:
+        """Report each node whose writes are now all committed here."""
+        for node in list(copy.unmerged):
+            peer = copy.peers[node]
+            is_outdated = peer.is_projected and copy.catches_up_with(node)
+            if peer.may_differ or is_outdated or not copy.shard.committed_context.includes(peer.context):
+                continue
+            del copy.unmerged[node]
+            if copy.synchronised.get(node) != peer.epoch:
+                copy.synchronised[node] = peer.epoch
+                copy.adopt_replica_id()
+                self.pending.append(Synchronised(copy.number, node, peer.epoch, peer.is_projected))

@@ -1,0 +1,759 @@
+"""The state machine of anti-entropy. The docstring of this package explains the protocol."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any, Final
+
+from zmesh.errors import check
+from zmesh.state.protocol.anti_entropy.copies import (
+    LOST_AFTER_S,
+    NOBODY,
+    AntiEntropySettings,
+    KnownPlacement,
+    PeerCopy,
+    ShardCopy,
+    state_of_key,
+)
+from zmesh.state.protocol.anti_entropy.deltas import without_patches
+from zmesh.state.protocol.anti_entropy.downloads import LAG_S, NextPage, ShardDownloads
+from zmesh.state.protocol.anti_entropy.effects import (
+    Dropped,
+    Effect,
+    EffectQueue,
+    Forward,
+)
+from zmesh.state.protocol.anti_entropy.quorums import AckDue, AckRequest, QuorumExchange
+from zmesh.state.protocol.anti_entropy_messages import (
+    Ack,
+    Digest,
+    KeepCopy,
+    Message,
+    Observe,
+    ObserveSome,
+    PageRequest,
+    PatchedPush,
+    Push,
+    QuorumRefusal,
+    ReadAnswer,
+    ReadRequest,
+    ReplicaIdTransfer,
+    ResendRequest,
+    ShardDigest,
+    ShardPage,
+    Unobserve,
+)
+from zmesh.state.protocol.crdt import (
+    SHARDS,
+    CausalContext,
+    Commit,
+    Delta,
+    Dot,
+    Shard,
+    with_siblings,
+)
+from zmesh.state.protocol.interests import (
+    Interests,
+    Need,
+    interest_in,
+    needs_in_scope,
+    short_hash,
+)
+
+DEFAULTS: Final = AntiEntropySettings()
+
+COMPARE_S: Final = 2.0
+QUIET_ROUNDS: Final = 5  # replicas that were equal compare in one of so many rounds, until either has a change
+
+BATCH_S_PER_READER: Final = 0.005  # a replica with many observers sends them 200 pushes per second and shard
+MAX_BATCH_S: Final = 0.5  # but no change waits longer
+
+MAX_FREE_REPLICA_IDS: Final = 64  # per shard: enough for the clients that write to it at once
+
+
+class AntiEntropy:
+    """The state machine that synchronises one node's copies of shards with those of other nodes.
+
+    It does no I/O: every input returns effects, which the caller carries out in order. Writes are pushed once, without
+    retries. Whatever is lost is found later, when two copies compare their digests.
+    """
+
+    def __init__(
+        self,
+        node: str,
+        replica_id: str,
+        settings: AntiEntropySettings = DEFAULTS,
+        *,
+        is_ephemeral: bool = False,
+        may_forward: Callable[[str], bool] = lambda _node: True,
+        supports_interests: Callable[[str], bool] = lambda _node: True,
+    ) -> None:
+        """``is_ephemeral``: this node stores nothing on disk, so it leaves its ``replica_id`` to another one.
+
+        ``may_forward`` returns whether other nodes accept the writes that a replica forwards: an observer prefers such
+        a replica as its home. ``supports_interests`` is false for nodes before version 0.7, which send all changes.
+        """
+        self._may_forward = may_forward
+        self._supports_interests = supports_interests
+        # This spreads the observers over the replicas, and their comparisons over time. It depends only on the machine,
+        # so that a client finds the replica id that the previous client has left at its home.
+        self._offset = short_hash(node.partition("/")[0].encode())
+        self.node = node
+        self.copies: dict[int, ShardCopy] = {}
+        self._settings = settings
+        self._replica_id = replica_id
+        self.is_ephemeral = is_ephemeral
+        self._replica_ids_used = 1  # by this process, of its own names
+        self._last_dots: dict[int, Dot] = {}  # of dropped shards: the next write continues after that dot
+        self.allows_dormancy = False  # The driver sets this. See ``_is_dormant``.
+        self._last_digest_serial = 0
+        self._compare_at = 0.0
+        self._round = self._offset  # counts the comparisons
+        self._placement = KnownPlacement()
+        self._effects = EffectQueue(self._placement, settings)
+        self._downloads = ShardDownloads(self.copies, self._effects, settings)
+        self.quorums = QuorumExchange(self.copies, self._placement, self._effects, settings)
+        self._receivers: Mapping[type, Callable[[float, str, Any], None]] = {
+            Digest: self._receive_digest,
+            PageRequest: self._downloads.receive_page_request,
+            ShardPage: self._downloads.receive_page,
+            Push: self._receive_push,
+            PatchedPush: self._receive_patches,
+            ResendRequest: self._receive_resend,
+            Ack: self.quorums.receive_ack,
+            ReadRequest: self.quorums.receive_read,
+            ReadAnswer: self.quorums.receive_answer,
+            QuorumRefusal: self.quorums.receive_refusal,
+            Observe: self._receive_observe,
+            ObserveSome: self._receive_observe,
+            Unobserve: self._receive_unobserve,
+            ReplicaIdTransfer: self._receive_replica_id,
+            KeepCopy: self._receive_keep,
+        }
+
+    def restore(self, shards: Mapping[int, Shard], last_counters: Mapping[int, int]) -> None:
+        """Load the disk's contents: copies, and the last counters of dropped shards."""
+        self._last_dots.update({number: Dot(self._replica_id, counter) for number, counter in last_counters.items()})
+        for number, shard in shards.items():
+            shard.many_writers = self._settings.many_writers
+            self.copies[number] = ShardCopy(number, shard, self.is_ephemeral)
+
+    def shard(self, number: int) -> Shard | None:
+        copy = self.copies.get(number)
+        return copy.shard if copy is not None else None
+
+    def last_dot(self, number: int) -> Dot | None:
+        """This node's last write to a shard, even if its copy has been dropped."""
+        shard = self.shard(number)
+        return Dot(shard.replica_id, shard.last_counter) if shard is not None else self._last_dots.get(number)
+
+    @property
+    def partners(self) -> list[str]:
+        """The nodes to keep connections to."""
+        return list(dict.fromkeys(node for copy in self.copies.values() for node in (*copy.replicas, *copy.observers)))
+
+    # -- inputs --------------------------------------------------------------------------------------------------------
+
+    def place(
+        self,
+        now: float,
+        epoch: int,
+        replicas: Sequence[tuple[str, ...]],
+        before: Sequence[tuple[str, ...]] = (),
+        fallback_replicas: Mapping[int, tuple[str, ...]] = NOBODY,
+    ) -> list[Effect]:
+        """Set the replicas of each shard, and those ``before`` while shards are moving.
+
+        ``fallback_replicas`` hold the shards that have no reachable replica, as long as that lasts.
+        """
+        is_new = epoch > self._placement.epoch
+        self._placement.epoch = epoch
+        self._placement.replicas = replicas
+        self._placement.previous_replicas = before
+        self._placement.fallback_replicas = fallback_replicas
+        for copy in list(self.copies.values()):
+            has_moved_away = epoch and self.node not in self._placement.replicas_of(copy.number)
+            if has_moved_away and self._is_dormant(copy) and self._is_disposable(now, copy):
+                self._drop(copy)
+            else:
+                self._place(copy)
+        for number in range(SHARDS):
+            if number not in self.copies and self.node in self._placement.replicas_of(number):
+                copy = self._open(number)
+                for node in copy.replicas:
+                    self._send_digest(node, [copy])
+        self._drop_unneeded(now)
+        if is_new:
+            self.report_again()
+            if before:  # a move ends only after digests of the new epoch
+                for node in self.partners:
+                    self._send_digest(node, [copy for copy in self.copies.values() if copy.greets(node)])
+            for sender, request in self.quorums.take_early_requests():
+                self._receivers[type(request)](now, sender, request)
+        return self._effects.take()
+
+    def connected(self, now: float, node: str) -> list[Effect]:
+        """Record a new connection to this node. Messages sent over the last one may be lost."""
+        self._effects.connected[node] = None
+        self._effects.histories.pop(node, None)
+        copies = self.copies.values()
+        for copy in copies:
+            self._forget_peer(now, copy, node)
+            self.share_replica_ids(copy, node)
+        self._compare(node, [copy for copy in copies if copy.greets(node) or node in copy.observers])
+        self.quorums.repeat_requests(node)
+        return self._effects.take()
+
+    def lost(self, now: float, node: str) -> list[Effect]:
+        """Record that the connection to this node is lost, and there is no newer one."""
+        self._effects.connected.pop(node, None)
+        self._effects.histories.pop(node, None)
+        for copy in self.copies.values():
+            copy.observers.discard(node)
+            self._forget_peer(now, copy, node)
+        return self._effects.take()
+
+    def observe(self, number: int) -> list[Effect]:
+        """Open the shard for a user on this node. Call ``release`` once for each call."""
+        copy = self._open(number)
+        was_dormant = self._is_dormant(copy)
+        copy.uses += 1
+        self._find_home(copy)
+        if was_dormant:
+            return self.ask_replicas(number)
+        return self._effects.take()
+
+    def follow(self, number: int, needs: Collection[Need] | None) -> list[Effect]:
+        """Set which changes of a shard this node's users need. Until then, and with None, they get all.
+
+        If that makes the copy ``is_behind``, a user of a new need should wait until it has caught up.
+        """
+        copy = self._open(number)
+        copy.needs = needs_in_scope(needs or ())
+        copy.interests = None if needs is None else frozenset(interest_in(*need) for need in needs)
+        self._find_home(copy)
+        return self._effects.take()
+
+    def ask_replicas(self, number: int, nodes: Sequence[str] = ()) -> list[Effect]:
+        """Compare an open shard with each replica, or each of ``nodes``, that has not described its copy yet."""
+        copy = self.copies[number]
+        for node in nodes or copy.replicas:
+            if node not in copy.peers:
+                self._compare(node, [copy])
+        return self._effects.take()
+
+    def compare(self, number: int, node: str) -> list[Effect]:
+        """Compare an open shard with a connected node now, unless that node has yet to answer the last digest."""
+        self._compare(node, [self.copies[number]])
+        return self._effects.take()
+
+    def release(self, now: float, number: int) -> None:
+        """End one user's use of the shard."""
+        copy = self.copies[number]
+        check(copy.uses, f"shard {number} was released more often than it was acquired")
+        copy.uses -= 1
+        copy.used_until = now + self._settings.linger_s
+
+    def hand_over(self, is_up: Callable[[str], bool]) -> list[Effect]:
+        """Before this node leaves, ask replicas to fetch data that they may lack.
+
+        Repeat it until ``has_handed_over``.
+        """
+        asked: dict[str, list[ShardCopy]] = {}
+        for copy in self.copies.values():
+            for node in copy.replicas_lacking_data(is_up):
+                if node in self._placement.fallback_replicas.get(copy.number, ()) and node not in copy.asked:
+                    self._effects.send(node, KeepCopy(copy.number))  # it may not know yet that it is a fallback replica
+                asked.setdefault(node, []).append(copy)
+        for node, copies in asked.items():
+            self._compare(node, copies)
+        return self._effects.take()
+
+    def has_handed_over(self, is_up: Callable[[str], bool]) -> bool:
+        """Whether no connected replica lacks data of this node."""
+        lacking = (node for copy in self.copies.values() for node in copy.replicas_lacking_data(is_up))
+        return not any(node in self._effects.connected for node in lacking)
+
+    def leave(self) -> list[Effect]:
+        """Give away this node's replica ids after the handover. Writes from now on reach no other node."""
+        for copy in self.copies.values():
+            self._give_away_replica_ids(copy)
+        return self._effects.take()
+
+    def abbreviate(self, node: str, message: Message) -> Message:
+        """Return the form in which to send a message. Call it last, for each message that is really sent."""
+        if not isinstance(message, Digest):
+            return message
+        self._last_digest_serial += 1
+        return self._effects.histories[node].abbreviate(message, self._last_digest_serial, self._settings.many_writers)
+
+    def expand(self, now: float, sender: str, message: Message) -> Message:
+        """Undo the sender's ``abbreviate``. Call it first, and then ``receive`` or ``refuse``, for the effects."""
+        if not isinstance(message, Digest):
+            return message
+        digest, unknown = self._effects.histories[sender].expand(message)
+        for number in unknown:
+            self._effects.reply(sender, Unobserve(number))
+            if number in self.copies:
+                self._forget_questions(now, self.copies[number], sender)
+        return digest
+
+    def receive(self, now: float, sender: str, message: Message) -> list[Effect]:
+        self._receivers[type(message)](now, sender, message)
+        return self._effects.take()
+
+    def refuse(self, now: float, sender: str, message: Message, *, may_describe: bool) -> list[Effect]:
+        """Take nothing from a message, but leave neither node waiting for an answer.
+
+        With ``may_describe``, a digest is answered, so that its sender knows which of its data is here.
+        """
+        if isinstance(message, PageRequest):
+            self._effects.reply(sender, Unobserve(message.shard))
+        elif isinstance(message, Digest) and not message.is_answer:
+            described = []
+            for reported in message.shards:
+                if may_describe and reported.shard in self.copies:
+                    described.append(self.copies[reported.shard].digest())
+                else:
+                    self._effects.reply(sender, Unobserve(reported.shard))
+            self._effects.send_digests(sender, described, is_answer=True)
+        elif isinstance(message, Digest | ShardPage | Unobserve):
+            for copy in self.copies.values():
+                self._forget_questions(now, copy, sender)
+        return self._effects.take()
+
+    def report_loss(self, node: str) -> list[Effect]:
+        """Tell a node that messages to it were dropped here, which its link does not report."""
+        for copy in self.copies.values():
+            if node in copy.peers or node in copy.observers:
+                self._effects.reply(node, Unobserve(copy.number), is_urgent=True)
+        return self._effects.take()
+
+    def handle_timeout(self, now: float) -> list[Effect]:
+        """Compare each copy with its next peer, continue downloads, and send batches of changes."""
+        if now >= self._compare_at:
+            self._compare_at = now + COMPARE_S
+            self._round += 1
+            due: dict[str, list[ShardCopy]] = {}
+            for copy in self.copies.values():
+                if self._is_dormant(copy) and not self._placement.previous_replicas:
+                    continue
+                copy.peer_index += 1
+                copy.asked = {
+                    node: at for node, at in copy.asked.items() if (self._round - at) * COMPARE_S < LOST_AFTER_S
+                }
+                self._find_home(copy, is_reminder=copy.home not in copy.asked)
+                if self._stays(now, copy) and copy.skips_comparison(self._round):
+                    continue
+                for node in copy.next_peers(now, self._effects.connected):
+                    if (
+                        self._round % QUIET_ROUNDS == 0
+                        or not copy.is_replica
+                        or not copy.was_equal(node, self._placement.epoch)
+                    ):
+                        due.setdefault(node, []).append(copy)
+            for node, copies in due.items():
+                self._compare(node, copies)
+            self._drop_unneeded(now)
+        self._downloads.advance(now)
+        for copy in self.copies.values():
+            if copy.observers.unsent:
+                self._push_to_observers(now, copy)
+        return self._effects.take()
+
+    def next_deadline(self) -> float:
+        times = [self._compare_at]
+        download_times = []
+        for copy in self.copies.values():
+            if copy.download is not None and copy.download.deadline is not None:
+                times.append(copy.download.deadline)
+            if copy.observers.unsent:
+                times.append(copy.push_at)
+            if copy.download_at is not None:
+                download_times.append(copy.download_at)
+        if download_times and self._downloads.may_start():
+            times += download_times
+        return min(times)
+
+    # -- commits -------------------------------------------------------------------------------------------------------
+
+    def begin_commits(self) -> dict[int, Commit]:
+        """The data to write to the disk, by shard, in one transaction or several."""
+        begun = {number: copy.shard.begin_commit() for number, copy in self.copies.items()}
+        return {number: commit for number, commit in begun.items() if commit is not None}
+
+    def failed(self, number: int) -> None:
+        """Record that a shard's commit has failed. The next one will contain its changes."""
+        self.copies[number].shard.failed()
+
+    def committed(self, now: float, number: int) -> list[Effect]:
+        """Record that a shard's commit is on the disk, so that it may be sent to other nodes."""
+        copy = self.copies[number]
+        delta, follow_ups = copy.shard.committed()
+        changes = {change.key: change for change in delta}
+        carried = []  # tickets sent together with the delta
+        for follow_up in follow_ups:
+            if isinstance(follow_up, AckDue):
+                self.quorums.acknowledge(number, follow_up)
+            elif isinstance(follow_up, AckRequest):
+                carried += self.quorums.request_committed(copy, follow_up, changes.get(follow_up.key))
+        if delta and copy.announced is not None and copy.home:
+            self._send_observe(copy)  # the replica id may have changed
+        self._push(copy, "", delta, carried)
+        for follow_up in follow_ups:
+            if isinstance(follow_up, Forward):
+                self._push(copy, follow_up.source, follow_up.delta)
+            elif isinstance(follow_up, NextPage):
+                self._downloads.request_page(now, copy, follow_up.download)
+        self._push_to_observers(now, copy)
+        self._effects.report_synchronised(copy)
+        return self._effects.take()
+
+    # -- pushing changes -----------------------------------------------------------------------------------------------
+
+    def _push(self, copy: ShardCopy, source: str, delta: Delta, tickets: Sequence[int] = ()) -> None:
+        """Send committed changes from ``source`` to other replicas, and queue them for the observers."""
+        audience = copy.recipients(source, needs_acks=bool(tickets))
+        if not delta or not (audience or copy.observers):
+            return
+        delta = with_siblings(copy.shard, delta)
+        if audience:
+            self._effects.send_delta(copy, delta, audience, tickets)
+        for change in delta if copy.observers else ():
+            copy.observers.queue(source, change)
+
+    def _push_to_observers(self, now: float, copy: ShardCopy) -> None:
+        """Send the queued changes, unless many observers have just had a batch. So a single write is never delayed."""
+        unsent = copy.observers.unsent
+        if not unsent or now < copy.push_at:
+            return
+        if len(unsent) > self._settings.few_readers:
+            copy.push_at = now + min(len(unsent) * BATCH_S_PER_READER, MAX_BATCH_S)
+        for node in list(unsent):
+            self._send_unsent(copy, node)
+
+    def _send_unsent(self, copy: ShardCopy, node: str) -> None:
+        if changes := copy.observers.unsent.pop(node, None):
+            self._effects.send_delta(copy, tuple(changes), (node,))
+
+    def _receive_patches(self, now: float, sender: str, push: PatchedPush) -> None:
+        """Join the changes one by one, because each may be based on the one before. Reject those without a base."""
+        copy = self.copies.get(push.shard)
+        rejected = []
+        for change in push.delta:
+            if copy is None:
+                break
+            whole = without_patches(copy.shard, change)
+            if whole is None:
+                rejected.append((change.key, (*change.removed, *(item.dot for item in change.added))))
+            else:
+                self._effects.report_joined(copy, sender, copy.shard.join((whole,)))
+        if rejected:
+            self._effects.reply(sender, ResendRequest(push.shard, tuple(rejected), push.tickets), is_urgent=True)
+        else:
+            self._receive_push(now, sender, Push(push.shard, (), push.epoch, push.tickets))
+
+    def _receive_resend(self, _now: float, sender: str, resend: ResendRequest) -> None:
+        copy = self.copies.get(resend.shard)
+        if copy is None:
+            return
+        removed: dict[str, list[Dot]] = {}
+        for key, dots in resend.keys:
+            removed.setdefault(key, []).extend(filter(copy.shard.committed_context.covers, dots))
+        delta = tuple([state_of_key(copy.shard, key, dots) for key, dots in removed.items()])
+        self._effects.send_delta(copy, delta, (sender,), may_patch=False)
+        self.quorums.resend_without_patches(copy, sender, resend.tickets)
+
+    def _receive_push(self, _now: float, sender: str, push: Push) -> None:
+        copy = self.copies.get(push.shard)
+        if copy is not None:
+            self._effects.report_joined(copy, sender, copy.shard.join(push.delta))
+        else:
+            self._effects.reply(sender, Unobserve(push.shard), is_urgent=True)  # before the next piece is acknowledged
+        if push.tickets:
+            self.quorums.receive_tickets(sender, push)
+
+    # -- comparing copies ----------------------------------------------------------------------------------------------
+
+    def _compare(self, node: str, copies: Iterable[ShardCopy]) -> None:
+        """Send the digests of these copies, except where the node has yet to answer the last one."""
+        self._send_digest(node, [copy for copy in copies if node not in copy.asked])
+
+    def _send_digest(self, node: str, copies: Sequence[ShardCopy]) -> None:
+        """Send the digests of these copies in any case, because something has changed that the node must know."""
+        if node in self._effects.connected:
+            copies = [copy for copy in copies if not self._is_dormant(copy) or self._moves_with(copy, node)]
+            for copy in copies:
+                copy.asked[node] = self._round
+            self._effects.send_digests(node, [copy.digest() for copy in copies], is_answer=False)
+
+    def _is_dormant(self, copy: ShardCopy) -> bool:
+        """Whether a replica only answers digests, because its shard is empty and unused here.
+
+        Its own digests would open the stores of its partners, and theirs those of the whole mesh. It misses nothing,
+        because every copy that has data starts comparisons itself.
+        """
+        return self.allows_dormancy and copy.is_replica and not copy.uses and not copy.shard.context
+
+    def _moves_with(self, copy: ShardCopy, node: str) -> bool:
+        """Whether a shard moves between this node and another. Even an empty shard needs their digests for that."""
+        if not self._placement.epoch or not self._placement.previous_replicas:
+            return False
+        before = self._placement.previous_replicas[copy.number]
+        return (self.node in before) != (node in before)
+
+    def _receive_digest(self, now: float, sender: str, digest: Digest) -> None:
+        here = []
+        for reported in digest.shards:
+            copy = self.copies.get(reported.shard)
+            if copy is None:
+                self._effects.reply(sender, Unobserve(reported.shard))
+                continue
+            if digest.is_answer:
+                copy.asked.pop(sender, None)
+            is_projected = reported.projected_for is not None
+            if is_projected and not self._accept_projection(copy, sender, reported):
+                continue
+            scope = reported.scope if self._has_many_writers(copy) else None
+            own = copy.digest(scope)
+            here.append(own)
+            if scope is not None and copy.observers.gets_everything(sender):
+                copy.observers.add(sender, scope.interests)
+            before = copy.peers.get(sender)
+            if before is not None and before.is_projected and not is_projected:
+                copy.synchronised.pop(sender, None)
+            may_differ = needs_listing(own, before, reported)
+            copy.peers[sender] = PeerCopy(reported.context, digest.epoch, may_differ, scope, is_projected)
+            copy.unmerged[sender] = None
+            self._effects.report_synchronised(copy)
+            self._send_unsent(copy, sender)  # or the answer would make it download them
+            # A partial copy that is about to be dropped must not keep getting ahead of the replicas' last digests.
+            is_wanted = copy.announced is None or self._stays(now, copy) or copy.peers[sender].may_differ
+            if is_wanted and copy.lacks(sender) and copy.download is None and copy.download_at is None:
+                copy.download_at = now + LAG_S if copy.synchronised else now
+        if not digest.is_answer:
+            self._effects.send_digests(sender, here, is_answer=True)
+
+    def _has_many_writers(self, copy: ShardCopy) -> bool:
+        return len(copy.shard.context.vector) > self._settings.few_writers
+
+    def _accept_projection(self, copy: ShardCopy, sender: str, reported: ShardDigest) -> bool:
+        """Whether a projection has the part of the shard that is needed here now. If not, ask for a current one."""
+        scope = copy.scope()
+        copy.has_many_writers = True
+        # A home that has projected its copy has also stopped sending all changes.
+        self._find_home(copy, is_reminder=copy.announced is None)
+        if scope is not None and scope.tag == reported.projected_for and copy.announced is not None:
+            return True
+        self._compare(sender, [copy])
+        return False
+
+    def report_again(self) -> None:
+        """Repeat reports in a new epoch, because some nodes knew it before this one did."""
+        for copy in self.copies.values():
+            copy.synchronised = {
+                node: epoch for node, epoch in copy.synchronised.items() if epoch < self._placement.epoch
+            }
+            copy.unmerged = dict.fromkeys(copy.peers)
+            self._effects.report_synchronised(copy)
+
+    def _forget_peer(self, now: float, copy: ShardCopy, node: str) -> None:
+        """Forget the reports made over an earlier connection."""
+        copy.forget_digest(node)
+        self._forget_questions(now, copy, node)
+        if copy.home == node:
+            copy.home = ""
+        if not copy.home:
+            self._find_home(copy)
+
+    def _forget_questions(self, now: float, copy: ShardCopy, node: str) -> None:
+        """Stop waiting for a node's answers."""
+        copy.asked.pop(node, None)
+        if copy.download is not None and copy.download.node == node:
+            copy.download = None
+            copy.download_at = now
+
+    # -- opening and dropping copies -----------------------------------------------------------------------------------
+
+    def _open(self, number: int) -> ShardCopy:
+        """This node's copy of a shard; a new, empty one if there was none."""
+        copy = self.copies.get(number)
+        if copy is None:
+            last = self._last_dots.pop(number, None)
+            shard = Shard(self._replica_id) if last is None else Shard(last.replica_id, last.counter)
+            shard.many_writers = self._settings.many_writers
+            copy = ShardCopy(number, shard, self.is_ephemeral)
+            self.copies[number] = copy
+            self._set_replicas(copy)
+        return copy
+
+    def _set_replicas(self, copy: ShardCopy) -> list[str]:
+        """Set the copy's replicas. Returns the new ones among the other nodes."""
+        before = copy.replicas
+        replicas = self._placement.replicas_of(copy.number)
+        copy.placed_on = self._placement.replicas[copy.number]
+        copy.is_replica = self.node in replicas
+        copy.replicas = tuple(node for node in replicas if node != self.node)
+        if not copy.is_replica and copy.replicas:
+            # The driver connects in this order, and the first replica that is connected becomes the home.
+            first = self._offset % len(copy.replicas)
+            copy.replicas = copy.replicas[first:] + copy.replicas[:first]
+        return [node for node in copy.replicas if node not in before]
+
+    def _place(self, copy: ShardCopy) -> None:
+        new = self._set_replicas(copy)
+        for node in [node for node in copy.observers if node in copy.replicas or not copy.is_replica]:
+            self._effects.send(node, Unobserve(copy.number))
+            copy.observers.discard(node)
+        self._find_home(copy)
+        if copy.is_replica and copy.announced is not None:
+            # Changes were left out, as if a connection had been lost. Only a listing shows all that they have removed.
+            self._set_announced(copy, None)
+            copy.peers.clear()
+            copy.unmerged.clear()
+            copy.synchronised.clear()
+            new = list(copy.replicas)
+        if copy.is_replica:
+            for node in new:
+                self._send_digest(node, [copy])
+
+    def _find_home(self, copy: ShardCopy, *, is_reminder: bool = False) -> None:
+        """Ensure that an observer's copy has a home. ``is_reminder``: ask the home again, as it may have forgotten."""
+        if copy.is_replica:
+            self._leave_home(copy)
+            return
+        connected_replicas = [node for node in copy.replicas if node in self._effects.connected]
+        connected_replicas = list(filter(self._may_forward, connected_replicas)) or connected_replicas
+        if copy.home in connected_replicas:
+            self._send_observe(copy, is_forced=is_reminder)
+            return
+        self._leave_home(copy)
+        if connected_replicas:
+            copy.home = connected_replicas[(copy.peer_index + copy.number) % len(connected_replicas)]
+            self._send_observe(copy, is_forced=True)
+            self._send_digest(copy.home, [copy])
+
+    def _send_observe(self, copy: ShardCopy, *, is_forced: bool = False) -> None:
+        """Tell the home which changes to send, if that has changed."""
+        is_supported = self._supports_interests(copy.home)
+        interests = copy.interests_to_announce(self._settings.few_writers) if is_supported else None
+        if is_forced or interests != copy.announced:
+            self._set_announced(copy, interests)
+            is_new = self.is_ephemeral and not copy.shard.last_counter and not copy.free_replica_ids
+            if interests is None:
+                self._effects.send(copy.home, Observe(copy.number, is_new))
+            else:
+                self._effects.send(
+                    copy.home, ObserveSome(copy.number, is_new, tuple(sorted(interests)), sends_scopes=True)
+                )
+
+    def _set_announced(self, copy: ShardCopy, interests: Interests) -> None:
+        if copy.announced is not None and (interests is None or not interests <= copy.announced):
+            copy.is_behind = True
+            copy.download_at = 0.0
+            for node in [node for node, peer in copy.peers.items() if peer.is_projected and node != copy.home]:
+                copy.forget_digest(node)
+        copy.announced = interests
+
+    def _leave_home(self, copy: ShardCopy) -> None:
+        if copy.home:
+            self._effects.send(copy.home, Unobserve(copy.number))
+            copy.home = ""
+
+    def _receive_observe(self, _now: float, sender: str, observe: Observe) -> None:
+        copy = self.copies.get(observe.shard)
+        if copy is None or not copy.is_replica:
+            self._effects.reply(sender, Unobserve(observe.shard))
+        elif sender not in copy.replicas:
+            interests = frozenset(observe.interests) if isinstance(observe, ObserveSome) else None
+            if isinstance(observe, ObserveSome) and sender not in copy.observers:
+                # The sender may not know that it was forgotten here, and its own next comparison may be minutes away.
+                # No scope has the tag 0, so this projection only makes the sender compare the copies.
+                prompt = ShardDigest(copy.number, CausalContext(), 0, projected_for=0)
+                is_projected = observe.sends_scopes and self._has_many_writers(copy)
+                self._effects.send_digests(sender, [prompt if is_projected else copy.digest()], is_answer=False)
+            copy.observers.add(sender, interests)
+            if observe.is_new:
+                self._give_replica_id(copy, sender)
+
+    def _receive_unobserve(self, now: float, sender: str, unobserve: Unobserve) -> None:
+        self.quorums.note_missing_copy(sender, unobserve.shard)
+        if sender in self._effects.histories:
+            self._effects.histories[sender].sent.pop(unobserve.shard, None)
+        copy = self.copies.get(unobserve.shard)
+        if copy is not None:
+            copy.observers.discard(sender)
+            copy.peers.pop(sender, None)
+            copy.unmerged.pop(sender, None)
+            self._forget_questions(now, copy, sender)
+            if copy.home == sender:
+                copy.home = ""  # the next comparison chooses another one
+
+    def _receive_keep(self, now: float, _sender: str, keep: KeepCopy) -> None:
+        self._open(keep.shard).used_until = now + self._settings.linger_s
+
+    def _stays(self, now: float, copy: ShardCopy) -> bool:
+        """Whether a copy is kept even if the replicas have all of its data."""
+        return copy.is_used(now) or not self._placement.epoch
+
+    def _drop_unneeded(self, now: float) -> None:
+        for copy in list(self.copies.values()):
+            if not copy.is_replica and not copy.is_needed(now, self._placement.epoch):
+                self._drop(copy)
+
+    def _is_disposable(self, now: float, copy: ShardCopy) -> bool:
+        """Whether an empty copy can be dropped without a message to any node."""
+        return copy.shard.is_clean and not copy.is_used(now) and not copy.observers
+
+    def _drop(self, copy: ShardCopy) -> None:
+        self._give_away_replica_ids(copy)
+        self._leave_home(copy)
+        del self.copies[copy.number]
+        self._last_dots[copy.number] = Dot(copy.shard.replica_id, copy.shard.last_counter)
+        self._effects.pending.append(Dropped(copy.number, copy.shard.last_counter))
+
+    # -- reusing replica ids: see ``ReplicaIdTransfer`` ----------------------------------------------------------------
+
+    def _receive_replica_id(self, _now: float, _sender: str, transfer: ReplicaIdTransfer) -> None:
+        copy = self.copies.get(transfer.shard)
+        if copy is not None:
+            copy.free_replica_ids = [*copy.free_replica_ids[1 - MAX_FREE_REPLICA_IDS :], transfer.last]
+            copy.adopt_replica_id()
+
+    def _give_replica_id(self, copy: ShardCopy, node: str) -> None:
+        last = copy.take_free_replica_id()
+        if last is not None:
+            self._effects.reply(node, ReplicaIdTransfer(copy.number, last))
+
+    def share_replica_ids(self, copy: ShardCopy, node: str) -> None:
+        """Give a newly connected replica one of several free replica ids: the next client may ask there."""
+        if node in copy.replicas and len(copy.free_replica_ids) > 1:
+            self._give_replica_id(copy, node)
+
+    def _give_away_replica_ids(self, copy: ShardCopy) -> None:
+        """Give the free replica ids to a replica with all data, preferably the home, where the next client may ask.
+
+        An id is given away, never lent: if the message is lost, no node writes under it any more.
+        """
+        shard = copy.shard
+        recipient = next((node for node in (copy.home, *copy.replicas) if copy.is_known_by(node)), None)
+        if recipient is None or not shard.is_clean:
+            return
+        if self.is_ephemeral and shard.last_counter:
+            copy.free_replica_ids.append(Dot(shard.replica_id, shard.last_counter))
+            self._replica_ids_used += 1
+            shard.continue_as(Dot(f"{self._replica_id}.{self._replica_ids_used}", 0))
+        for last in copy.free_replica_ids:
+            self._effects.send(recipient, ReplicaIdTransfer(copy.number, last))
+        copy.free_replica_ids.clear()
+
+
+def needs_listing(own: ShardDigest, before: PeerCopy | None, reported: ShardDigest) -> bool:
+    """Whether only a listing can show what one of the two copies has missed.
+
+    Messages of an earlier connection may be lost, and later messages may hide that. A write that was replaced in the
+    meantime is sent as a dot without an item, which does not show what that write itself had replaced.
+    """
+    if reported.context == own.context:
+        return reported.total != own.total
+    return bool(reported.context) if before is None else before.may_differ

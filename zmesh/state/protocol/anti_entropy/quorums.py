@@ -1,0 +1,219 @@
+"""The requests and answers by which a write or a read reaches a quorum of replicas."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from zmesh.state.protocol.anti_entropy.copies import (
+    AntiEntropySettings,
+    KnownPlacement,
+    ShardCopy,
+    state_of_key,
+)
+from zmesh.state.protocol.anti_entropy.effects import (
+    Acked,
+    Effect,
+    EffectQueue,
+    QuorumRefused,
+    ReadAnswered,
+)
+from zmesh.state.protocol.anti_entropy.pages import (
+    MAX_SPANS,
+)
+from zmesh.state.protocol.anti_entropy_messages import (
+    Ack,
+    Push,
+    QuorumRefusal,
+    ReadAnswer,
+    ReadRequest,
+)
+from zmesh.state.protocol.crdt import (
+    Dot,
+    KeyDelta,
+)
+
+MAX_EARLY: Final = 1000  # requests that wait until the epoch is known; further ones are refused
+
+
+class AckDue(NamedTuple):
+    """A node waits for the acknowledgement of these tickets, requested under that epoch."""
+
+    node: str
+    tickets: tuple[int, ...]
+    epoch: int
+
+
+class AckRequest(NamedTuple):
+    """A request that all replicas acknowledge the local items of a key. ``removed`` are dots known to have no item."""
+
+    ticket: int
+    shard: int
+    key: str
+    removed: tuple[Dot, ...]
+
+
+class QuorumExchange:
+    """Asks replicas to acknowledge writes, and answers the quorum requests of other nodes.
+
+    Each request has a *ticket*: a number that its answers repeat. This class turns each answer into an effect, and
+    ``state/consistency.py`` counts those until it has a quorum. A replica refuses requests of an earlier epoch, because
+    the shard may have moved since.
+    """
+
+    def __init__(
+        self,
+        copies: Mapping[int, ShardCopy],
+        placement: KnownPlacement,
+        effects: EffectQueue,
+        settings: AntiEntropySettings,
+    ) -> None:
+        self.copies = copies
+        self.placement = placement
+        self._effects = effects
+        self._settings = settings
+        # These are the open requests of this node, by ticket.
+        self.ack_requests: dict[int, AckRequest] = {}
+        # Each ticket that has been sent maps to the nodes that have since reported that they had no copy.
+        self._sent_tickets: dict[int, dict[str, None]] = {}
+        # These requests arrived before this node knew the epoch. Each is paired with its sender.
+        self._early: list[tuple[str, Push | ReadRequest]] = []
+
+    # -- requests of this node -----------------------------------------------------------------------------------------
+
+    def request_acks(self, ticket: int, number: int, key: str, removed: tuple[Dot, ...] = ()) -> list[Effect]:
+        """Ask each replica to acknowledge the local items of a key: there is an ``Acked`` for each, until ``forget``.
+
+        Call it right after the write. ``removed`` are dots that are known here to have no item. Never use a ticket
+        twice, not even after a restart: a late answer to the last process would count for the new request.
+        """
+        request = AckRequest(ticket, number, key, removed)
+        self.ack_requests[ticket] = request
+        copy = self.copies[number]
+        if copy.shard.after_commit(request):
+            self._send_request(copy, request, copy.replicas)
+        return self._effects.take()
+
+    def forget(self, ticket: int) -> None:
+        """End a request for acknowledgements."""
+        self.ack_requests.pop(ticket, None)
+        self._sent_tickets.pop(ticket, None)
+
+    def request_committed(self, copy: ShardCopy, request: AckRequest, change: KeyDelta | None) -> list[int]:
+        """Continue a request whose write is now on the disk. ``change`` is what the commit has changed in its key.
+
+        If that change has everything to be acknowledged, this returns the ticket, which the caller must push with the
+        change. Otherwise the whole key is sent from here, and the result is empty.
+        """
+        if request.ticket not in self.ack_requests:
+            return []
+        if change is not None and set(change.removed).issuperset(request.removed):
+            added = {item.dot for item in change.added}
+            # The key may also have items of other writers, which must be acknowledged too.
+            if added.issuperset(copy.shard.committed_items(request.key)):
+                self._sent_tickets.setdefault(request.ticket, {})
+                return [request.ticket]
+        self._send_request(copy, request, copy.replicas)
+        return []
+
+    def repeat_requests(self, node: str) -> None:
+        """Send the open requests again to a replica that has a new connection."""
+        for ticket in self._sent_tickets:
+            request = self.ack_requests[ticket]
+            copy = self.copies.get(request.shard)
+            if copy is not None and node in copy.replicas:
+                self._send_request(copy, request, (node,))
+
+    def resend_without_patches(self, copy: ShardCopy, node: str, tickets: Iterable[int]) -> None:
+        """Send these requests in full to a node that could not apply their patches."""
+        for ticket in tickets:
+            if ticket in self._sent_tickets and self.ack_requests[ticket].shard == copy.number:
+                self._send_request(copy, self.ack_requests[ticket], (node,), may_patch=False)
+
+    def note_missing_copy(self, node: str, number: int) -> None:
+        """Record that a node has no copy of a shard, so that its acks of the requests sent so far do not count."""
+        for ticket, nodes_without_copy in self._sent_tickets.items():
+            if self.ack_requests[ticket].shard == number:
+                nodes_without_copy[node] = None
+
+    def _send_request(
+        self, copy: ShardCopy, request: AckRequest, nodes: Iterable[str], *, may_patch: bool = True
+    ) -> None:
+        """Send all committed items of a key, with the ticket."""
+        self._sent_tickets.setdefault(request.ticket, {})
+        change = state_of_key(copy.shard, request.key, request.removed)
+        self._effects.send_delta(copy, (change,), nodes, (request.ticket,), may_patch=may_patch)
+
+    def receive_ack(self, _now: float, sender: str, ack: Ack) -> None:
+        """Ignore an ack if its sender had no copy when the first piece arrived: it may lack that piece."""
+        tickets = [ticket for ticket in ack.tickets if sender not in self._sent_tickets.get(ticket, ())]
+        self._effects.pending += [Acked(ticket, sender, ack.epoch) for ticket in tickets]
+
+    def receive_answer(self, _now: float, sender: str, answer: ReadAnswer) -> None:
+        copy = self.copies.get(answer.shard)
+        if copy is not None:
+            self._effects.report_joined(copy, sender, copy.shard.join_key(answer.key, answer.items, answer.context))
+        self._effects.pending.append(ReadAnswered(answer.ticket, sender, answer))
+
+    def receive_refusal(self, _now: float, sender: str, refusal: QuorumRefusal) -> None:
+        self._effects.pending += [QuorumRefused(ticket, sender, refusal.epoch) for ticket in refusal.tickets]
+
+    # -- requests of other nodes ---------------------------------------------------------------------------------------
+
+    def receive_tickets(self, sender: str, push: Push) -> None:
+        """Answer the tickets of a push once its changes, which the caller has joined, are on the disk."""
+        if self.defer_if_early(sender, replace(push, delta=())):
+            return
+        due = AckDue(sender, push.tickets, push.epoch)
+        copy = self.quorum_copy(push.shard, push.epoch)
+        if copy is None or copy.shard.after_commit(due):
+            self.acknowledge(push.shard, due)
+
+    def acknowledge(self, number: int, due: AckDue) -> None:
+        """Confirm that data is on this disk. Refuse if a newer epoch has begun: the shard may have moved without it."""
+        counts = self.quorum_copy(number, due.epoch) is not None
+        answer = Ack(due.tickets, self.placement.epoch) if counts else QuorumRefusal(due.tickets, self.placement.epoch)
+        self._effects.reply(due.node, answer, is_urgent=True)
+
+    def receive_read(self, _now: float, sender: str, read: ReadRequest) -> None:
+        if self.defer_if_early(sender, read):
+            return
+        copy = self.quorum_copy(read.shard, read.epoch)
+        if copy is None:
+            self._effects.reply(sender, QuorumRefusal((read.ticket,), self.placement.epoch), is_urgent=True)
+            return
+        items = dict(copy.shard.committed_items(read.key))
+        context = copy.shard.committed_context
+        shared = None
+        if read.known is not None and len(context.vector) > self._settings.many_writers:
+            shared = tuple([dot for dot in read.known if items.pop(dot, None)])
+            context = context.of_writers([dot.replica_id for dot in read.known]).without(shared)
+        context = context.shortened(MAX_SPANS)
+        answer = ReadAnswer(
+            read.ticket, self.placement.epoch, read.shard, read.key, tuple(items.values()), context, shared
+        )
+        self._effects.reply(sender, answer, is_urgent=True)
+
+    def defer_if_early(self, sender: str, question: Push | ReadRequest) -> bool:
+        """Whether the epoch is still unknown here. If so, and if there is a copy, the request waits for the epoch.
+
+        Before a restart, this node may have known a later epoch than the sender does, and others rely on it to refuse
+        requests of earlier epochs (``MoveProgress``).
+        """
+        if self.placement.epoch or question.shard not in self.copies or len(self._early) >= MAX_EARLY:
+            return False
+        self._early.append((sender, question))
+        return True
+
+    def take_early_requests(self) -> list[tuple[str, Push | ReadRequest]]:
+        """Remove and return the requests that have waited for the epoch, each with its sender."""
+        early = self._early
+        self._early = []
+        return early
+
+    def quorum_copy(self, number: int, epoch: int) -> ShardCopy | None:
+        """This node's copy, if it counts for the sender: it is a replica, and knows an epoch, but no later one."""
+        copy = self.copies.get(number)
+        return copy if copy is not None and copy.is_replica and 0 < self.placement.epoch <= epoch else None
