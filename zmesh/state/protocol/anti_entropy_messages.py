@@ -22,9 +22,10 @@ from zmesh.state.protocol.interests import (
 
 ShardNumber = Annotated[int, Meta(ge=0, lt=SHARDS)]
 BucketNumber = Annotated[int, Meta(ge=0, lt=BUCKETS)]
-Hash = Annotated[int, Meta(ge=0)]  # of 64 bits: MessagePack has no larger integers
+# A hash has 64 bits, because MessagePack has no larger integers.
+Hash = Annotated[int, Meta(ge=0)]
 MAX_LEFT_MS: Final = 1 << 61  # With this bound, the sum of a time and a ttl is still a ``Count``.
-# For each of a message's items with an expiry, this is the rest of its ttl, if the sender knows it. Since version 0.9.
+# Since version 0.9, a message has the remaining ttl of each item that expires, or None if the sender does not know it.
 Ttls = tuple[Annotated[int, Meta(ge=-MAX_LEFT_MS, le=MAX_LEFT_MS)] | None, ...]
 
 
@@ -45,8 +46,8 @@ class Digest(Struct, array_like=True, frozen=True, gc=False, tag=0):
     shards: tuple[ShardDigest, ...]
     is_answer: bool
     serial: Count = 0  # Since version 0.8, a node numbers its digests.
-    # The receiver remembers these shards' contexts. Each has only the changes since the digest with this serial, unless
-    # that is 0.
+    # The receiver must remember the contexts of these shards. Each pair has a shard number and the serial of an earlier
+    # digest. The shard's context has only the changes since that digest, or is complete if the serial is 0.
     bases: tuple[tuple[ShardNumber, Count], ...] = ()
 
 
@@ -64,12 +65,13 @@ class PageRequest(Struct, array_like=True, frozen=True, gc=False, tag=1):
     shard: ShardNumber
     context: CausalContext
     buckets: Annotated[tuple[Hash, ...], Meta(min_length=BUCKETS, max_length=BUCKETS)]
-    after: Cursor | None  # list only items after this position
+    # Only items after this position are to be listed. None requests the first page.
+    after: Cursor | None
     scope: ShardScope | None = None  # Only this part of the shard is to be listed. Since version 0.8.
 
 
 class KeyListing(Struct, array_like=True, frozen=True, gc=False):
-    """All of the sender's items of a key; of those that the receiver has seen, only the dots."""
+    """The sender's items of a key. Those that the receiver has already seen are listed only by their dots."""
 
     key: Key
     items: tuple[CrdtItem, ...]
@@ -85,16 +87,17 @@ class ShardPage(Struct, array_like=True, frozen=True, gc=False, tag=2):
     shard: ShardNumber
     total: Hash
     context: CausalContext
-    buckets: Annotated[tuple[BucketNumber, ...], Meta(max_length=BUCKETS)]  # those that differ
+    # The hashes of these buckets differ between the two copies.
+    buckets: Annotated[tuple[BucketNumber, ...], Meta(max_length=BUCKETS)]
     keys: tuple[KeyListing, ...]
     after: Cursor | None
-    until: Cursor | None  # None: up to the end
+    until: Cursor | None  # The last page has None.
     projected_for: Count | None = None  # This is the tag of the request's scope, if the sender has applied it.
     ttls_ms: Ttls = ()
 
 
 class Push(Struct, array_like=True, frozen=True, gc=False, tag=3):
-    """Changes. A replica answers each ticket with an ``Ack`` after its commit, or with a ``QuorumRefusal``."""
+    """Carries changes. A replica answers each ticket with an ``Ack`` after its commit, or with a ``QuorumRefusal``."""
 
     shard: ShardNumber
     delta: Delta
@@ -148,9 +151,10 @@ class QuorumRefusal(Struct, array_like=True, frozen=True, gc=False, tag=7):
 
 
 class Observe(Struct, array_like=True, frozen=True, gc=False, tag=8):
-    """Asks a replica to exchange changes of a shard with the sender. ``is_new``: see ``ReplicaIdTransfer``."""
+    """Asks a replica to exchange changes of a shard with the sender."""
 
     shard: ShardNumber
+    # The sender has not written yet, and would take over a free replica id (see ``ReplicaIdTransfer``).
     is_new: bool
 
 

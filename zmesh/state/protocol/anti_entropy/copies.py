@@ -32,11 +32,14 @@ from zmesh.state.protocol.interests import (
 # A download moves to another node that has the data after this time, which doubles until a page arrives.
 PAGE_TIMEOUT_S: Final = 5.0
 
-WRITERS_PER_ROUND: Final = 4  # see ``ShardCopy.skips_comparison``
+# An observer of only some changes skips one round of comparisons for every so many writers of the shard.
+WRITERS_PER_ROUND: Final = 4
 
-PROJECTION_ROUNDS: Final = 15  # see ``ShardCopy.skips_comparison``
-FEW_SPANS: Final = 100  # A longer cloud makes each commit slower.
-# A question counts as lost after this time, because a node before version 0.8 may drop it without saying so.
+# An observer of a projection compares at most once in this many rounds, if its context has at most ``FEW_SPANS`` gaps.
+# More gaps would make each commit slower.
+PROJECTION_ROUNDS: Final = 15
+FEW_SPANS: Final = 100
+# A request counts as lost after this time, because a node before version 0.8 may drop it without saying so.
 LOST_AFTER_S: Final = 60.0
 
 NOBODY: Final[Mapping[int, tuple[str, ...]]] = MappingProxyType({})
@@ -45,10 +48,14 @@ NOBODY: Final[Mapping[int, tuple[str, ...]]] = MappingProxyType({})
 class AntiEntropySettings(Struct, frozen=True):
     """Limits that a simulation sets lower."""
 
-    linger_s: float = 60.0  # how long a copy is kept after its last use
-    piece_bytes: int = 192 * 1024  # with a context, a message stays below 256 KiB; a single larger value is sent alone
-    few_writers: int = 8  # up to so many replica ids in a shard, all its changes cost an observer little
-    few_readers: int = 8  # up to so many observers get each change at once
+    # An observer's copy is kept this long after its last use.
+    linger_s: float = 60.0
+    # Messages are split at this size, so that they stay below 256 KiB with a context. A larger value is sent alone.
+    piece_bytes: int = 192 * 1024
+    # If a shard has at most this many writers, its observers get all changes, because that is cheap.
+    few_writers: int = 8
+    # Up to this many observers get each change at once. More observers get batches.
+    few_readers: int = 8
     many_writers: int = MANY_WRITERS
 
 
@@ -72,11 +79,11 @@ class KnownPlacement:
 
 
 class PeerCopy(Struct):
-    """The state of another node's copy, by its last digest over the present connection."""
+    """What is known about another node's copy, from its last digest over the current connection."""
 
     context: CausalContext
     epoch: int
-    # one of the two may have missed a removal although its context covers it: only a listing shows that
+    # One of the two copies may have missed a removal although its context covers it. Only a listing can show that.
     may_differ: bool
     scope: ShardScope | None = None  # That node keeps only this part of the shard.
     is_projected: bool = False  # ``context`` has only the part in this node's scope.
@@ -86,49 +93,70 @@ class Download(Struct):
     """A transfer of items and removals that this copy lacks."""
 
     node: str
-    deadline: float | None  # for the next page; None while the last one is being committed
-    interests: Interests = None  # the copy's ``announced`` interests when the download began
+    # The next page is due at this time. It is None while the previous page is being committed.
+    deadline: float | None
+    # These were the copy's ``announced`` interests when the download began.
+    interests: Interests = None
     scope: ShardScope | None = None
     requested_at: float = 0.0
     is_late: bool = False  # The page is overdue, so the download does not count towards ``MAX_DOWNLOADS``.
-    total: int = 0  # this copy's hash when the page was requested
-    context: CausalContext | None = None  # of the first page: joined when all pages have arrived
+    # The copy had this hash when the page was requested. The page repeats it, which identifies outdated pages.
+    total: int = 0
+    # The context of the first page is kept here, and joined once all pages have arrived.
+    context: CausalContext | None = None
     after: Cursor | None = None
-    is_exact: bool = True  # the other copy has listed no item that is known here to be removed
+    # This turns false if the other copy lists an item that is known here to be removed.
+    is_exact: bool = True
 
 
 class ShardCopy(Struct):
-    """A shard on this node, and the known state of its copies on other nodes."""
+    """A shard on this node, and the known state of its copies on other nodes.
+
+    The copy is either a *replica*, which the placement has assigned to this node, or an *observer*, which exists
+    because this node uses the shard. An observer gets its changes from one replica, its *home*. If the shard has many
+    writers, the home describes only the part that the observer needs, which is called a *projection*.
+    """
 
     number: int
     shard: Shard
     # An ephemeral copy is not stored on disk. It borrows a replica id, and passes the id on when it is dropped.
     is_ephemeral: bool = False
     is_replica: bool = False
-    # the others: of this epoch, of the previous one while shards are moving, and fallback replicas
+    # These other nodes hold the shard. They include fallback replicas, and the previous replicas during a move.
     replicas: tuple[str, ...] = ()
-    placed_on: tuple[str, ...] = ()  # the replicas of this epoch
-    uses: int = 0  # users on this node
+    # These are only the replicas of the current epoch.
+    placed_on: tuple[str, ...] = ()
+    # The copy is kept while it has local users, and then until ``used_until``.
+    uses: int = 0
     used_until: float = 0.0
-    home: str = ""  # the replica that this copy observes
-    peer_index: int = 0  # determines the next replica to compare with
-    observers: ShardObservers = field(default_factory=ShardObservers)  # nodes whose home is this node
-    push_at: float = 0.0  # the earliest time for the next batch of changes to them
-    needs: tuple[Need, ...] = ()  # of the users on this node
-    interests: Interests = None  # the hashes of those needs
+    # An observer gets its changes from this replica. The string is empty if there is no home.
+    home: str = ""
+    # This counter rotates the comparisons among the replicas.
+    peer_index: int = 0
+    # These nodes have this node as their home. They get their next batch of changes no earlier than ``push_at``.
+    observers: ShardObservers = field(default_factory=ShardObservers)
+    push_at: float = 0.0
+    # The local users need these keys. ``interests`` has their hashes, or None if all changes are needed.
+    needs: tuple[Need, ...] = ()
+    interests: Interests = None
     has_many_writers: bool = False  # A replica has answered with a projection.
-    announced: Interests = None  # the interests by which the home selects changes
-    is_behind: bool = False  # the interests have grown, and the changes that were left out before are still missing
-    # replica ids that no node writes under any more, each with its last write
+    # The home was last told to select changes by these interests.
+    announced: Interests = None
+    # The interests have grown, and the changes that were left out before are still missing.
+    is_behind: bool = False
+    # No node writes under these replica ids any more. Each dot is the last write of its id.
     free_replica_ids: list[Dot] = field(default_factory=list)
     peers: dict[str, PeerCopy] = field(default_factory=dict)
-    unmerged: dict[str, None] = field(default_factory=dict)  # the peers that may have data that is not committed here
-    # by node whose writes are all committed here: its epoch then
+    # These peers may have data that is not committed here. The dictionary serves as an ordered set.
+    unmerged: dict[str, None] = field(default_factory=dict)
+    # All writes of these nodes are committed here. Each node maps to the epoch of its digest.
     synchronised: dict[str, int] = field(default_factory=dict)
-    asked: dict[str, int] = field(default_factory=dict)  # the round of each node's unanswered digest
+    # These nodes have not answered a digest yet. Each maps to the round in which the digest was sent.
+    asked: dict[str, int] = field(default_factory=dict)
     download: Download | None = None
     page_timeout_s: float = PAGE_TIMEOUT_S
-    download_at: float | None = None  # when to fetch missing data if it has not arrived
+    # Missing data is downloaded at this time, unless a push has brought it by then.
+    download_at: float | None = None
 
     def recipients(self, source: str, *, needs_acks: bool = False) -> list[str]:
         """The replicas to which changes from ``source`` must be sent; "" is this node.
@@ -173,6 +201,7 @@ class ShardCopy(Struct):
         if self.is_replica or self.interests is None or is_whole:
             return None
         own_ids = (self.shard.replica_id, *(last.replica_id for last in self.free_replica_ids))
+        # The tag is never 0, which is reserved for prompting a comparison.
         tag = 1 + short_hash(repr((own_ids, self.needs)).encode())
         return ShardScope(
             tag, tuple(dict.fromkeys((*own_ids, *self.shard.context.replica_ids, *more_writers))), self.needs
@@ -196,15 +225,16 @@ class ShardCopy(Struct):
             return False
         context = self.shard.context
         has_few_gaps = sum(map(len, context.cloud.values())) <= FEW_SPANS
-        least = PROJECTION_ROUNDS if self.has_many_writers and has_few_gaps else 1
-        return round_number % max(least, 1 + len(context.vector) // WRITERS_PER_ROUND) != 0
+        min_rounds = PROJECTION_ROUNDS if self.has_many_writers and has_few_gaps else 1
+        interval_rounds = max(min_rounds, 1 + len(context.vector) // WRITERS_PER_ROUND)
+        return round_number % interval_rounds != 0
 
     def forget_digest(self, node: str) -> None:
         self.peers.pop(node, None)
         self.unmerged.pop(node, None)
         self.synchronised.pop(node, None)
 
-    def greets(self, node: str) -> bool:
+    def compares_on_connect(self, node: str) -> bool:
         """Whether to compare this copy with a replica as soon as that connects, or a move of shards begins.
 
         An observer that has merged a copy hears of everything else from its home. If it greeted each new replica, every
@@ -231,9 +261,8 @@ class ShardCopy(Struct):
         """
         if not self.is_replica and self.is_used(now):
             return [self.home] if self.home else []
-        connected_replicas = [
-            node for node in (self.replicas if self.is_replica else self.placed_on) if node in connected
-        ]
+        candidates = self.replicas if self.is_replica else self.placed_on
+        connected_replicas = [node for node in candidates if node in connected]
         if connected_replicas and self.is_replica:
             return [connected_replicas[self.peer_index % len(connected_replicas)]]
         return connected_replicas
@@ -252,6 +281,7 @@ class ShardCopy(Struct):
         return self.uses > 0 or now < self.used_until
 
     def is_safe_with(self, node: str, epoch: int) -> bool:
+        """Whether that node has reported, in this epoch, that it has all data committed here."""
         return self.is_known_by(node) and self.peers[node].epoch == epoch
 
     def replicas_lacking_data(self, is_up: Callable[[str], bool]) -> list[str]:

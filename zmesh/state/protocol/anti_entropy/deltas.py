@@ -20,10 +20,15 @@ from zmesh.state.protocol.interests import short_hash
 
 
 class DigestHistory:
-    """The long contexts that were last exchanged with one node, by shard, each with the serial of its digest."""
+    """Remembers the long contexts that were last exchanged with one node, so that digests can omit what is unchanged.
+
+    Each digest has a serial number. An abbreviated context names the serial of its base, and the serial 0 stands for a
+    full context that the receiver should remember.
+    """
 
     def __init__(self) -> None:
         self.takes_deltas = False  # The node has shown that it is of version 0.8 or later.
+        # Both dictionaries map a shard number to the serial of a digest and the full context in it.
         self.sent: dict[int, tuple[int, CausalContext]] = {}
         self._received: dict[int, tuple[int, CausalContext]] = {}
 
@@ -79,10 +84,17 @@ def with_patches(shard: Shard, change: KeyDelta) -> KeyDelta:
     # A forwarded change does not list the removals that a concurrent write has made before it, but its clock does.
     seen = (dot for dot in reversed(shard.replaced) for item in change.added if dot in item.clock)
     base = next((shard.replaced[dot] for dot in chain(change.removed, seen) if dot in shard.replaced), None)
-    return change if base is None else replace(change, added=tuple([_patch(item, base) for item in change.added]))
+    if base is None:
+        return change
+    return replace(change, added=tuple([_patch(item, base) for item in change.added]))
 
 
 def _patch(item: CrdtItem, base: CrdtItem) -> CrdtItem:
+    """Return the patch that turns ``base`` into ``item``, or the item itself if it cannot be patched.
+
+    A patch travels in the fields of an item: ``name`` has the edits, ``value`` the checksum of the result, and
+    ``clock`` the dot of the base. The receiver recognizes it by the value, which is a number instead of bytes.
+    """
     if item.kind != ItemKind.VERSIONED:
         return item
     data = encode_history(item)
@@ -93,22 +105,30 @@ def _patch(item: CrdtItem, base: CrdtItem) -> CrdtItem:
 
 
 def _find_edits(base: bytes, data: bytes) -> Iterator[Edit]:
-    skipped = copied = position = unmatched = 0
+    """Yield the edits that turn ``base`` into ``data``.
+
+    Each edit skips some bytes of the base, copies some bytes of it, and then inserts new bytes.
+    """
+    skipped = 0
+    copied = 0
+    # The last matching block ends at these offsets.
+    base_offset = 0
+    data_offset = 0
     for start in range(0, len(data), BLOCK_BYTES):
         block = data[start : start + BLOCK_BYTES]
-        found = base.find(block, position, position + WINDOW_BYTES)
-        if found < 0 and start - unmatched > WINDOW_BYTES:
+        found = base.find(block, base_offset, base_offset + WINDOW_BYTES)
+        if found < 0 and start - data_offset > WINDOW_BYTES:
             break
         if found < 0:
             continue
-        if found > position or start > unmatched:
-            yield skipped, copied, data[unmatched:start]
-            skipped = found - position
+        if found > base_offset or start > data_offset:
+            yield skipped, copied, data[data_offset:start]
+            skipped = found - base_offset
             copied = 0
         copied += len(block)
-        position = found + len(block)
-        unmatched = start + len(block)
-    yield skipped, copied, data[unmatched:]
+        base_offset = found + len(block)
+        data_offset = start + len(block)
+    yield skipped, copied, data[data_offset:]
 
 
 def without_patches(shard: Shard, change: KeyDelta) -> KeyDelta | None:
@@ -118,9 +138,12 @@ def without_patches(shard: Shard, change: KeyDelta) -> KeyDelta | None:
         if item.kind != ItemKind.VERSIONED or isinstance(item.value, bytes) or not item.clock:
             added.append(item)
         elif not shard.context.covers(item.dot):
-            base = shard.items(change.key).get(item.clock[0]) or shard.replaced.get(item.clock[0])
-            data = None if base is None else b"".join(_apply_edits(encode_history(base), decode_edits(item.name)))
-            if data is None or short_hash(data) != item.value:
+            base_dot = item.clock[0]
+            base = shard.items(change.key).get(base_dot) or shard.replaced.get(base_dot)
+            if base is None:
+                return None
+            data = b"".join(_apply_edits(encode_history(base), decode_edits(item.name)))
+            if short_hash(data) != item.value:
                 return None
             clock, name, value = decode_history(data)
             added.append(replace(item, name=name, value=value, clock=clock))

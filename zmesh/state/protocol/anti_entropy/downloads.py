@@ -32,13 +32,15 @@ from zmesh.state.protocol.crdt import (
     total_of,
 )
 
-LAG_S: Final = 0.1  # data that a digest shows to be missing is probably on its way
+# A download is delayed by this much, because data that a digest shows to be missing is probably on its way.
+LAG_S: Final = 0.1
 
-MAX_DOWNLOADS: Final = 8  # at once: 2 MiB in transit to this node
+# This many downloads may run at once, which puts at most 2 MiB in transit to this node.
+MAX_DOWNLOADS: Final = 8
 
 
 class NextPage(NamedTuple):
-    """The next page can be requested."""
+    """A follow-up for ``Shard.after_commit``: request the next page of a download."""
 
     download: Download
 
@@ -119,13 +121,14 @@ class ShardDownloads:
             return
         copy.page_timeout_s = PAGE_TIMEOUT_S
         if download.context is not None and not page.context.includes(download.context):
-            copy.download = None  # the other copy has lost data that it had listed
+            # The other copy has lost data that it had listed, so the download restarts.
+            copy.download = None
             copy.download_at = now
             return
         self._effects.report_joined(copy, sender, read_page(copy.shard, page))
-        gone = removed_since(copy.shard, page)
-        if gone:
-            self._effects.send_delta(copy, gone, [sender])
+        missed_removals = removed_since(copy.shard, page)
+        if missed_removals:
+            self._effects.send_delta(copy, missed_removals, [sender])
             download.is_exact = False
         download.context = download.context or page.context
         download.after = page.until
@@ -150,5 +153,5 @@ class ShardDownloads:
         copy.download = None
         self._effects.report_synchronised(copy)
         if copy.find_source() is not None:
-            # the other copy must first commit the removals that it was sent
+            # If the other copy was sent removals, it needs time to commit them.
             copy.download_at = now if download.is_exact else now + LAG_S

@@ -46,11 +46,12 @@ class KeysChanged(NamedTuple):
 
     shard: int
     keys: tuple[str, ...]
-    stamp: int  # the highest stamp among these writes
+    # The local clock must advance past this stamp, which is the highest among these writes.
+    stamp: int
 
 
 class Synchronised(NamedTuple):
-    """All data of another node is committed here. ``epoch`` is the one that it knew then."""
+    """All data of another node's copy is committed here. ``epoch`` is the epoch of that node's digest."""
 
     shard: int
     node: str
@@ -66,7 +67,7 @@ class Dropped(NamedTuple):
 
 
 class Acked(NamedTuple):
-    """The data that was here when this ticket was taken is on that node's disk."""
+    """A replica has stored the write of this ticket on its disk."""
 
     ticket: int
     node: str
@@ -93,7 +94,7 @@ Effect = SendShardMessage | KeysChanged | Synchronised | Dropped | Acked | ReadA
 
 
 class Forward(NamedTuple):
-    """Changes from another node can now be forwarded."""
+    """A follow-up for ``Shard.after_commit``: forward the changes that came from ``source``."""
 
     source: str
     delta: Delta
@@ -150,23 +151,30 @@ class EffectQueue:
         """
         nodes = list(nodes)
         if may_patch and copy.shard.replaced:
-            takers = [node for node in nodes if node in self.histories and self.histories[node].takes_deltas]
-            patched = tuple([with_patches(copy.shard, change) for change in delta]) if takers else delta
-            pieces = list(cut(patched, self._settings.piece_bytes)) if patched != delta else []
+            patch_nodes = [node for node in nodes if node in self.histories and self.histories[node].takes_deltas]
+            pieces = []
+            if patch_nodes:
+                patched = tuple([with_patches(copy.shard, change) for change in delta])
+                if patched != delta:
+                    pieces = list(cut(patched, self._settings.piece_bytes))
             if len(pieces) == 1 or (pieces and not tickets):
-                self._send_pieces(PatchedPush, copy, pieces, takers, tickets)
-                nodes = [node for node in nodes if node not in takers]
+                self._send_pieces(PatchedPush, copy, pieces, patch_nodes, tickets)
+                nodes = [node for node in nodes if node not in patch_nodes]
         if nodes:
-            self._send_pieces(Push, copy, list(cut(delta, self._settings.piece_bytes)) or [()], nodes, tickets)
+            # An empty delta still needs one message, to carry the tickets.
+            pieces = list(cut(delta, self._settings.piece_bytes)) or [()]
+            self._send_pieces(Push, copy, pieces, nodes, tickets)
 
     def _send_pieces(
         self, kind: type[Push], copy: ShardCopy, pieces: Sequence[Delta], nodes: Iterable[str], tickets: Sequence[int]
     ) -> None:
-        last = len(pieces) - 1
+        *earlier_pieces, last_piece = pieces
+        is_urgent = bool(tickets) and not earlier_pieces
+        epoch = self._placement.epoch
         for node in nodes:
-            for at, piece in enumerate(pieces):
-                message = kind(copy.number, piece, self._placement.epoch, tuple(tickets) if at == last else ())
-                self.send(node, message, is_urgent=bool(tickets) and not last)
+            for piece in earlier_pieces:
+                self.send(node, kind(copy.number, piece, epoch, ()))
+            self.send(node, kind(copy.number, last_piece, epoch, tuple(tickets)), is_urgent=is_urgent)
 
     def report_joined(self, copy: ShardCopy, source: str, changes: Delta) -> None:
         """Process newly joined changes: users see them at once, other nodes after the commit."""

@@ -62,20 +62,25 @@ from zmesh.state.protocol.interests import (
 
 DEFAULTS: Final = AntiEntropySettings()
 
+# A round of comparisons starts at this interval.
 COMPARE_S: Final = 2.0
-QUIET_ROUNDS: Final = 5  # replicas that were equal compare in one of so many rounds, until either has a change
+# Replicas that were equal compare only once in this many rounds, until either has a change.
+QUIET_ROUNDS: Final = 5
 
-BATCH_S_PER_READER: Final = 0.005  # a replica with many observers sends them 200 pushes per second and shard
-MAX_BATCH_S: Final = 0.5  # but no change waits longer
+# Each observer delays the next batch by this much, up to ``MAX_BATCH_S``. That makes 200 pushes per second and shard.
+BATCH_S_PER_READER: Final = 0.005
+MAX_BATCH_S: Final = 0.5
 
-MAX_FREE_REPLICA_IDS: Final = 64  # per shard: enough for the clients that write to it at once
+# A copy keeps this many free replica ids, which is enough for the clients that write to a shard at once.
+MAX_FREE_REPLICA_IDS: Final = 64
 
 
 class AntiEntropy:
     """The state machine that synchronises one node's copies of shards with those of other nodes.
 
     It does no I/O: every input returns effects, which the caller carries out in order. Writes are pushed once, without
-    retries. Whatever is lost is found later, when two copies compare their digests.
+    retries. Whatever is lost is found later, when two copies compare their digests, and ``ShardDownloads`` then fetches
+    it. Reads and writes that need a quorum go through ``quorums``.
     """
 
     def __init__(
@@ -88,7 +93,7 @@ class AntiEntropy:
         may_forward: Callable[[str], bool] = lambda _node: True,
         supports_interests: Callable[[str], bool] = lambda _node: True,
     ) -> None:
-        """``is_ephemeral``: this node stores nothing on disk, so it leaves its ``replica_id`` to another one.
+        """Create a machine without copies. An ephemeral node has no disk, and passes on its ``replica_id`` at its end.
 
         ``may_forward`` returns whether other nodes accept the writes that a replica forwards: an observer prefers such
         a replica as its home. ``supports_interests`` is false for nodes before version 0.7, which send all changes.
@@ -97,18 +102,21 @@ class AntiEntropy:
         self._supports_interests = supports_interests
         # This spreads the observers over the replicas, and their comparisons over time. It depends only on the machine,
         # so that a client finds the replica id that the previous client has left at its home.
-        self._offset = short_hash(node.partition("/")[0].encode())
+        machine_name, _, _ = node.partition("/")
+        self._offset = short_hash(machine_name.encode())
         self.node = node
         self.copies: dict[int, ShardCopy] = {}
         self._settings = settings
         self._replica_id = replica_id
         self.is_ephemeral = is_ephemeral
-        self._replica_ids_used = 1  # by this process, of its own names
-        self._last_dots: dict[int, Dot] = {}  # of dropped shards: the next write continues after that dot
+        # After giving its replica id away, the node derives a new id from this counter.
+        self._replica_ids_used = 1
+        # This keeps the last write to each dropped shard, because the next write must continue after that dot.
+        self._last_dots: dict[int, Dot] = {}
         self.allows_dormancy = False  # The driver sets this. See ``_is_dormant``.
         self._last_digest_serial = 0
         self._compare_at = 0.0
-        self._round = self._offset  # counts the comparisons
+        self._round = self._offset
         self._placement = KnownPlacement()
         self._effects = EffectQueue(self._placement, settings)
         self._downloads = ShardDownloads(self.copies, self._effects, settings)
@@ -181,13 +189,14 @@ class AntiEntropy:
             if number not in self.copies and self.node in self._placement.replicas_of(number):
                 copy = self._open(number)
                 for node in copy.replicas:
-                    self._send_digest(node, [copy])
+                    self._force_compare(node, [copy])
         self._drop_unneeded(now)
         if is_new:
             self.report_again()
-            if before:  # a move ends only after digests of the new epoch
+            # A move ends only after digests of the new epoch.
+            if before:
                 for node in self.partners:
-                    self._send_digest(node, [copy for copy in self.copies.values() if copy.greets(node)])
+                    self._force_compare(node, [copy for copy in self.copies.values() if copy.compares_on_connect(node)])
             for sender, request in self.quorums.take_early_requests():
                 self._receivers[type(request)](now, sender, request)
         return self._effects.take()
@@ -200,7 +209,7 @@ class AntiEntropy:
         for copy in copies:
             self._forget_peer(now, copy, node)
             self.share_replica_ids(copy, node)
-        self._compare(node, [copy for copy in copies if copy.greets(node) or node in copy.observers])
+        self._compare(node, [copy for copy in copies if copy.compares_on_connect(node) or node in copy.observers])
         self.quorums.repeat_requests(node)
         return self._effects.take()
 
@@ -255,15 +264,16 @@ class AntiEntropy:
         copy.used_until = now + self._settings.linger_s
 
     def hand_over(self, is_up: Callable[[str], bool]) -> list[Effect]:
-        """Before this node leaves, ask replicas to fetch data that they may lack.
+        """Ask replicas to fetch the data that they may lack, before this node leaves.
 
-        Repeat it until ``has_handed_over``.
+        Call it repeatedly until ``has_handed_over`` returns true.
         """
         asked: dict[str, list[ShardCopy]] = {}
         for copy in self.copies.values():
             for node in copy.replicas_lacking_data(is_up):
                 if node in self._placement.fallback_replicas.get(copy.number, ()) and node not in copy.asked:
-                    self._effects.send(node, KeepCopy(copy.number))  # it may not know yet that it is a fallback replica
+                    # The node may not know yet that it is a fallback replica.
+                    self._effects.send(node, KeepCopy(copy.number))
                 asked.setdefault(node, []).append(copy)
         for node, copies in asked.items():
             self._compare(node, copies)
@@ -295,7 +305,7 @@ class AntiEntropy:
         for number in unknown:
             self._effects.reply(sender, Unobserve(number))
             if number in self.copies:
-                self._forget_questions(now, self.copies[number], sender)
+                self._stop_waiting_for(now, self.copies[number], sender)
         return digest
 
     def receive(self, now: float, sender: str, message: Message) -> list[Effect]:
@@ -319,7 +329,7 @@ class AntiEntropy:
             self._effects.send_digests(sender, described, is_answer=True)
         elif isinstance(message, Digest | ShardPage | Unobserve):
             for copy in self.copies.values():
-                self._forget_questions(now, copy, sender)
+                self._stop_waiting_for(now, copy, sender)
         return self._effects.take()
 
     def report_loss(self, node: str) -> list[Effect]:
@@ -340,10 +350,12 @@ class AntiEntropy:
                     continue
                 copy.peer_index += 1
                 copy.asked = {
-                    node: at for node, at in copy.asked.items() if (self._round - at) * COMPARE_S < LOST_AFTER_S
+                    node: sent_round
+                    for node, sent_round in copy.asked.items()
+                    if (self._round - sent_round) * COMPARE_S < LOST_AFTER_S
                 }
                 self._find_home(copy, is_reminder=copy.home not in copy.asked)
-                if self._stays(now, copy) and copy.skips_comparison(self._round):
+                if self._is_pinned(now, copy) and copy.skips_comparison(self._round):
                     continue
                 for node in copy.next_peers(now, self._effects.connected):
                     if (
@@ -391,14 +403,16 @@ class AntiEntropy:
         copy = self.copies[number]
         delta, follow_ups = copy.shard.committed()
         changes = {change.key: change for change in delta}
-        carried = []  # tickets sent together with the delta
+        # These tickets are sent together with the delta.
+        carried = []
         for follow_up in follow_ups:
             if isinstance(follow_up, AckDue):
                 self.quorums.acknowledge(number, follow_up)
             elif isinstance(follow_up, AckRequest):
                 carried += self.quorums.request_committed(copy, follow_up, changes.get(follow_up.key))
         if delta and copy.announced is not None and copy.home:
-            self._send_observe(copy)  # the replica id may have changed
+            # The interests depend on the replica id, which may have changed.
+            self._send_observe(copy)
         self._push(copy, "", delta, carried)
         for follow_up in follow_ups:
             if isinstance(follow_up, Forward):
@@ -413,14 +427,15 @@ class AntiEntropy:
 
     def _push(self, copy: ShardCopy, source: str, delta: Delta, tickets: Sequence[int] = ()) -> None:
         """Send committed changes from ``source`` to other replicas, and queue them for the observers."""
-        audience = copy.recipients(source, needs_acks=bool(tickets))
-        if not delta or not (audience or copy.observers):
+        recipients = copy.recipients(source, needs_acks=bool(tickets))
+        if not delta or not (recipients or copy.observers):
             return
         delta = with_siblings(copy.shard, delta)
-        if audience:
-            self._effects.send_delta(copy, delta, audience, tickets)
-        for change in delta if copy.observers else ():
-            copy.observers.queue(source, change)
+        if recipients:
+            self._effects.send_delta(copy, delta, recipients, tickets)
+        if copy.observers:
+            for change in delta:
+                copy.observers.queue(source, change)
 
     def _push_to_observers(self, now: float, copy: ShardCopy) -> None:
         """Send the queued changes, unless many observers have just had a batch. So a single write is never delayed."""
@@ -430,9 +445,9 @@ class AntiEntropy:
         if len(unsent) > self._settings.few_readers:
             copy.push_at = now + min(len(unsent) * BATCH_S_PER_READER, MAX_BATCH_S)
         for node in list(unsent):
-            self._send_unsent(copy, node)
+            self._flush_observer(copy, node)
 
-    def _send_unsent(self, copy: ShardCopy, node: str) -> None:
+    def _flush_observer(self, copy: ShardCopy, node: str) -> None:
         if changes := copy.observers.unsent.pop(node, None):
             self._effects.send_delta(copy, tuple(changes), (node,))
 
@@ -469,7 +484,8 @@ class AntiEntropy:
         if copy is not None:
             self._effects.report_joined(copy, sender, copy.shard.join(push.delta))
         else:
-            self._effects.reply(sender, Unobserve(push.shard), is_urgent=True)  # before the next piece is acknowledged
+            # The sender must learn of the missing copy before a later piece is acknowledged.
+            self._effects.reply(sender, Unobserve(push.shard), is_urgent=True)
         if push.tickets:
             self.quorums.receive_tickets(sender, push)
 
@@ -477,9 +493,9 @@ class AntiEntropy:
 
     def _compare(self, node: str, copies: Iterable[ShardCopy]) -> None:
         """Send the digests of these copies, except where the node has yet to answer the last one."""
-        self._send_digest(node, [copy for copy in copies if node not in copy.asked])
+        self._force_compare(node, [copy for copy in copies if node not in copy.asked])
 
-    def _send_digest(self, node: str, copies: Sequence[ShardCopy]) -> None:
+    def _force_compare(self, node: str, copies: Sequence[ShardCopy]) -> None:
         """Send the digests of these copies in any case, because something has changed that the node must know."""
         if node in self._effects.connected:
             copies = [copy for copy in copies if not self._is_dormant(copy) or self._moves_with(copy, node)]
@@ -503,7 +519,8 @@ class AntiEntropy:
         return (self.node in before) != (node in before)
 
     def _receive_digest(self, now: float, sender: str, digest: Digest) -> None:
-        here = []
+        """Record the state of the sender's copies, schedule downloads of missing data, and answer the digest."""
+        own_digests = []
         for reported in digest.shards:
             copy = self.copies.get(reported.shard)
             if copy is None:
@@ -516,23 +533,24 @@ class AntiEntropy:
                 continue
             scope = reported.scope if self._has_many_writers(copy) else None
             own = copy.digest(scope)
-            here.append(own)
+            own_digests.append(own)
             if scope is not None and copy.observers.gets_everything(sender):
                 copy.observers.add(sender, scope.interests)
-            before = copy.peers.get(sender)
-            if before is not None and before.is_projected and not is_projected:
+            previous = copy.peers.get(sender)
+            if previous is not None and previous.is_projected and not is_projected:
                 copy.synchronised.pop(sender, None)
-            may_differ = needs_listing(own, before, reported)
+            may_differ = needs_listing(own, previous, reported)
             copy.peers[sender] = PeerCopy(reported.context, digest.epoch, may_differ, scope, is_projected)
             copy.unmerged[sender] = None
             self._effects.report_synchronised(copy)
-            self._send_unsent(copy, sender)  # or the answer would make it download them
+            # Queued changes go first, or the answer would make the sender download them.
+            self._flush_observer(copy, sender)
             # A partial copy that is about to be dropped must not keep getting ahead of the replicas' last digests.
-            is_wanted = copy.announced is None or self._stays(now, copy) or copy.peers[sender].may_differ
+            is_wanted = copy.announced is None or self._is_pinned(now, copy) or copy.peers[sender].may_differ
             if is_wanted and copy.lacks(sender) and copy.download is None and copy.download_at is None:
                 copy.download_at = now + LAG_S if copy.synchronised else now
         if not digest.is_answer:
-            self._effects.send_digests(sender, here, is_answer=True)
+            self._effects.send_digests(sender, own_digests, is_answer=True)
 
     def _has_many_writers(self, copy: ShardCopy) -> bool:
         return len(copy.shard.context.vector) > self._settings.few_writers
@@ -560,13 +578,13 @@ class AntiEntropy:
     def _forget_peer(self, now: float, copy: ShardCopy, node: str) -> None:
         """Forget the reports made over an earlier connection."""
         copy.forget_digest(node)
-        self._forget_questions(now, copy, node)
+        self._stop_waiting_for(now, copy, node)
         if copy.home == node:
             copy.home = ""
         if not copy.home:
             self._find_home(copy)
 
-    def _forget_questions(self, now: float, copy: ShardCopy, node: str) -> None:
+    def _stop_waiting_for(self, now: float, copy: ShardCopy, node: str) -> None:
         """Stop waiting for a node's answers."""
         copy.asked.pop(node, None)
         if copy.download is not None and copy.download.node == node:
@@ -601,7 +619,8 @@ class AntiEntropy:
         return [node for node in copy.replicas if node not in before]
 
     def _place(self, copy: ShardCopy) -> None:
-        new = self._set_replicas(copy)
+        """Adapt a copy's observers, home and comparisons to a new placement."""
+        new_replicas = self._set_replicas(copy)
         for node in [node for node in copy.observers if node in copy.replicas or not copy.is_replica]:
             self._effects.send(node, Unobserve(copy.number))
             copy.observers.discard(node)
@@ -612,13 +631,13 @@ class AntiEntropy:
             copy.peers.clear()
             copy.unmerged.clear()
             copy.synchronised.clear()
-            new = list(copy.replicas)
+            new_replicas = list(copy.replicas)
         if copy.is_replica:
-            for node in new:
-                self._send_digest(node, [copy])
+            for node in new_replicas:
+                self._force_compare(node, [copy])
 
     def _find_home(self, copy: ShardCopy, *, is_reminder: bool = False) -> None:
-        """Ensure that an observer's copy has a home. ``is_reminder``: ask the home again, as it may have forgotten."""
+        """Ensure that an observer's copy has a home. A reminder repeats the request, which the home may have lost."""
         if copy.is_replica:
             self._leave_home(copy)
             return
@@ -631,7 +650,7 @@ class AntiEntropy:
         if connected_replicas:
             copy.home = connected_replicas[(copy.peer_index + copy.number) % len(connected_replicas)]
             self._send_observe(copy, is_forced=True)
-            self._send_digest(copy.home, [copy])
+            self._force_compare(copy.home, [copy])
 
     def _send_observe(self, copy: ShardCopy, *, is_forced: bool = False) -> None:
         """Tell the home which changes to send, if that has changed."""
@@ -648,6 +667,7 @@ class AntiEntropy:
                 )
 
     def _set_announced(self, copy: ShardCopy, interests: Interests) -> None:
+        """Record the announced interests. If they have grown, the copy must download what was left out before."""
         if copy.announced is not None and (interests is None or not interests <= copy.announced):
             copy.is_behind = True
             copy.download_at = 0.0
@@ -678,6 +698,7 @@ class AntiEntropy:
 
     def _receive_unobserve(self, now: float, sender: str, unobserve: Unobserve) -> None:
         self.quorums.note_missing_copy(sender, unobserve.shard)
+
         if sender in self._effects.histories:
             self._effects.histories[sender].sent.pop(unobserve.shard, None)
         copy = self.copies.get(unobserve.shard)
@@ -685,14 +706,15 @@ class AntiEntropy:
             copy.observers.discard(sender)
             copy.peers.pop(sender, None)
             copy.unmerged.pop(sender, None)
-            self._forget_questions(now, copy, sender)
+            self._stop_waiting_for(now, copy, sender)
             if copy.home == sender:
-                copy.home = ""  # the next comparison chooses another one
+                # The next round of comparisons chooses another home.
+                copy.home = ""
 
     def _receive_keep(self, now: float, _sender: str, keep: KeepCopy) -> None:
         self._open(keep.shard).used_until = now + self._settings.linger_s
 
-    def _stays(self, now: float, copy: ShardCopy) -> bool:
+    def _is_pinned(self, now: float, copy: ShardCopy) -> bool:
         """Whether a copy is kept even if the replicas have all of its data."""
         return copy.is_used(now) or not self._placement.epoch
 
@@ -717,7 +739,8 @@ class AntiEntropy:
     def _receive_replica_id(self, _now: float, _sender: str, transfer: ReplicaIdTransfer) -> None:
         copy = self.copies.get(transfer.shard)
         if copy is not None:
-            copy.free_replica_ids = [*copy.free_replica_ids[1 - MAX_FREE_REPLICA_IDS :], transfer.last]
+            copy.free_replica_ids.append(transfer.last)
+            del copy.free_replica_ids[:-MAX_FREE_REPLICA_IDS]
             copy.adopt_replica_id()
 
     def _give_replica_id(self, copy: ShardCopy, node: str) -> None:
@@ -756,4 +779,6 @@ def needs_listing(own: ShardDigest, before: PeerCopy | None, reported: ShardDige
     """
     if reported.context == own.context:
         return reported.total != own.total
-    return bool(reported.context) if before is None else before.may_differ
+    if before is None:
+        return bool(reported.context)
+    return before.may_differ

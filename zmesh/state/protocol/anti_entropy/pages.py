@@ -25,11 +25,15 @@ from zmesh.state.protocol.crdt import (
     total_of,
 )
 
-MAX_SPANS: Final = 1000  # of a context's cloud in a message; a longer cloud is left out
+# A message carries at most this many spans of a context's cloud. A longer cloud is left out.
+MAX_SPANS: Final = 1000
 
 
 def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage:
-    """The next page of items that the other copy may lack."""
+    """Answer a request with the next page of items in the buckets whose hashes differ.
+
+    An item that the requester has already seen is listed only by its dot.
+    """
     after = request.after
     scope = request.scope
     writers = None if scope is None else scope.writers_in(shard)
@@ -43,10 +47,11 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
     until = None
     for cursor, item in _walk(shard, buckets, after, writers):
         is_seen = request.context.covers(item.dot)
-        cost = 4 * len(cursor.key) + (dot_bytes(item.dot) if is_seen else item_bytes(item))
+        cost = CHARACTER_BYTES * len(cursor.key)
+        cost += dot_bytes(item.dot) if is_seen else item_bytes(item)
         if size and size + cost > piece_bytes:
             break
-        size = size + cost
+        size += cost
         until = cursor
         items, seen = found.setdefault(cursor.key, ([], []))
         if is_seen:
@@ -54,6 +59,7 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
         else:
             items.append(item)
     else:
+        # Everything has fitted, so this page is the last.
         until = None
     keys = tuple(KeyListing(key, tuple(items), tuple(seen)) for key, (items, seen) in found.items())
     context = shard.committed_context if writers is None else shard.committed_context.of_writers(writers)
@@ -65,35 +71,40 @@ def list_page(shard: Shard, request: PageRequest, piece_bytes: int) -> ShardPage
 def _walk(
     shard: Shard, buckets: Sequence[int], after: Cursor | None, writers: Collection[str] | None
 ) -> Iterator[tuple[Cursor, CrdtItem]]:
+    """Yield the committed items after a cursor, in cursor order. Unless ``writers`` is None, yield only theirs."""
     for bucket in buckets:
         for key in shard.hashes.keys(bucket):
             if after is not None and (bucket, key) < (after.bucket, after.key):
                 continue
             items = shard.committed_items(key)
-            for dot in sorted(items if writers is None else (dot for dot in items if dot.replica_id in writers)):
+            dots = [dot for dot in items if writers is None or dot.replica_id in writers]
+            for dot in sorted(dots):
                 cursor = Cursor(bucket, key, dot)
                 if after is None or cursor > after:
                     yield cursor, items[dot]
 
 
 def read_page(shard: Shard, page: ShardPage) -> Delta:
-    """Join a page. Returns the changes that were new."""
+    """Join a page into the shard, and return the changes that were new.
+
+    If the sender has seen a local item in the page's range but does not list it, the item was removed there.
+    """
     changes = [change for listed in page.keys for change in shard.join((KeyDelta(listed.key, listed.items, ()),))]
-    connected_replicas = {listed.key: {*listed.seen, *(item.dot for item in listed.items)} for listed in page.keys}
+    listed_dots_by_key = {listed.key: {*listed.seen, *(item.dot for item in listed.items)} for listed in page.keys}
     for bucket in page.buckets:
         for key in shard.hashes.keys(bucket):
-            named = connected_replicas.get(key, ())
+            listed_dots = listed_dots_by_key.get(key, ())
             removed = tuple(
                 dot
                 for dot in shard.items(key)
-                if dot not in named and page.context.covers(dot) and _is_on(page, Cursor(bucket, key, dot))
+                if dot not in listed_dots and page.context.covers(dot) and _is_within(page, Cursor(bucket, key, dot))
             )
             if removed:
                 changes += shard.join((KeyDelta(key, (), removed),))
     return tuple(changes)
 
 
-def _is_on(page: ShardPage, cursor: Cursor) -> bool:
+def _is_within(page: ShardPage, cursor: Cursor) -> bool:
     return (page.after is None or cursor > page.after) and (page.until is None or cursor <= page.until)
 
 
@@ -111,8 +122,10 @@ def removed_since(shard: Shard, page: ShardPage) -> Delta:
 
 # -- sizes: messages are split without encoding them, by the maximum size of each part ---------------------------------
 
+# MessagePack needs at most this much for a number, for the header of a string or list, and for a character.
 NUMBER_BYTES: Final = 9
-HEAD_BYTES: Final = 5  # of a string or a list
+HEAD_BYTES: Final = 5
+CHARACTER_BYTES: Final = 4
 
 T = TypeVar("T")
 
@@ -138,7 +151,7 @@ def context_bytes(context: CausalContext) -> int:
 
 def _change_bytes(change: KeyDelta) -> int:
     added = sum(map(item_bytes, change.added))
-    return added + sum(map(dot_bytes, change.removed)) + 4 * len(change.key) + 3 * HEAD_BYTES
+    return added + sum(map(dot_bytes, change.removed)) + CHARACTER_BYTES * len(change.key) + 3 * HEAD_BYTES
 
 
 def cut(delta: Delta, piece_bytes: int) -> Iterator[Delta]:
@@ -155,7 +168,7 @@ def _digest_bytes(digest: ShardDigest) -> int:
     size = context_bytes(digest.context) + 2 * NUMBER_BYTES + HEAD_BYTES
     if digest.scope is not None:
         size += sum(len(replica_id) + HEAD_BYTES for replica_id in digest.scope.replica_ids)
-        size += sum(4 * len(key) + len(name or b"") + 3 * HEAD_BYTES for key, name in digest.scope.needs)
+        size += sum(CHARACTER_BYTES * len(key) + len(name or b"") + 3 * HEAD_BYTES for key, name in digest.scope.needs)
     return size
 
 
@@ -189,12 +202,12 @@ def _parts(change: KeyDelta, piece_bytes: int) -> Iterator[KeyDelta]:
     removed = change.removed
     for item in added[:-1]:
         yield KeyDelta(key, (item,), ())
-    last = added[-1:]
-    a_dot = max(map(dot_bytes, removed), default=1)
-    room = piece_bytes - sum(map(item_bytes, last))
-    at_once = max(piece_bytes // a_dot, 1)
-    in_last = max(room // a_dot, 1)
-    before = max(len(removed) - in_last, 0)
-    for at in range(0, before, at_once):
-        yield KeyDelta(key, (), removed[at : min(at + at_once, before)])
-    yield KeyDelta(key, last, removed[before:])
+    last_items = added[-1:]
+    bytes_per_dot = max(map(dot_bytes, removed), default=1)
+    free_bytes = piece_bytes - sum(map(item_bytes, last_items))
+    dots_per_part = max(piece_bytes // bytes_per_dot, 1)
+    dots_in_last_part = max(free_bytes // bytes_per_dot, 1)
+    earlier_removals = removed[:-dots_in_last_part]
+    for start in range(0, len(earlier_removals), dots_per_part):
+        yield KeyDelta(key, (), earlier_removals[start : start + dots_per_part])
+    yield KeyDelta(key, last_items, removed[-dots_in_last_part:])

@@ -35,11 +35,12 @@ from zmesh.state.protocol.crdt import (
     KeyDelta,
 )
 
-MAX_EARLY: Final = 1000  # requests that wait until the epoch is known; further ones are refused
+# This many requests may wait until the epoch is known. Further ones are refused.
+MAX_EARLY: Final = 1000
 
 
 class AckDue(NamedTuple):
-    """A node waits for the acknowledgement of these tickets, requested under that epoch."""
+    """A follow-up for ``Shard.after_commit``: acknowledge the tickets that ``node`` has sent under ``epoch``."""
 
     node: str
     tickets: tuple[int, ...]
@@ -147,7 +148,7 @@ class QuorumExchange:
         self._effects.send_delta(copy, (change,), nodes, (request.ticket,), may_patch=may_patch)
 
     def receive_ack(self, _now: float, sender: str, ack: Ack) -> None:
-        """Ignore an ack if its sender had no copy when the first piece arrived: it may lack that piece."""
+        """Report an ack, unless its sender had no copy when the first piece arrived, and so may lack that piece."""
         tickets = [ticket for ticket in ack.tickets if sender not in self._sent_tickets.get(ticket, ())]
         self._effects.pending += [Acked(ticket, sender, ack.epoch) for ticket in tickets]
 
@@ -173,9 +174,10 @@ class QuorumExchange:
 
     def acknowledge(self, number: int, due: AckDue) -> None:
         """Confirm that data is on this disk. Refuse if a newer epoch has begun: the shard may have moved without it."""
-        counts = self.quorum_copy(number, due.epoch) is not None
-        answer = Ack(due.tickets, self.placement.epoch) if counts else QuorumRefusal(due.tickets, self.placement.epoch)
-        self._effects.reply(due.node, answer, is_urgent=True)
+        if self.quorum_copy(number, due.epoch) is None:
+            self._effects.reply(due.node, QuorumRefusal(due.tickets, self.placement.epoch), is_urgent=True)
+        else:
+            self._effects.reply(due.node, Ack(due.tickets, self.placement.epoch), is_urgent=True)
 
     def receive_read(self, _now: float, sender: str, read: ReadRequest) -> None:
         if self.defer_if_early(sender, read):
@@ -187,6 +189,7 @@ class QuorumExchange:
         items = dict(copy.shard.committed_items(read.key))
         context = copy.shard.committed_context
         shared = None
+        # A long context is reduced to the writers that the reader knows, and items that it has are only named.
         if read.known is not None and len(context.vector) > self._settings.many_writers:
             shared = tuple([dot for dot in read.known if items.pop(dot, None)])
             context = context.of_writers([dot.replica_id for dot in read.known]).without(shared)
@@ -196,15 +199,15 @@ class QuorumExchange:
         )
         self._effects.reply(sender, answer, is_urgent=True)
 
-    def defer_if_early(self, sender: str, question: Push | ReadRequest) -> bool:
-        """Whether the epoch is still unknown here. If so, and if there is a copy, the request waits for the epoch.
+    def defer_if_early(self, sender: str, request: Push | ReadRequest) -> bool:
+        """Keep a request for later if this node has a copy but knows no epoch yet. Returns whether it was kept.
 
         Before a restart, this node may have known a later epoch than the sender does, and others rely on it to refuse
         requests of earlier epochs (``MoveProgress``).
         """
-        if self.placement.epoch or question.shard not in self.copies or len(self._early) >= MAX_EARLY:
+        if self.placement.epoch or request.shard not in self.copies or len(self._early) >= MAX_EARLY:
             return False
-        self._early.append((sender, question))
+        self._early.append((sender, request))
         return True
 
     def take_early_requests(self) -> list[tuple[str, Push | ReadRequest]]:
@@ -214,6 +217,11 @@ class QuorumExchange:
         return early
 
     def quorum_copy(self, number: int, epoch: int) -> ShardCopy | None:
-        """This node's copy, if it counts for the sender: it is a replica, and knows an epoch, but no later one."""
+        """Return this node's copy if it counts for a quorum in ``epoch``.
+
+        It counts if it is a replica, and this node knows an epoch that is no later than the request's.
+        """
         copy = self.copies.get(number)
-        return copy if copy is not None and copy.is_replica and 0 < self.placement.epoch <= epoch else None
+        if copy is not None and copy.is_replica and 0 < self.placement.epoch <= epoch:
+            return copy
+        return None
