@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.base.sqlite.makers import opened
-from zmesh.base.sqlite.journal import ROWS_A_STATEMENT
+from zmesh.base.sqlite.journal import STATEMENT_SIZES
 from zmesh.errors import InternalError
 from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards, StoredShard
 
@@ -29,7 +29,7 @@ def test_stored_shards_come_back_as_they_were(tmp_path: Path) -> None:
         ]
 
 
-@pytest.mark.parametrize("count", [1, ROWS_A_STATEMENT[0] + 5])
+@pytest.mark.parametrize("count", [1, STATEMENT_SIZES[0] + 5])
 def test_items_are_replaced_and_deleted_with_the_context_that_says_so(tmp_path: Path, count: int) -> None:
     keys = [f"key{number}" for number in range(count)]
     with opened(tmp_path / "j", schema=SHARDS_FILE) as journal:

@@ -26,7 +26,7 @@ ATTACHMENT_BYTES: Final = MIB
 # The last or only chunk takes a small remainder with it. Arrays and blocks often have whole MiB, and then get a header.
 LAST_CHUNK_BYTES: Final = ATTACHMENT_BYTES + INLINE_BYTES
 
-# ZMQ_MAXMSGSIZE: a chunk, or a frame that its last payload overfilled, and some slack.
+# This value of ZMQ_MAXMSGSIZE has room for a chunk, or for a frame that its last payload has overfilled.
 MAX_PART_BYTES: Final = MIB + 256 * KIB
 
 # How much a sender may send before it receives its first credit.
@@ -35,26 +35,35 @@ INITIAL_CREDIT_BYTES: Final = MIB
 # How far messages of HIGH and CRITICAL priority may exceed a credit that other messages have used up.
 RESERVE_BYTES: Final = 256 * KIB
 
-# A payload's header and a correlation. This limits a frame of ``FRAME_BYTES`` to 4,096 records.
+# Each record counts this much for its header and correlation id. So a frame of ``FRAME_BYTES`` has at most 4,096
+# records.
 RECORD_OVERHEAD_BYTES: Final = 16
 
-MAX_FAILURE_DETAILS_BYTES: Final = 64 * KIB  # of an exception that a function lists in ``raises``
-MAX_PROGRESS_CHARS: Final = 1024  # a line for the waiting requester, not an answer
+# An exception that a function lists in ``raises`` may have this size when it is serialized.
+MAX_FAILURE_DETAILS_BYTES: Final = 64 * KIB
+# A progress report is one line for the waiting requester, and must not carry an answer.
+MAX_PROGRESS_CHARS: Final = 1024
 
-MAX_TRACE_HEADERS: Final = 4  # of a message: traceparent, tracestate, baggage, and one of another propagator
-MAX_TRACE_CHARS: Final = 8192  # of a header with its name: as much as W3C's baggage may need
+# A message has room for traceparent, tracestate, baggage, and one header of another propagator.
+MAX_TRACE_HEADERS: Final = 4
+# A trace header with its name may be as long as W3C's baggage requires.
+MAX_TRACE_CHARS: Final = 8192
 
 GROUP_NAME_BYTES: Final = 200
-MESSAGE_ID_BYTES: Final = 200  # of an id that a user chose
-MAX_TOPIC_BYTES: Final = GROUP_NAME_BYTES + 2  # "g", the name, NUL
+# This limits a message id that a user has chosen.
+MESSAGE_ID_BYTES: Final = 200
+# A PUB/SUB topic consists of "g", the group's name, and a NUL byte.
+MAX_TOPIC_BYTES: Final = GROUP_NAME_BYTES + 2
 
-# Record numbers, byte offsets, incarnations: signed 64-bit, so that the sum of two always fits into MessagePack.
+# Record numbers, byte offsets and incarnations are signed 64-bit, so that the sum of two always fits into MessagePack.
 MAX_NUMBER: Final = (1 << 63) - 1
 MAX_TTL_MS: Final = (1 << 32) - 1  # 49 days
 
 
-MAX_MEMBERSHIP_BYTES: Final = 32 * 1024 * 1024  # a view of 16,384 members with certificates of 1 KiB each; members only
-MAX_INTRODUCTION_BYTES: Final = 16 * 1024  # from strangers: a certificate chain of 4 KiB, 16 hosts, and room to grow
+# Only members may send this much. It suffices for a view of 16,384 members with certificates of 1 KiB each.
+MAX_MEMBERSHIP_BYTES: Final = 32 * 1024 * 1024
+# Strangers may send this much. It suffices for a certificate chain of 4 KiB and 16 hosts, with room to grow.
+MAX_INTRODUCTION_BYTES: Final = 16 * 1024
 
 
 class DefaultTimeout(float):

@@ -1,6 +1,10 @@
-"""The public data types: agents, nodes, messages.
+"""The public data types: agents, nodes, messages and shared values.
 
-Units are in the names or in the comments of the fields. Times of the wall clock are in milliseconds since the epoch.
+An *agent* is an addressable actor, which the registry lists as an ``AgentNode``. It lives on a *node*, a process that
+is listed as a ``NodeInfo``. Agents exchange ``AgentMessage`` objects, which they address by id or by ``Capability``.
+The helpers at the end validate, parse and format these values.
+
+Wall-clock times are in milliseconds since the epoch.
 """
 
 from __future__ import annotations
@@ -22,16 +26,22 @@ from zmesh.errors import UsageError
 
 _MAX_U64 = (1 << 64) - 1
 _MAX_ID_DIGITS = len(str(_MAX_U64))
-_STATE_KEY_BYTES = 500  # the Raft store allows 512, and zmesh puts a prefix before some keys
+# The Raft store allows keys of 512 bytes, and zmesh puts a prefix before some keys.
+_STATE_KEY_BYTES = 500
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-RESERVED_KEYS = "~"  # the prefix of zmesh's own keys in the shared state
-STORE_NODE = "store"  # MACHINE/store runs no user code, so the machine's other nodes leave the Raft replica to it
-DESCRIPTION_HASH_KEY = "function"  # in the metadata of a function's agent: the hash of its description
-# In the metadata of an actor's method. The value is "read" if the method is read-only, and "write" otherwise.
+# Keys of the shared state that begin with this prefix belong to zmesh.
+RESERVED_KEYS = "~"
+# The node MACHINE/store runs no user code, so the machine's other nodes leave the Raft replica to it.
+STORE_NODE = "store"
+# A function's agent has the hash of the function's description under this metadata key.
+DESCRIPTION_HASH_KEY = "function"
+# This metadata key marks an actor's method. The value is "read" if the method is read-only, and "write" otherwise.
 ACTOR_KEY = "function.actor"
-UNREACHABLE_KEY = "zmesh.unreachable"  # This metadata key marks a replaceable agent that has lost its link.
-ECHO = "echo"  # the capability of the built-in agent of ``zmesh-node``
-# This follows advice that sends the user to the machine that created a mesh.
+# This metadata key marks a replaceable agent that has lost its link.
+UNREACHABLE_KEY = "zmesh.unreachable"
+# The built-in agent of ``zmesh-node`` has this capability.
+ECHO = "echo"
+# Error messages append this text if their advice needs the machine that created the mesh.
 IF_CA_IS_LOST = (
     "If the mesh's first machine was lost or reinstalled, run `zmesh authority restore CODE` on a remaining member. "
     "Without a recovery code, start over: stop each member, move the mesh's directory out of ~/.zmesh, and pair again"
@@ -39,13 +49,18 @@ IF_CA_IS_LOST = (
 
 
 def in_utc(name: str, moment: object) -> datetime:
-    """A plain ``datetime``, since subclasses such as those of pandas cannot be serialized. Raises ``UsageError``."""
+    """Convert the argument called ``name`` to UTC. Raises ``UsageError`` unless it is a datetime with a time zone.
+
+    The result is a plain ``datetime``, because subclasses such as those of pandas cannot be serialized.
+    """
     if not isinstance(moment, datetime) or moment.utcoffset() is None:
         raise UsageError(f"{name}={moment!r:.100} must be a datetime with a time zone, such as datetime.now(UTC)")
     try:
         return _EPOCH + timedelta(seconds=moment.timestamp())
-    except OverflowError:  # ``datetime.min`` or ``datetime.max``
-        return (datetime.min if moment < _EPOCH else datetime.max).replace(tzinfo=UTC)
+    except OverflowError:
+        # In UTC, the moment is outside the range of ``datetime``.
+        nearest = datetime.min if moment < _EPOCH else datetime.max
+        return nearest.replace(tzinfo=UTC)
 
 
 def now_ms() -> int:
@@ -165,8 +180,9 @@ class ConsistencyLevel(enum.Enum):
     """Reads and writes are linearizable. This needs a majority of the Raft voters."""
 
 
+# The members are strings, which C code hashes quickly. That matters because a ``Capability`` is often created per send.
 @exported_from("zmesh")
-class Choice(enum.StrEnum):  # strings, because C code hashes them: a Capability is often created for one send
+class Choice(enum.StrEnum):
     """How to choose one of the agents with a capability; docs/design/05-routing.md compares the strategies."""
 
     ROUND_ROBIN = "round-robin"
@@ -208,7 +224,10 @@ class Capability(msgspec.Struct, frozen=True, cache_hash=True):
 
 
 def derived_agent_id(node_id: str, name: str, attempt: int = 0) -> int:
-    """An id of six digits, which are quick to type. Even a thousand nodes rarely derive the same one."""
+    """Derive a stable id for a node's agent from its name. If the id is taken, try again with the next ``attempt``.
+
+    The id has six digits, which are quick to type. Even a thousand nodes rarely derive the same one.
+    """
     return 100_000 + (zlib.crc32(f"{node_id}\n{name}".encode()) + attempt) % 900_000
 
 
@@ -218,7 +237,7 @@ def is_builtin_echo(agent_id: int, node_id: str) -> bool:
 
 
 def caller_ids(node_id: str) -> range:
-    """The ids, of 12 digits, from which a node draws that of the agent that sends its calls and events."""
+    """Return the possible ids of a node's *caller*, the agent that sends its calls and events. They have 12 digits."""
     first = derived_agent_id(node_id, "caller") * 10**6
     return range(first, first + 10**6)
 
@@ -346,13 +365,16 @@ def _random_id() -> str:
     return os.urandom(16).hex()
 
 
-# Functions that return the time and the id of a new message. A simulation sets its own, so that runs are repeatable.
+# This pair of functions returns a new message's timestamp and its id. A simulation sets its own pair, so that runs are
+# repeatable. If none is set, the two functions below use faster code that is equivalent to the default.
 message_sources: ContextVar[tuple[Callable[[], int], Callable[[], str]]] = ContextVar(
     "message_sources", default=(now_ms, _random_id)
 )
 
 
-# One system call fetches the random bytes of 64 message ids. ``pop`` is atomic, so no two threads get the same id.
+# One system call fetches the random bytes of many message ids. ``pop`` is atomic, so no two threads get the same id.
+_ID_BYTES = 16
+_IDS_PER_REFILL = 64
 _spare_ids: list[str] = []
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(after_in_child=_spare_ids.clear)
@@ -360,17 +382,23 @@ if hasattr(os, "register_at_fork"):
 
 def _timestamp() -> int:
     sources = message_sources.get(None)
-    return time.time_ns() // 1_000_000 if sources is None else sources[0]()
+    if sources is None:
+        return time.time_ns() // 1_000_000
+    read_clock_ms, _ = sources
+    return read_clock_ms()
 
 
 def _new_message_id() -> str:
     sources = message_sources.get(None)
-    while sources is None:
+    if sources is not None:
+        _, make_id = sources
+        return make_id()
+    while True:
         try:
             return _spare_ids.pop()
         except IndexError:
-            _spare_ids.extend(os.urandom(64 * 16).hex(" ", 16).split(" "))
-    return sources[1]()
+            random_bytes = os.urandom(_IDS_PER_REFILL * _ID_BYTES)
+            _spare_ids.extend(random_bytes.hex(sep=" ", bytes_per_sep=_ID_BYTES).split(" "))
 
 
 @exported_from("zmesh")
@@ -399,6 +427,8 @@ class AgentMessage(msgspec.Struct, gc=False):
     """The message's id, which you can pass to ``AgentNetwork.why``."""
     encoding: Encoding = Encoding.BYTES
     """How the sender has encoded the payload."""
+
+    # A received message is an instance of a subclass, which overrides the following defaults.
 
     @property
     def sender_node(self) -> str | None:
@@ -462,7 +492,7 @@ class AgentMessage(msgspec.Struct, gc=False):
 
 
 def encoded_answer(payload: bytes, encoding: Encoding) -> AgentMessage:
-    """A handler's result that has an encoding. The other fields of the message are not sent."""
+    """Wrap a handler's result together with its encoding. The other fields of the message are not sent."""
     return AgentMessage(0, payload=payload, timestamp=0, message_id="", encoding=encoding)
 
 
@@ -502,6 +532,9 @@ class DistributedState(msgspec.Struct, kw_only=True):
     """The level at which ``AgentNetwork.sync_state`` writes the value."""
 
 
+# -- validation, node names and formatting -----------------------------------------------------------------------------
+
+
 def check_state_key(key: object) -> str:
     """Return the key if it is valid for the shared state. Raises ``UsageError`` otherwise."""
     try:
@@ -517,14 +550,15 @@ def check_state_key(key: object) -> str:
 
 def is_number(value: object) -> bool:
     """Whether the value is a real number, including those of numpy, and not NaN."""
+    # NaN is the only number that differs from itself.
     return type(value) is not bool and isinstance(value, Real) and value == value
 
 
 def check_timeout(timeout_s: object, *, is_optional: bool = True) -> None:
     """Raise ``UsageError`` unless the timeout is a number of seconds. "5" and NaN are not. None stands for no limit."""
     if not is_number(timeout_s) and not (timeout_s is None and is_optional):
-        none = ", or None for no limit" if is_optional else ""
-        raise UsageError(f"timeout_s={timeout_s!r:.60} must be a number of seconds{none}")
+        alternative = ", or None for no limit" if is_optional else ""
+        raise UsageError(f"timeout_s={timeout_s!r:.60} must be a number of seconds{alternative}")
 
 
 def payload_fields(payload: bytes) -> dict[str, object]:
@@ -536,19 +570,22 @@ def payload_fields(payload: bytes) -> dict[str, object]:
 
 
 def is_store_node(node_id: str) -> bool:
-    return node_id.partition("/")[2] == STORE_NODE
+    _machine, _, name = node_id.partition("/")
+    return name == STORE_NODE
 
 
 def is_worker_node(node_id: str) -> bool:
-    """Whether a node has the name of a process of ``zmesh-node --workers``."""
-    prefix, _, number = node_id.partition("/")[2].rpartition("-")
-    return number.isdigit() and prefix.rpartition("-")[2] == "worker"
+    """Whether a node is named like a process of ``zmesh-node --workers``: MACHINE/[SUPERVISOR-]worker-N."""
+    _machine, _, name = node_id.partition("/")
+    prefix, _, number = name.rpartition("-")
+    return number.isdigit() and (prefix == "worker" or prefix.endswith("-worker"))
 
 
 def names_of(node_id: str) -> list[str]:
     """The names that address a node: its own, its machine's, and for a worker, its supervisor's."""
-    names = [node_id, node_id.partition("/")[0]]
-    supervisor = node_id.rpartition("-worker-")[0]
+    machine, _, _ = node_id.partition("/")
+    names = [node_id, machine]
+    supervisor, _, _ = node_id.rpartition("-worker-")
     if "/" in supervisor and is_worker_node(node_id):
         names.append(supervisor)
     return list(dict.fromkeys(names))
@@ -575,8 +612,6 @@ def show_count(count: int, singular: str) -> str:
 
 def clean(text: str) -> str:
     """Escape characters that are not printable, so that text from others cannot steer a terminal or forge a line."""
-    return (
-        text
-        if text.isprintable()
-        else "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
-    )
+    if text.isprintable():
+        return text
+    return "".join(char if char.isprintable() else char.encode("unicode_escape").decode() for char in text)

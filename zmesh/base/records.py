@@ -23,35 +23,47 @@ from zmesh.base.lazy import cached_property
 from zmesh.base.model import is_store_node
 from zmesh.base.public import exported_from
 
+# One node may announce this many hosts, relays and agents.
 MAX_HOSTS: Final = 16
-MAX_RELAYS: Final = 4  # of one node
+MAX_RELAYS: Final = 4
 MAX_AGENTS: Final = 10_000
 MAX_WEIGHT: Final = 65_535
-MAX_QUEUES: Final = 1024  # for one agent
-MAX_LISTED_GROUPS: Final = 64  # in each of a record's two lists. A node shortens longer lists with wildcards.
+# One agent may be a member of this many queue groups.
+MAX_QUEUES: Final = 1024
+# A record lists at most this many subscriptions, and as many publications. Wildcards shorten longer lists.
+MAX_LISTED_GROUPS: Final = 64
 MAX_STATEMENTS: Final = 16_384
-MAX_ACCUSATIONS: Final = 64  # a node has at most ``near_size`` observers
-MAX_VOTERS: Final = 64  # as ``MAX_MEMBERS`` of Raft
+# This suffices for one removal, because a node has at most ``MembershipSettings.near_size`` observers.
+MAX_ACCUSATIONS: Final = 64
+# This equals ``MAX_MEMBERS`` of Raft.
+MAX_VOTERS: Final = 64
 MAX_FETCHED: Final = 64
-MAX_LOADS: Final = 8  # agents that one heartbeat reports
+# One heartbeat reports the load of at most this many agents.
+MAX_LOADS: Final = 8
 MAX_LOAD: Final = 65_535
-MAX_RULINGS: Final = 8192  # the capacity of a ``RulingBook``
-MAX_RECORD_BYTES: Final = 8 * 1024 * 1024  # as in docs/spec/02: 10,000 agents with 800 bytes each
+# A ``RulingBook`` holds this many rulings.
+MAX_RULINGS: Final = 8192
+# A record has room for 10,000 agents with 800 bytes each (docs/spec/02).
+MAX_RECORD_BYTES: Final = 8 * 1024 * 1024
 
 Name = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}(/[A-Za-z0-9][A-Za-z0-9._-]{0,30})?\Z")]
 ReasonCode = Annotated[str, Meta(pattern=r"^[a-z_]{1,40}\Z")]
 Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
-Unsigned = Annotated[int, Meta(ge=0)]  # MessagePack itself limits it to 64 bits
+# MessagePack itself limits an integer to 64 bits.
+Unsigned = Annotated[int, Meta(ge=0)]
 Port = Annotated[int, Meta(ge=1, le=65535)]
-Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9.:%_-]{1,255}\Z")]  # part of an endpoint: no ';', '/' or '*'
+# A host becomes part of a ZeroMQ endpoint, so it must not contain ';', '/' or '*'.
+Host = Annotated[str, Meta(pattern=r"^[A-Za-z0-9.:%_-]{1,255}\Z")]
 Hosts = Annotated[tuple[Host, ...], Meta(max_length=MAX_HOSTS)]
 MachineId = Annotated[str, Meta(max_length=64)]
-CertificateChain = Annotated[bytes, Meta(max_length=4096)]  # encoded, leaf first (docs/spec/04-trust.md)
-# Signed by the authority (docs/spec/04-trust.md, section 8): rulings of about 800 bytes, and one policy.
+# An encoded chain begins with the leaf certificate (docs/spec/04-trust.md).
+CertificateChain = Annotated[bytes, Meta(max_length=4096)]
+# The authority signs rulings (docs/spec/04-trust.md, section 8). Most have about 800 bytes, but a policy is larger.
 RulingData = Annotated[bytes, Meta(max_length=270_336)]
 Label = Annotated[str, Meta(max_length=256)]
 _QueueName = Annotated[str, Meta(min_length=1, max_length=256)]
-_GroupName = Annotated[str, Meta(min_length=1, max_length=200)]  # as ``GROUP_NAME_BYTES`` in ``zmesh/base/limits.py``
+# The limit equals ``GROUP_NAME_BYTES`` in ``zmesh/base/limits.py``.
+_GroupName = Annotated[str, Meta(min_length=1, max_length=200)]
 _GroupList = Annotated[tuple[_GroupName, ...], Meta(max_length=MAX_LISTED_GROUPS)]
 _MetadataValue = Annotated[str, Meta(max_length=65_536)]
 _Signature = Annotated[bytes, Meta(max_length=64)]
@@ -66,19 +78,19 @@ class StrongPart(enum.IntEnum):
     """A node's role in the Raft store."""
 
     NONE = 0
-    FOUNDER = 1  # can found the group that holds the store if there is none yet
-    MEMBER = 2  # belongs to that group
+    FOUNDER = 1  # The node can create the Raft group if there is none yet.
+    MEMBER = 2  # The node belongs to the Raft group.
 
 
 class VoterPreference(enum.IntEnum):
     """How likely a node is to stay, which decides whether it votes in the Raft store."""
 
-    UNKNOWN = 0  # it runs an earlier version
-    STAYS = 1  # it is configured as a voter, as ``zmesh-node`` is
-    NAMED = 2  # a program that has chosen its node's name
-    UNNAMED = 3  # a program that has taken any free name of its machine
-    WORKER = 4  # a child process of a server or a pool
-    NO_VOTE = 5  # it is configured not to vote
+    UNKNOWN = 0  # The node runs an earlier version.
+    STAYS = 1  # The node is configured as a voter, as ``zmesh-node`` is.
+    NAMED = 2  # The node's program has chosen its name.
+    UNNAMED = 3  # The node has taken any free name of its machine.
+    WORKER = 4  # The node is a child process of a server or a pool.
+    NO_VOTE = 5  # The node is configured not to vote.
 
 
 @exported_from("zmesh.security")
@@ -99,7 +111,7 @@ class AuthorityPart(enum.IntEnum):
 class RelayPart(enum.IntEnum):
     """Whether a node forwards for members that cannot be dialled."""
 
-    UNKNOWN = 0  # it runs an earlier version, which cannot call through a relay either
+    UNKNOWN = 0  # The node runs an earlier version, which cannot connect through a relay either.
     DECLINES = 1
     OFFERS = 2
 
@@ -108,8 +120,10 @@ class RelayAddress(Struct, array_like=True, frozen=True):
     """A member that relays for a node."""
 
     relay: Name
-    offset: Annotated[int, Meta(ge=0, le=9)]  # the relay's port, counted from its first one
-    serial: Count  # grows with each new tunnel to a relay
+    # The relay listens this many ports above its first port.
+    offset: Annotated[int, Meta(ge=0, le=9)]
+    # The serial number grows with each new tunnel to a relay.
+    serial: Count
 
 
 class AgentRecord(Struct, array_like=True, frozen=True):
@@ -118,21 +132,32 @@ class AgentRecord(Struct, array_like=True, frozen=True):
     agent_id: Unsigned
     capabilities: Annotated[tuple[Label, ...], Meta(max_length=1024)] = ()
     metadata: Annotated[dict[Label, _MetadataValue], Meta(max_length=1024)] = field(default_factory=dict)
-    healthy: bool = True  # its health check passes, or it has none
-    weight: Annotated[int, Meta(ge=1, le=MAX_WEIGHT)] = 1  # its share of the work for senders that choose by weight
-    queues: Annotated[tuple[tuple[_GroupName, _QueueName], ...], Meta(max_length=MAX_QUEUES)] = ()  # (group, queue)
-    since_ms: Count = 0  # when its node registered it, by the wall clock there; 0 from earlier versions
+    # An agent without a health check counts as healthy.
+    healthy: bool = True
+    # Senders that choose by weight give the agent this share of their messages.
+    weight: Annotated[int, Meta(ge=1, le=MAX_WEIGHT)] = 1
+    # The agent is a member of these queue groups, each given as ``(group, queue)``.
+    queues: Annotated[tuple[tuple[_GroupName, _QueueName], ...], Meta(max_length=MAX_QUEUES)] = ()
+    # The agent was registered at this time, by its node's wall clock. Earlier versions send 0.
+    since_ms: Count = 0
 
 
 class NodeRecord(Struct, array_like=True, frozen=True):
-    """A node's description of itself. Only the node itself changes it, and increases ``version`` each time."""
+    """A node's description of itself. Only the node itself changes it, and increases ``version`` each time.
+
+    The fields are in the order in which releases have added them. Their defaults describe a node that is too old to
+    send them, so peers can tell from a record which protocols the node supports.
+    """
 
     node_id: Name
-    incarnation: Count  # ms since the epoch at its start, and higher than at all its earlier starts
+    # The incarnation is the node's start time in ms since the epoch. It is higher than at all earlier starts.
+    incarnation: Count
     version: Count
     certificate: CertificateChain
-    machine: MachineId  # equal for processes that can reach each other on the loopback interface
-    hosts: Hosts  # addresses where others can dial it, best first, without brackets
+    # Processes with the same machine id can reach each other on the loopback interface.
+    machine: MachineId
+    # Others can dial the node at these addresses. The best comes first, and IPv6 addresses have no brackets.
+    hosts: Hosts
     introduction_port: Port
     control_port: Port
     data_port: Port
@@ -141,48 +166,71 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     maintenance: bool = False
     client: bool = False
     software: Label = ""
-    publishes: bool = False  # it publishes to a group or broadcasts, or is about to: others must subscribe to it
-    zone: Label = ""  # its location, in the operator's words: equal for nodes that are near each other
+    # The node publishes to a group or broadcasts, or is about to, so others must subscribe to it.
+    publishes: bool = False
+    # The operator gives the same zone to nodes that are near each other.
+    zone: Label = ""
     strong: StrongPart = StrongPart.NONE
-    authority: AuthorityPart = AuthorityPart.NONE  # tells other nodes where to ask for a new certificate
-    has_policies: bool = False  # it enforces the mesh's policy, and answers AskPolicy
-    tls_port: Annotated[int, Meta(ge=0, le=65535)] = 0  # for frames over TLS; 0 if it has none
-    supports_activity: bool = False  # it answers AskActivity
-    supports_audit: bool = False  # it answers AskAudit
-    voter_preference: Count = 0  # a ``VoterPreference``; a number, so that later versions can add values
-    voter_count: Annotated[int, Meta(ge=0, le=MAX_VOTERS)] = 0  # the voters that it asks for; 0 for the default
-    voters: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()  # of the Raft store, while it leads that
-    supports_rulings: bool = False  # it follows amendments, and answers AskRulings and AskInventory
-    # it accepts published messages up to this size over links, and supports conflating subscribers
+    # This tells other nodes where to ask for a new certificate.
+    authority: AuthorityPart = AuthorityPart.NONE
+    # The node enforces the mesh's policy, and answers ``AskPolicy``.
+    has_policies: bool = False
+    # The node accepts frames over TLS on this port. 0 means that it does not use TLS.
+    tls_port: Annotated[int, Meta(ge=0, le=65535)] = 0
+    # These two flags say that the node answers ``AskActivity`` and ``AskAudit``.
+    supports_activity: bool = False
+    supports_audit: bool = False
+    # The value is a ``VoterPreference``. It is declared as a number, so that later versions can add values.
+    voter_preference: Count = 0
+    # The node asks for this many Raft voters. 0 selects the default.
+    voter_count: Annotated[int, Meta(ge=0, le=MAX_VOTERS)] = 0
+    # While the node leads the Raft store, it lists the voters here.
+    voters: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()
+    # The node follows amendments, and answers ``AskRulings`` and ``AskInventory``.
+    supports_rulings: bool = False
+    # The node accepts published messages up to this size over links, and supports conflating subscribers.
     max_unicast_bytes: Count = 0
-    relay_part: Count = 0  # a ``RelayPart``
-    via: Annotated[
-        tuple[RelayAddress, ...], Meta(max_length=MAX_RELAYS)
-    ] = ()  # its relays, if some member cannot dial it
-    # Further hosts, each with its own first port. The other ports keep their distances from the first.
+    # The value is a ``RelayPart``.
+    relay_part: Count = 0
+    # If some member cannot dial the node, it can connect through these relays.
+    via: Annotated[tuple[RelayAddress, ...], Meta(max_length=MAX_RELAYS)] = ()
+    # Each of these further hosts has its own first port. The other ports keep their distances from the first.
     more_addresses: Annotated[tuple[tuple[Host, Port], ...], Meta(max_length=MAX_HOSTS)] = ()
-    # As a member of the Raft store: the other members that it reaches only through a relay.
+    # A member of the Raft store lists the other members that it reaches only through a relay.
     relayed_members: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] = ()
-    strong_group: Annotated[bytes, Meta(max_length=64)] = b""  # the id of its Raft group, while it runs a replica
-    sparse_heartbeats: bool = False  # it exchanges heartbeats with few of its neighbours, and polls the others
-    # The members of the Raft store whose replicas it runs. None if it can only run its own, as earlier versions do.
+    # While the node runs a Raft replica, this is the id of its group.
+    strong_group: Annotated[bytes, Meta(max_length=64)] = b""
+    # The node exchanges heartbeats with only a few of its neighbours, and polls the others.
+    sparse_heartbeats: bool = False
+    # The node runs the replicas of these Raft members. Earlier versions have None, and can run only their own.
     replicas: Annotated[tuple[Name, ...], Meta(max_length=MAX_VOTERS)] | None = None
-    supports_unicast_repairs: bool = False  # it accepts a whole published frame as the body of a unicast message
-    supports_session_keys: bool = False  # it decrypts sealed messages that share a session key
-    supports_durable_spans: bool = False  # it accepts durable messages in spans, and their outcomes in ranges
-    places_by_machine: bool = False  # without a placement epoch, it places shards on one node of each machine
-    supports_observers: bool = False  # it serves observers of groups, and answers AskTopics
-    busy_limit_s: Count = 0  # how long it may be silent while its port accepts, if it ``serves_functions``
-    serves_functions: bool = False  # or has done so: calls and jobs may outlast their function's agent
-    protocol_revision: Count = 0  # the newest protocols that it speaks: N in version 0.N, and 0 before 0.7
+    # The node accepts a whole published frame as the body of a unicast message.
+    supports_unicast_repairs: bool = False
+    # The node decrypts sealed messages that share a session key.
+    supports_session_keys: bool = False
+    # The node accepts runs of consecutive durable messages (spans), and their outcomes in ranges.
+    supports_durable_spans: bool = False
+    # Without a placement epoch, the node places shards on one node of each machine.
+    places_by_machine: bool = False
+    # The node serves observers of groups, and answers ``AskTopics``.
+    supports_observers: bool = False
+    # A node that ``serves_functions`` may be silent for this long, provided that its port accepts connections.
+    busy_limit_s: Count = 0
+    # This stays true once the node has served a function, because calls and jobs may outlast the function's agent.
+    serves_functions: bool = False
+    # A node of version 0.N speaks the protocols up to revision N. Versions before 0.7 have 0.
+    protocol_revision: Count = 0
     # These names and patterns cover every group that its agents have joined or observe, except as queue members. They
     # may cover more, because the node shortens long lists with wildcards, and removes entries late.
     subscriptions: _GroupList = ()
     # A node that subscribes to one of these groups connects to this publisher without waiting for an invitation.
     publications: _GroupList = ()
-    shortage: Count = 0  # an ``incidents.Shortage``: why the node may answer late, or not at all
-    has_durable_groups: bool = False  # its journal has a copy of the directory of durable queue groups
-    is_in_full_epoch: bool = False  # it is one of the few nodes that store the weak store's shards for a large mesh
+    # The value is an ``incidents.Shortage``, which explains why the node may answer late, or not at all.
+    shortage: Count = 0
+    # The node's journal has a copy of the directory of durable queue groups.
+    has_durable_groups: bool = False
+    # The node is one of the few that store the weak store's shards for a large mesh.
+    is_in_full_epoch: bool = False
 
     @property
     def is_revision_7(self) -> bool:
@@ -202,7 +250,7 @@ class NodeRecord(Struct, array_like=True, frozen=True):
     @property
     def is_truncated(self) -> bool:
         """Whether a node older than 0.4 has forwarded this record, and dropped the fields that it does not know."""
-        version = self.software.rpartition(" ")[2]
+        _, _, version = self.software.rpartition(" ")
         return bool(version) and not version.startswith(("0.1.", "0.2.", "0.3.")) and not self.supports_rulings
 
     def changed(self, **changes: Unpack[RecordChanges]) -> NodeRecord:
@@ -248,10 +296,10 @@ class Contact(Struct, array_like=True, frozen=True):
     machine: MachineId
 
 
-# Relays and further addresses stand among a contact's hosts, so that earlier versions check their signature and pass
-# them on. These take them for names, and since a name has no empty label, they fail without asking a name server.
-_VIA: Final = re.compile(r"via\.\.([0-9]{1,19})\.([0-9])\.(.+)")
-_AT: Final = re.compile(r"at\.\.([0-9]{1,5})\.(.+)")
+# A contact encodes relays and further addresses as hosts, so that earlier versions verify and forward them. Those
+# versions take them for host names. A name with ".." is invalid, so dialling it fails without a DNS query.
+_VIA: Final = re.compile(r"via\.\.(?P<serial>[0-9]{1,19})\.(?P<offset>[0-9])\.(?P<relay>.+)")
+_AT: Final = re.compile(r"at\.\.(?P<port>[0-9]{1,5})\.(?P<host>.+)")
 
 
 def replica_warning(record: NodeRecord) -> str:
@@ -284,26 +332,29 @@ def addresses_of(contact: Contact) -> list[tuple[str, int]]:
             addresses.append((host, contact.introduction_port))
             continue
         match = _AT.fullmatch(host)
-        if match and 0 < int(match[1]) < 65_536:
-            addresses.append((match[2], int(match[1])))
+        if match and 0 < int(match["port"]) < 65_536:
+            addresses.append((match["host"], int(match["port"])))
     return addresses
 
 
 def relays_of(contact: Contact) -> list[RelayAddress]:
     """The members through which a node can be called."""
-    matches = [_VIA.fullmatch(host) for host in contact.hosts if ".." in host]
-    found = [match for match in matches if match]
-    return [RelayAddress(match[3].replace(":", "/"), int(match[2]), int(match[1])) for match in found[:MAX_RELAYS]]
+    relays = []
+    for host in contact.hosts:
+        if ".." in host and (match := _VIA.fullmatch(host)):
+            node_id = match["relay"].replace(":", "/")
+            relays.append(RelayAddress(node_id, int(match["offset"]), int(match["serial"])))
+    return relays[:MAX_RELAYS]
 
 
 class MemberEventKind(enum.Enum):
     """A change of a member's state."""
 
-    JOINED = "joined"  # new, or back after it had died or left
-    CHANGED = "changed"  # same incarnation, newer record
-    RESTARTED = "restarted"  # same node_id, higher incarnation: all sessions with the old one are void
+    JOINED = "joined"  # The node is new, or is back after it had died or left.
+    CHANGED = "changed"  # The same incarnation has a newer record.
+    RESTARTED = "restarted"  # The node has a higher incarnation, which ends all sessions with the old one.
     SUSPECTED = "suspected"
-    RECOVERED = "recovered"  # suspected or dead before, and heard of again in the same incarnation
+    RECOVERED = "recovered"  # An incarnation that was suspected or declared dead has been heard again.
     DIED = "died"
     LEFT = "left"
 
@@ -314,7 +365,8 @@ class MemberEvent(Struct, frozen=True):
     kind: MemberEventKind
     record: NodeRecord
     reason: str = ""
-    has_ended: bool = False  # its machine confirms that the process has ended: it is not merely silent
+    # The node is not merely silent: its machine confirms that the process has ended.
+    has_ended: bool = False
 
 
 # -- statements --------------------------------------------------------------------------------------------------------
@@ -335,8 +387,10 @@ class Alive(Struct, array_like=True, frozen=True, tag=1, dict=True):
     """
 
     contact: Contact
-    life: Count  # a node increases it to refute accusations: those against an earlier life are void
-    version: Count  # of the record, the contact and the certificate
+    # A node increases its life to refute accusations, because those against an earlier life are void.
+    life: Count
+    # The version covers the record, the contact and the certificate.
+    version: Count
     record_hash: RecordHash
     certificate: CertificateChain
     signature: _Signature = b""
@@ -386,9 +440,9 @@ class Left(Struct, array_like=True, frozen=True, tag=2):
 class AccusationReason(enum.IntEnum):
     """The reason for an accusation."""
 
-    SILENT = 0  # refuted by any sign of life
-    LOSSY = 1  # most of its heartbeats are lost: a single sign of life does not refute that
-    ENDED = 2  # silent, and its machine refuses connections to its port: waiting is useless
+    SILENT = 0  # The node sends nothing. Any sign of life refutes this.
+    LOSSY = 1  # Most of the node's heartbeats are lost. A single sign of life does not refute this.
+    ENDED = 2  # The node is silent, and its machine refuses connections to its port, so waiting is useless.
 
 
 class Accusation(Struct, array_like=True, frozen=True, tag=3):

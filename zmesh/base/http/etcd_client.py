@@ -39,38 +39,50 @@ from zmesh.errors import (
 # -- requests to the members of the cluster ----------------------------------------------------------------------------
 
 T = TypeVar("T")
-Reasons = dict[str, "MemberUnavailable"]  # by endpoint: why the member was unusable at the last attempt
+# This maps each endpoint to the reason why its member was unusable at the last attempt.
+Reasons = dict[str, "MemberUnavailable"]
 
-ATTEMPT_S: Final = 1.0  # for an answer, before the next member is asked; doubled when no member has answered
+# A member has this long to answer before the next one is asked. The time doubles after a round without an answer.
+ATTEMPT_S: Final = 1.0
 # If every member has timed out within the last ``OVERLOADED_S``, attempts get this many times as long. Otherwise, a
 # slow cluster would spend its time on TLS handshakes that the client abandons, and a watch could never start.
 OVERLOADED_FACTOR: Final = 4
 OVERLOADED_S: Final = 30.0
-LOGIN_S: Final = 30.0  # for a password check, which can take long on a busy machine
-RETRY: Final = Backoff(0.02, 0.5)  # before the next round, if no member has answered
-QUIET_S: Final = 3.0  # without data on a stream, before its member is checked
-# Concurrent requests for one path; further ones wait. Each may need a TLS handshake, and all of those must finish
-# within ``ATTEMPT_S`` on a busy machine, because an attempt that times out discards its connection.
+# A login has this timeout, because a password check can take long on a busy machine.
+LOGIN_S: Final = 30.0
+# This backoff separates the rounds in which no member has answered.
+RETRY: Final = Backoff(0.02, 0.5)
+# If a stream has no data for this long, its member is checked.
+QUIET_S: Final = 3.0
+# This many requests for one path may run at once. Each may need a TLS handshake, and all handshakes must finish within
+# ``ATTEMPT_S`` on a busy machine, because an attempt that times out discards its connection.
 MAX_REQUESTS: Final = 32
-LARGE_BYTES: Final = 8192  # a larger request or response may be slow only because of its size
-MAX_LARGE_REQUESTS: Final = 4  # in addition to those; this limits the bytes in flight
-MAX_TRANSFER_S: Final = 120.0  # for a large request to a member that answers others
-ELECTION_S: Final = 3.0  # without a leader, before requests fail: most elections are shorter
-FORGET_S: Final = 30.0  # without requests, after which the time without a leader is measured from zero
-RENEWED_AT_ONCE: Final = 16  # leases in one request: they fit into the 512 bytes that etcd reads first
+# A request or response above this size may be slow only because of its size.
+LARGE_BYTES: Final = 8192
+# Large requests have their own concurrency limit, which bounds the bytes in flight.
+MAX_LARGE_REQUESTS: Final = 4
+# A large request may take this long, provided that its member answers other requests.
+MAX_TRANSFER_S: Final = 120.0
+# Requests fail once the cluster has had no leader for this long. Most elections are shorter.
+ELECTION_S: Final = 3.0
+# If no member has reported a missing leader for this long, the time without a leader is measured from zero again.
+FORGET_S: Final = 30.0
+# One request renews this many leases, which fit into the 512 bytes that etcd reads first.
+RENEWED_AT_ONCE: Final = 16
 # A watch sends nothing. Without these probes, a firewall may forget its connection, and it would wait for ever.
 PROBES: Final = {"idle_s": 10, "interval_s": 5, "probes": 3}
 NEVER: Final = float("-inf")
-CANCELLED: Final = 1  # in gRPC
-DELETED: Final = "DELETE"  # the type of an event
+CANCELLED: Final = 1  # gRPC has this status code for a cancelled call.
+DELETED: Final = "DELETE"  # The event for a deleted key has this type.
 FAILURE: Final = b'{"error":'
 HEADERS: Final = {"Grpc-Metadata-hasleader": "true"}
 
 
-def _probe(response: aiohttp.ClientResponse) -> None:
-    """Let the system find out when the connection of a silent stream is gone."""
-    transport = response.connection.transport if response.connection is not None else None
-    connection = transport.get_extra_info("socket") if transport is not None else None
+def _enable_keepalive(response: aiohttp.ClientResponse) -> None:
+    """Enable TCP keepalive, so that the system notices when the connection of a silent stream is gone."""
+    if response.connection is None or response.connection.transport is None:
+        return
+    connection = response.connection.transport.get_extra_info("socket")
     if connection is not None:
         keep_alive(connection, **PROBES)
 
@@ -100,10 +112,15 @@ class EtcdClient:
         self._clock = clock
         self._thread = LoopThread(asyncio.get_running_loop())
         self._endpoint_index = 0
-        self.is_failing = False  # whether a request has failed at a member, and none was answered since
-        self.token: str | None = None  # "": the cluster has no users
-        self._logins: dict[str, asyncio.Task[None]] = {}  # running logins, by the member that checks the password
-        self._leaderless_since = self._leaderless_at = NEVER  # when a member first and last reported this
+        # This is true from a failed request until the next answered one.
+        self.is_failing = False
+        # The token is None until the next login, and empty if the cluster has no users.
+        self.token: str | None = None
+        # These are the running logins, by endpoint.
+        self._logins: dict[str, asyncio.Task[None]] = {}
+        # Members first and last reported the current lack of a leader at these times.
+        self._leaderless_since = NEVER
+        self._leaderless_at = NEVER
         self._session = HttpSession(address.endpoints[0], address.tls)
         self._answered_at: dict[str, float] = {}
         self._timed_out_at = dict.fromkeys(address.endpoints, NEVER)
@@ -111,7 +128,7 @@ class EtcdClient:
         # Each path has its own slots, so that the renewal of a lease never waits behind a burst of transactions.
         self._slots = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, MAX_REQUESTS))
         self._large_slots = asyncio.Semaphore(MAX_LARGE_REQUESTS)
-        # These are times of the event loop, by path: of the last answer, and of the last progress of a large transfer.
+        # For each path, these have the event loop's time of the last answer, and of a large transfer's last progress.
         self._finished_at: dict[str, float] = {}
         self._transferred_at: dict[str, float] = {}
         self._error: NetworkError | None = None
@@ -127,7 +144,8 @@ class EtcdClient:
     @property
     def _attempt_s(self) -> float:
         is_overloaded = self._clock() - min(self._timed_out_at.values()) < OVERLOADED_S
-        return max(ATTEMPT_S * (OVERLOADED_FACTOR if is_overloaded else 1), self._least_wait_s)
+        factor = OVERLOADED_FACTOR if is_overloaded else 1
+        return max(factor * ATTEMPT_S, self._least_wait_s)
 
     def give_up(self, endpoint: str) -> None:
         """Switch to the next member, unless another request has already done so."""
@@ -164,8 +182,10 @@ class EtcdClient:
                 if is_queued:
                     began_at = max(began_at, progress_at, self._finished_at.get(path, NEVER))
             deadline = max(began_at, min(progress_at, began_at + MAX_TRANSFER_S)) + timeout_s
-            # A request that left the queue just before its deadline would only cost a connection.
-            return deadline - loop.time() - (attempt_s if is_queued else 0.0)
+            if is_queued:
+                # A request that left the queue just before its deadline would only cost a connection.
+                return deadline - loop.time() - attempt_s
+            return deadline - loop.time()
 
         slots = self._large_slots if len(request) > LARGE_BYTES else self._slots[path]
         try:
@@ -183,6 +203,7 @@ class EtcdClient:
         return MinorityPartition.with_ending(reason, self._if_silent)
 
     async def _ask_all(self, path: str, request: bytes, attempt_s: float, reasons: Reasons) -> bytes:
+        """Try the members in turn until one answers, and record in ``reasons`` why the others have failed."""
         attempts = 0
         rounds = 1
         timeouts = Backoff(attempt_s)
@@ -240,7 +261,9 @@ class EtcdClient:
             self._transferred_at[path] = loop.time()
             deadline = loop.time() + max(timeout_s, QUIET_S)
 
-        checking = asyncio.create_task(self._while_alive(endpoint, postpone)) if len(request) > LARGE_BYTES else None
+        checking = None
+        if len(request) > LARGE_BYTES:
+            checking = asyncio.create_task(self._while_alive(endpoint, postpone))
         body = bytearray()
         try:
             async with sliding_timeout(lambda: deadline - loop.time()):
@@ -260,9 +283,10 @@ class EtcdClient:
                 await cancel_and_wait([checking])
         data = bytes(body)
         self._answered_at[endpoint] = self._clock()
-        last = data.rstrip().rpartition(b"\n")[2]  # a stream of requests has several lines and status 200
-        if response.status != OK or last.startswith(FAILURE):
-            raise self._handle_token_failure(failure_of(endpoint, last), token)
+        # The answer to a stream of requests has status 200 even if it fails. The failure is then in its last line.
+        _, _, last_line = data.rstrip().rpartition(b"\n")
+        if response.status != OK or last_line.startswith(FAILURE):
+            raise self._handle_token_failure(failure_of(endpoint, last_line), token)
         self._leaderless_at = NEVER
         self.is_failing = False
         self._finished_at[path] = loop.time()
@@ -286,7 +310,9 @@ class EtcdClient:
         if isinstance(error, TimeoutError):
             self._timed_out_at[endpoint] = self._clock()
         refusal = self._session.tls_refusal(endpoint, error)
-        return MemberUnusable(refusal) if refusal is not None else _connection_failure(endpoint, error)
+        if refusal is not None:
+            return MemberUnusable(refusal)
+        return _connection_failure(endpoint, error)
 
     # -- users ---------------------------------------------------------------------------------------------------------
 
@@ -310,13 +336,15 @@ class EtcdClient:
         try:
             async with asyncio.timeout(LOGIN_S):
                 self.token = await self.authenticate(endpoint)
-        except asyncio.CancelledError:  # by ``close``; the tasks that wait for the login are not cancelled
+        except asyncio.CancelledError:
+            # ``close`` has cancelled the login. The tasks that wait for it must fail, and not seem cancelled too.
             raise aiohttp.ClientConnectionError("closed") from None
 
     def _login_ended(self, endpoint: str, login: asyncio.Task[None]) -> None:
         del self._logins[endpoint]
         if not login.cancelled():
-            login.exception()  # marks the error as seen, since no task may be waiting for it
+            # This marks the error as retrieved, since no task may be waiting for it.
+            login.exception()
 
     async def authenticate(self, endpoint: str) -> str:
         request = encode(AuthenticateRequest(self._address.user, self._address.password))
@@ -336,7 +364,8 @@ class EtcdClient:
     def _handle_token_failure(self, failure: Exception, token: str) -> Exception:
         """If the token has expired, let the next attempt log in again."""
         if isinstance(failure, TokenRefused) and self._address.user:
-            if token == self.token:  # else there is another one already
+            # Another request may have obtained a new token already.
+            if token == self.token:
                 self.forget_token()
             return MemberUnavailable(str(failure))
         return failure
@@ -358,9 +387,9 @@ class EtcdClient:
         """
         deadline = self._clock() + timeout_s
         ttls_s = dict[int, int]()
-        for at_once in (RENEWED_AT_ONCE, 1):
+        for batch_size in (RENEWED_AT_ONCE, 1):
             unknown = [lease for lease in leases if lease not in ttls_s]
-            parts = [unknown[at : at + at_once] for at in range(0, len(unknown), at_once)]
+            parts = [unknown[start : start + batch_size] for start in range(0, len(unknown), batch_size)]
             asked = (self._renew(part, deadline - self._clock()) for part in parts)
             for answer in await asyncio.gather(*asked, return_exceptions=True):
                 if isinstance(answer, BaseException):
@@ -399,7 +428,7 @@ class EtcdClient:
                 if response.status != OK:
                     raise self._handle_token_failure(failure_of(endpoint, await response.read()), token)
                 self._streams[response.content] = None
-                _probe(response)
+                _enable_keepalive(response)
                 while data := await self._read_more(endpoint, response.content):
                     *lines, rest = (rest + data).split(b"\n")
                     for line in lines:
@@ -444,7 +473,7 @@ class EtcdClient:
         try:
             await self._ask_one(endpoint, "/v3/kv/range", encode(RangeRequest(b"\0", keys_only=True)), self._attempt_s)
         except NetworkError:
-            return  # a refusal shows that the member is alive
+            return  # A refusal shows that the member is alive.
 
     # -- closing -------------------------------------------------------------------------------------------------------
 
@@ -456,7 +485,8 @@ class EtcdClient:
     async def close(self, error: NetworkError) -> None:
         """Raise this error in all waiting and all future calls."""
         self._error = error
-        for content in self._streams:  # aiohttp closes their connections, but would leave the readers waiting
+        # aiohttp closes the connections of streams, but would leave their readers waiting.
+        for content in self._streams:
             content.set_exception(aiohttp.ClientConnectionError("closed"))
         logins = list(self._logins.values())
         await cancel_and_wait(logins)
@@ -472,8 +502,7 @@ TRANSIENT_CODES: Final = frozenset((1, 2, 4, 8, 13, 14))
 ASK_LESS: Final = "write less at once, or raise etcd's --max-request-bytes"
 RIGHT_USER: Final = "give all nodes etcd's current user name and password, as in etcd://USER:PASSWORD@HOST"
 
-# Requests that every member refuses. The key is the beginning of etcd's message; the value has the caller's error and
-# advice.
+# Every member refuses these requests. The table maps the beginning of etcd's message to an error class and advice.
 REFUSALS: Final[Mapping[str, tuple[type[NetworkError], str]]] = {
     "request is too large": (MessageTooLarge, ASK_LESS),
     "grpc: received message larger than max": (MessageTooLarge, ASK_LESS),
@@ -490,7 +519,8 @@ REFUSALS: Final[Mapping[str, tuple[type[NetworkError], str]]] = {
         "etcd's members have inconsistent data: restore those listed by 'etcdctl alarm list'",
     ),
 }
-TOKEN: Final = ("invalid auth token", "revision of auth store is old", "user name is empty")
+# These messages mean that the client must log in again.
+TOKEN_MESSAGES: Final = ("invalid auth token", "revision of auth store is old", "user name is empty")
 # etcd's JSON gateway is a gRPC client of its own member, and authenticates with the member's certificate.
 GATEWAY_DISCONNECTED: Final = ("connection closed", "connection error", "all SubConns", "write tcp")
 
@@ -524,13 +554,13 @@ class NoUsers(PeerError):
 
 
 def _no_space(reply: str) -> StoreFull:
-    """The write that raises its alarm can still take effect."""
+    """Return the error for a full etcd. The write that has raised etcd's alarm can still take effect."""
     error = StoreFull(f"{reply}: etcd is full: run etcdctl compact, etcdctl defrag and etcdctl alarm disarm")
     error.lacks_room = True
     return error
 
 
-KINDS: Final[Mapping[str, Callable[[str], Exception]]] = {
+ERRORS_BY_MESSAGE: Final[Mapping[str, Callable[[str], Exception]]] = {
     "mvcc: database space exceeded": _no_space,
     "requested lease not found": lambda _: LeaseGone(),
     "mvcc: required revision has been compacted": RevisionGone,
@@ -543,14 +573,14 @@ def failure_of(endpoint: str, data: bytes) -> Exception:
     """The error for an answer with a status other than 200."""
     try:
         return refusal_of(endpoint, failure_in(data))
-    except PeerError:  # the answer came from a proxy or another server
+    except PeerError:  # The answer came from a proxy or another server.
         text = data[:MAX_SHOWN].decode(errors="replace").strip()
     if "HTTP request to an HTTPS server" in text:
         return MemberUnusable(ConfigurationError(f"{endpoint} uses TLS: write etcds:// instead of etcd://"))
     if text.startswith("CommonName of client"):
         advice = "use a client certificate without a common name (CN), and log in with etcds://USER:PASSWORD@HOST"
         return MemberUnusable(Refused(f"{endpoint} does not identify users of its JSON API by certificate: {advice}"))
-    if text == "404 page not found":  # the text of Go's HTTP servers
+    if text == "404 page not found":  # Go's HTTP servers answer with this text.
         advice = "zmesh needs etcd 3.4 or newer, with --enable-grpc-gateway"
         return MemberUnusable(ConfigurationError(f"{endpoint} has no JSON gateway: {advice}"))
     return MemberUnavailable(f"{endpoint} says: {text}")
@@ -567,18 +597,21 @@ def failure_in(data: bytes) -> EtcdFailure:
 
 def refusal_of(endpoint: str, failure: EtcdFailure) -> Exception:
     """The error for the caller, or ``MemberUnavailable`` if another member may answer."""
-    text = failure.message.rpartition("etcdserver: ")[2]
+    _, _, text = failure.message.rpartition("etcdserver: ")
     reply = f"{endpoint} says: {text}"
     for beginning, (kind, advice) in REFUSALS.items():
         if text.startswith(beginning):
             return kind(f"{reply}: {advice}")
-    if text in TOKEN:
+    if text in TOKEN_MESSAGES:
         return TokenRefused(f"{reply}: {RIGHT_USER}")
-    if text in KINDS:
-        return KINDS[text](reply)
+    if text in ERRORS_BY_MESSAGE:
+        return ERRORS_BY_MESSAGE[text](reply)
     if endpoint.startswith("https:") and text.startswith(GATEWAY_DISCONNECTED):
         reply += " (with --client-cert-auth, etcd's own certificate must also allow client authentication)"
-    return MemberUnavailable(reply) if (failure.grpc_code or failure.code) in TRANSIENT_CODES else PeerError(reply)
+    code = failure.grpc_code or failure.code
+    if code in TRANSIENT_CODES:
+        return MemberUnavailable(reply)
+    return PeerError(reply)
 
 
 def _connection_failure(endpoint: str, error: Exception) -> MemberUnavailable:
@@ -587,12 +620,13 @@ def _connection_failure(endpoint: str, error: Exception) -> MemberUnavailable:
         return MemberUnusable(Refused(f"the TLS handshake with {endpoint} failed ({reason_of(error)}): {advice}"))
     if isinstance(error, aiohttp.ServerDisconnectedError) or isinstance(error.__cause__, ConnectionResetError):
         advice = "use etcds:// if it uses TLS, and etcd:// if not"
-        if endpoint.startswith("https:"):  # a reset can overtake the TLS alert that explains it
+        # A reset can overtake the TLS alert that explains it.
+        if endpoint.startswith("https:"):
             advice += "; it may also have rejected the client certificate"
         return MemberUnavailable(f"{endpoint} closed the connection: {advice}")
-    return MemberUnavailable(
-        f"{endpoint} does not answer" if isinstance(error, TimeoutError) else f"{endpoint}: {reason_of(error)}"
-    )
+    if isinstance(error, TimeoutError):
+        return MemberUnavailable(f"{endpoint} does not answer")
+    return MemberUnavailable(f"{endpoint}: {reason_of(error)}")
 
 
 # -- etcd's messages ---------------------------------------------------------------------------------------------------
@@ -600,6 +634,8 @@ def _connection_failure(endpoint: str, error: Exception) -> MemberUnavailable:
 # Names and fields are those of etcd (api/etcdserverpb/rpc.proto), as far as they are used here. Bytes are sent as
 # base64 and numbers as strings; msgspec converts both. etcd reads a missing number as 0, but a comparison with a
 # missing operand compares with nothing. Therefore operands are None or sent, even if they are 0.
+#
+# An empty list is safe as a default here, because msgspec copies it for each object.
 
 
 def encode(request: msgspec.Struct) -> bytes:
@@ -646,11 +682,11 @@ class RangeRequest(_Request):
     key: bytes
     range_end: bytes = b""
     limit: int = 0
-    revision: int = 0  # 0: the latest
+    revision: int = 0  # 0 selects the latest revision.
     keys_only: bool = False
     sort_order: str = "NONE"
     sort_target: str = "KEY"
-    max_create_revision: int = 0  # 0: no limit
+    max_create_revision: int = 0  # 0 means no limit.
 
 
 class PutRequest(_Request):
@@ -677,9 +713,9 @@ class EtcdRequestOp(_Request):
 class TxnRequest(_Request):
     """Execute ``success`` if all conditions in ``compare`` hold, otherwise ``failure``."""
 
-    compare: list[EtcdCompare] = []  # msgspec copies the default for each object
-    success: list[EtcdRequestOp] = []  # the same
-    failure: list[EtcdRequestOp] = []  # the same
+    compare: list[EtcdCompare] = []
+    success: list[EtcdRequestOp] = []
+    failure: list[EtcdRequestOp] = []
 
 
 class ResponseHeader(_Response):
@@ -697,7 +733,7 @@ class EtcdKeyValue(_Response):
 
 class RangeResponse(_Response):
     header: ResponseHeader = msgspec.field(default_factory=ResponseHeader)
-    kvs: list[EtcdKeyValue] = []  # msgspec copies it for each object
+    kvs: list[EtcdKeyValue] = []
     more: bool = False
 
 
@@ -706,7 +742,7 @@ class PutResponse(_Response):
 
 
 class DeleteRangeResponse(_Response):
-    prev_kvs: list[EtcdKeyValue] = []  # msgspec copies it for each object
+    prev_kvs: list[EtcdKeyValue] = []
 
 
 class EtcdResponseOp(_Response):
@@ -723,7 +759,7 @@ class TxnResponse(_Response):
 
     header: ResponseHeader = msgspec.field(default_factory=ResponseHeader)
     succeeded: bool = False
-    responses: list[EtcdResponseOp] = []  # msgspec copies it for each object
+    responses: list[EtcdResponseOp] = []
 
 
 class LeaseGrantRequest(_Request):
@@ -787,7 +823,7 @@ class WatchResponse(_Response):
     canceled: bool = False
     compact_revision: int = 0
     cancel_reason: str = ""
-    events: list[EtcdEvent] = []  # msgspec copies it for each object
+    events: list[EtcdEvent] = []
 
 
 class EtcdFailure(_Response):
@@ -795,7 +831,7 @@ class EtcdFailure(_Response):
 
     code: int = 2
     message: str = ""
-    grpc_code: int = 0  # replaces ``code`` in a stream
+    grpc_code: int = 0  # A stream has this field instead of ``code``.
 
 
 class Failed(_Response):

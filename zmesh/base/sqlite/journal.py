@@ -42,24 +42,34 @@ logger = logging.getLogger("zmesh.storage.journal")
 
 T = TypeVar("T")
 Item = TypeVar("Item")
-Row = tuple[int, bytes, bytes]  # number, head, payload
-# gets the task's result, or the reason why nothing of it was stored
+# A row is ``(number, head, payload)``.
+Row = tuple[int, bytes, bytes]
+# This callback gets the task's result, or the error because of which nothing of the task was stored.
 Done = Callable[[T | None, Exception | None], None]
 Settled = Callable[[Exception | None], None]
 Sink = Callable[[sqlite3.Connection, Sequence[Row]], None]
 
-MAX_GROUP_TASKS: Final = 4096  # so that the first of many tasks need not wait for all of them
-COPIED_PAGES: Final = 64  # between two commits, while a copy is made: half a millisecond
-HOLD_S: Final = 1.0  # the longest that commits wait for the copies of other journals; usually it is milliseconds
-IDLE_S: Final = 0.03  # the longest delay of a task that may wait for others
-RELEASE_AFTER_S: Final = 1.0  # time without tasks before free pages are returned to the disk
-RETURNED_PAGES: Final = 256  # of 8 KiB, at once: a task that arrives meanwhile waits for some milliseconds
-FEW_PAGES: Final = 8  # the same on a full disk: the pages that move pass through the log
-# Then the log begins again, however short it is: to sync a file that grows takes twice as long as to overwrite it.
+# A group has a limited size, so that the first of many tasks need not wait for all of them.
+MAX_GROUP_TASKS: Final = 4096
+# A copy advances by this many pages between two commits, which takes half a millisecond.
+COPIED_PAGES: Final = 64
+# Commits wait at most this long for the copies of other journals. Usually that takes milliseconds.
+HOLD_S: Final = 1.0
+# A task that may wait for others is delayed by at most this time.
+IDLE_S: Final = 0.03
+# Free pages are returned to the disk after this long without tasks.
+RELEASE_AFTER_S: Final = 1.0
+# This many pages of 8 KiB are returned at once. A task that arrives meanwhile waits for some milliseconds.
+RETURNED_PAGES: Final = 256
+# On a full disk, fewer pages are returned at once, because the pages that move pass through the write-ahead log.
+FEW_PAGES: Final = 8
+# The write-ahead log restarts after this many commits, however short it is. Syncing a file that grows takes twice as
+# long as overwriting it.
 LOGGED_COMMITS: Final = 128
-SMALL_BYTES: Final = 4096  # a command of this size may be one that deletes, so it may use the disk's headroom
+# A command up to this size may be one that deletes data, so it may use the disk's headroom.
+SMALL_BYTES: Final = 4096
 # These errors fail the whole transaction, whichever statement caused them.
-_OF_THE_DISK: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_NOMEM, sqlite3.SQLITE_READONLY}
+_TRANSACTION_ERRORS: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR, sqlite3.SQLITE_NOMEM, sqlite3.SQLITE_READONLY}
 _opened: WeakValueDictionary[Path, Journal] = WeakValueDictionary()
 
 
@@ -96,20 +106,25 @@ class Journal:
         self.reason = opened.reason
         self.connection = opened.connection
         self._reserve = JournalReserve(path, opened.connection)
-        self._refusal: Exception | None = None  # of a claim in the present group, and so of later ordinary ones
-        self._has_claimed = False  # in the present transaction
+        # Once a claim for space has failed, later claims of the group get this error, unless they may use the headroom.
+        self._refusal: Exception | None = None
+        # A task has claimed space in the current transaction.
+        self._has_claimed = False
         self._call = call or _at_once
         self._on_loss = on_loss
         self.queue: SimpleQueue[JournalTask[Any] | None] = SimpleQueue()
-        self._lock = threading.Lock()  # so that no task is queued after the None of ``close``
+        # The lock ensures that no task is queued behind the None with which ``close`` ends the queue.
+        self._lock = threading.Lock()
         self.is_closed = False
-        self._is_ending = False  # used by the journal's thread only
-        # how long to wait for a task before ``_release_pages``; None: there is nothing to return
+        # Only the journal's thread uses this flag.
+        self._is_ending = False
+        # The thread waits this long for a task before it releases pages. None means that there is nothing to release.
         self._release_after_s: float | None = RELEASE_AFTER_S
         self._checkpoint_at = LOGGED_COMMITS
         self._copies: deque[JournalCopy] = deque()
         self._scrubs: deque[tuple[bool, Done[None]]] = deque()
-        self._new_losses: list[JournalLoss] = []  # of the tasks in the present transaction
+        # The tasks of the current transaction have found these losses.
+        self._new_losses: list[JournalLoss] = []
         self._report_opening(opened.losses)
         self._thread = threading.Thread(target=self._run, name="zmesh-journal", daemon=True)
         self._thread.start()
@@ -198,8 +213,15 @@ class Journal:
     def begin_copy(self, target: sqlite3.Connection) -> JournalCopy:
         """Begin to copy everything into an empty database, which the journal's thread uses until the copy has ended."""
         copy = JournalCopy(target, self)
+
+        def enqueue(error: Exception | None) -> None:
+            if error is None:
+                self._copies.append(copy)
+            else:
+                copy.end(error)
+
         try:
-            self.submit(_nothing, settled=lambda error: self._copies.append(copy) if error is None else copy.end(error))
+            self.submit(_nothing, settled=enqueue)
         except JournalError as error:
             copy.end(error)
         return copy
@@ -219,8 +241,14 @@ class Journal:
                     self.connection.execute("VACUUM")
             self.connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
-            return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
+            return self._explained(error)
         return None
+
+    def _explained(self, error: Exception) -> Exception:
+        """Turn an error of SQLite into one that says what to do. Any other error is returned unchanged."""
+        if isinstance(error, sqlite3.Error):
+            return explain(error, self.path)
+        return error
 
     def report_loss(self, loss: JournalLoss) -> None:
         """Report damage found by a task. Call it in the task; the loss is reported and counted after the commit."""
@@ -245,8 +273,9 @@ class Journal:
             try:
                 self._step()
             except Exception as error:  # noqa: BLE001  # without this thread, all later tasks would wait forever
-                self._release_after_s = None  # it may have been ``_release_pages``
-                self._failed(error)
+                # The error may have come from ``_release_pages``, which must not be repeated in a loop.
+                self._release_after_s = None
+                self._report_unexpected(error)
             while self._copies:
                 copy = self._copies.popleft()
                 copy.end(self.copy(copy))
@@ -259,9 +288,10 @@ class Journal:
         try:
             self.connection.close()
         except sqlite3.Error:
-            self.commits_failed += 1  # its checkpoint failed; the log has everything, and the next start reads it
+            # The final checkpoint has failed. The log has all data, and the next start reads it.
+            self.commits_failed += 1
 
-    def _failed(self, error: Exception) -> None:
+    def _report_unexpected(self, error: Exception) -> None:
         try:
             self._call(_raise, error)
         except Exception:  # there is no event loop, or it is closed
@@ -276,7 +306,8 @@ class Journal:
             self._release_after_s = RELEASE_AFTER_S
             if self.commits >= self._checkpoint_at:
                 self._checkpoint_at = self.commits + LOGGED_COMMITS
-                with suppress(sqlite3.Error):  # a full disk, for example: the log keeps its pages
+                # If this fails, for example on a full disk, the log keeps its pages.
+                with suppress(sqlite3.Error):
                     self.connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         elif not self._is_ending:
             self._release_after_s = 0 if self._release_pages() else None
@@ -293,7 +324,8 @@ class Journal:
                 return True
         except sqlite3.Error as error:
             logger.warning("could not shrink the journal %s: %s", self.path, explain(error, self.path))
-        self._reserve.empty_log()  # only now the file is shorter
+        # The file shrinks only when the log is checkpointed.
+        self._reserve.empty_log()
         return False
 
     def _return_pages(self, count: int) -> None:
@@ -323,24 +355,26 @@ class Journal:
             nonlocal min_left
             if status == sqlite3.SQLITE_DONE:
                 return
-            if left < min_left and may_commit() and not self.queue.empty():  # so the copy outruns any growth
+            # Tasks are committed only after the copy has gained ground, so that it outruns any growth of the file.
+            if left < min_left and may_commit() and not self.queue.empty():
                 min_left = left
                 self._step()
-            while may_commit() and self._pages() - (total - left) <= COPIED_PAGES:
+            while may_commit() and self._page_count() - (total - left) <= COPIED_PAGES:
                 copy.ready.set()
                 self._step()
 
         try:
-            on_progress(sqlite3.SQLITE_OK, self._pages(), self._pages())
+            on_progress(sqlite3.SQLITE_OK, self._page_count(), self._page_count())
             self.connection.backup(copy.target, pages=COPIED_PAGES, progress=on_progress)
         except Exception as error:  # noqa: BLE001  # handed to the caller; the thread continues
             if is_of_full_disk(error):
                 return JournalError(f"cannot copy {self.path}, because the disk is full: free some space")
-            return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
+            return self._explained(error)
         return None
 
-    def _pages(self) -> int:
-        return int(self.connection.execute("PRAGMA page_count").fetchone()[0])
+    def _page_count(self) -> int:
+        (count,) = self.connection.execute("PRAGMA page_count").fetchone()
+        return int(count)
 
     def _collect(self) -> tuple[list[JournalTask[Any]], bool]:
         """The next group of tasks, and whether it is the last one."""
@@ -348,13 +382,17 @@ class Journal:
         queue = self.queue
         until = 0.0
         while not group or group[-1].may_wait:
+            timeout_s = self._release_after_s
+            if group:
+                timeout_s = max(0.0, until - time.monotonic())
             try:
-                task = queue.get(timeout=max(0.0, until - time.monotonic()) if group else self._release_after_s)
+                task = queue.get(timeout=timeout_s)
             except Empty:
                 return group, False
             if task is None:
                 return group, True
-            until = until or time.monotonic() + IDLE_S
+            if not group:
+                until = time.monotonic() + IDLE_S
             group.append(task)
         for _ in range(min(queue.qsize(), MAX_GROUP_TASKS)):
             task = queue.get()
@@ -380,16 +418,16 @@ class Journal:
     def _commit_in_parts(self, group: list[JournalTask[Any]], finished: list[JournalTask[Any]]) -> None:
         """Commit what a full disk allows, in order, and add the finished tasks to ``finished``."""
         first = group[0]
-        if self._transact_with_reserve(group):
-            pass
-        elif len(group) > 1:
-            self._commit_in_parts(group[: len(group) // 2], finished)
-            self._commit_in_parts(group[len(group) // 2 :], finished)
-            return
-        elif isinstance(first, RemovalTask):
-            self._remove_in_parts(first)
-        elif self._has_claimed:
-            self._refusal = first.error
+        if not self._transact_with_reserve(group):
+            if len(group) > 1:
+                middle = len(group) // 2
+                self._commit_in_parts(group[:middle], finished)
+                self._commit_in_parts(group[middle:], finished)
+                return
+            if isinstance(first, RemovalTask):
+                self._remove_in_parts(first)
+            elif self._has_claimed:
+                self._refusal = first.error
         finished += group
         self.report_results(group)
 
@@ -404,8 +442,8 @@ class Journal:
             if not self._transact_with_reserve([part]):
                 count //= 2
             elif part.error is None:
-                removed = removed + (part.value or 0)
-                start = start + count
+                removed += part.value or 0
+                start += count
                 losses += self._new_losses
             else:
                 removal.error = part.error
@@ -440,7 +478,7 @@ class Journal:
 
     def _abort(self, group: list[JournalTask[Any]], error: Exception) -> None:
         """Fail all tasks of a group, of which nothing was stored. The next group is tried normally."""
-        failed = explain(error, self.path) if isinstance(error, sqlite3.Error) else error
+        failed = self._explained(error)
         for task in group:
             task.value = None
             task.error = failed
@@ -449,7 +487,8 @@ class Journal:
             if self.connection.in_transaction:
                 self.connection.execute("ROLLBACK")
         except sqlite3.Error:
-            self.commits_failed += 1  # the next BEGIN fails too, and leads here again
+            # The next BEGIN fails too, which leads to another rollback here.
+            self.commits_failed += 1
 
     def _execute_all(self, group: list[JournalTask[Any]]) -> None:
         """Execute tasks without savepoints, those of one sink together. If one fails, start over with savepoints."""
@@ -461,31 +500,36 @@ class Journal:
                     task.value = value
                     task.error = None
         except Exception as error:  # noqa: BLE001  # handed to the submitter
-            failure = self._of_task(error)
+            failure = self._task_error(error)
         else:
             return
         self.connection.execute("ROLLBACK")
         self.connection.execute("BEGIN IMMEDIATE")
         self._new_losses = []
         for task in group:
-            task.value, task.error = (None, failure) if tasks == [task] else self._attempt(task)
+            if tasks == [task]:
+                # This task alone has caused the failure, so it need not run again.
+                task.value = None
+                task.error = failure
+            else:
+                task.value, task.error = self._attempt(task)
 
     def _execute(self, task: JournalTask[T], *of_same_sink: JournalTask[Any]) -> T | None:
         if task.sink is None:
             return task.function(self.connection)
-        rows = [row for each in (task, *of_same_sink) for row in each.rows]
+        rows = [row for part in (task, *of_same_sink) for row in part.rows]
         self._claim(sum([len(head) + len(payload) for _, head, payload in rows]), may_use_headroom=False)
         task.sink(self.connection, rows)
         return None
 
     def _attempt(self, task: JournalTask[T]) -> tuple[T | None, Exception | None]:
-        """Return the result, or the error after undoing the work."""
+        """Execute a task within a savepoint. Returns its result, or its error after undoing its work."""
         known = len(self._new_losses)
         self.connection.execute("SAVEPOINT work")
         try:
             value = self._execute(task)
         except Exception as error:  # noqa: BLE001  # handed to the submitter
-            failure = self._of_task(error)
+            failure = self._task_error(error)
             self.connection.execute("ROLLBACK TO work")
             self.connection.execute("RELEASE work")
             del self._new_losses[known:]
@@ -493,11 +537,11 @@ class Journal:
         self.connection.execute("RELEASE work")
         return value, None
 
-    def _of_task(self, error: Exception) -> Exception:
+    def _task_error(self, error: Exception) -> Exception:
         """The error for the submitter of a task that has failed. Raises errors that end the whole transaction."""
-        if not self.connection.in_transaction or _code(error) in _OF_THE_DISK:
+        if not self.connection.in_transaction or _primary_error_code(error) in _TRANSACTION_ERRORS:
             raise error
-        return explain(error, self.path) if isinstance(error, sqlite3.Error) else error
+        return self._explained(error)
 
     def report_results(self, group: list[JournalTask[Any]]) -> None:
         """Report the outcome of each task of a group, and the losses that these tasks have found."""
@@ -510,7 +554,7 @@ class Journal:
                 try:
                     task.settled(task.error)
                 except Exception as error:  # noqa: BLE001  # the other tasks of the group must get their results
-                    self._failed(error)
+                    self._report_unexpected(error)
         finished = [task for task in group if task.done is not None]
         reports = losses if self._on_loss is not None else []
         if finished or reports:
@@ -532,12 +576,12 @@ class Journal:
             try:
                 task.done(task.value, task.error)  # type: ignore[misc]  # tasks without ``done`` were left out
             except Exception as error:  # noqa: BLE001  # the other tasks of the group must get their results
-                self._failed(error)
+                self._report_unexpected(error)
         for loss in reports:
             try:
                 self._on_loss(loss)  # type: ignore[misc]  # there are reports only if it is set
             except Exception as error:  # noqa: BLE001  # as above
-                self._failed(error)
+                self._report_unexpected(error)
 
     def _report_opening(self, losses: list[JournalLoss]) -> None:
         if self.set_aside is not None:
@@ -555,7 +599,8 @@ class JournalCopy:
     def __init__(self, target: sqlite3.Connection, journal: Journal) -> None:
         self.target = target
         self.is_due = False
-        self.ready = threading.Event()  # one short step is left, or the copy has failed
+        # This event is set once only one short step is left, or the copy has failed.
+        self.ready = threading.Event()
         self._journal = journal
         self._ended = threading.Event()
         self._released = threading.Event()
@@ -567,24 +612,25 @@ class JournalCopy:
         return self._released.is_set()
 
     def wait_until_ready(self) -> None:
-        """Raises ``JournalError``."""
+        """Block until only the last step is left. Raises ``JournalError`` if the copy has failed."""
         self.ready.wait()
         if self._error is not None:
             raise self._error
 
     def finish(self, *, holds: bool = True) -> None:
+        """Let the last step run. With ``holds``, the journal then commits nothing until ``release``."""
         self._holds = holds
         self.is_due = True
         self._wake()
 
     def wait_until_whole(self) -> None:
-        """Raises ``JournalError``."""
+        """Block until the copy is complete. Raises ``JournalError`` if it has failed."""
         self._ended.wait()
         if self._error is not None:
             raise self._error
 
     def release(self) -> bool:
-        """Give an unfinished copy up. Returns whether commits have waited until now."""
+        """Let commits continue, and abandon the copy if it is unfinished. Returns whether commits have waited."""
         self._released.set()
         self._wake()
         return self._holds
@@ -595,13 +641,14 @@ class JournalCopy:
         self._ended.set()
 
     def hold(self) -> None:
-        """Called on the journal's thread."""
+        """Block the journal's thread until ``release``, but at most for ``HOLD_S``."""
         if self._holds and self._error is None and not self._released.wait(HOLD_S):
             self._holds = False
 
     def _wake(self) -> None:
         if not self._ended.is_set():
-            with suppress(JournalError):  # it is closed, which wakes it too
+            # If the journal is closed, that has woken its thread already.
+            with suppress(JournalError):
                 self._journal.submit(_nothing)
 
 
@@ -642,7 +689,7 @@ def _by_sink(group: list[JournalTask[Any]]) -> list[list[JournalTask[Any]]]:
     return parts
 
 
-def _code(error: Exception) -> int:
+def _primary_error_code(error: Exception) -> int:
     return getattr(error, "sqlite_errorcode", 0) & 0xFF
 
 
@@ -705,20 +752,24 @@ class DependentWrites:
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
-        self._lock = threading.Lock()  # for ``_waiting``: tasks may be submitted on one thread and reported on another
+        # The lock guards ``_waiting``, because tasks may be submitted on one thread and reported on another.
+        self._lock = threading.Lock()
         self._waiting = 0
-        self._number = 0  # of the last task
-        self._failed: float = inf  # the number of the first task that has failed; those before it may be executed again
+        # Tasks are numbered in order. Those after the first failed one are skipped, but earlier ones may run again.
+        self._last_number = 0
+        self._first_failed: float = inf
 
     def submit(
         self, work: Callable[[sqlite3.Connection], T], done: Done[T] | None = None, *, is_atomic: bool = False
     ) -> None:
         """Like ``Journal.submit``."""
         with self._lock:
-            if self._waiting == 0:  # none is queued, so the journal's thread does not read this
-                self._failed = inf
+            # With no task queued, the journal's thread does not read the number, so it is safe to reset.
+            if self._waiting == 0:
+                self._first_failed = inf
             self._waiting += 1
-            number = self._number = self._number + 1
+            self._last_number += 1
+            number = self._last_number
 
         def on_done(value: T | None, error: Exception | None) -> None:
             with self._lock:
@@ -726,27 +777,29 @@ class DependentWrites:
             if done is not None:
                 done(value, error)
 
-        self._journal.submit(partial(self._do, number, work), on_done, settled=self._settle, is_atomic=is_atomic)
+        self._journal.submit(partial(self._execute, number, work), on_done, settled=self._settle, is_atomic=is_atomic)
 
-    def _do(self, number: int, work: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
-        if number > self._failed:
+    def _execute(self, number: int, work: Callable[[sqlite3.Connection], T], connection: sqlite3.Connection) -> T:
+        if number > self._first_failed:
             raise JournalError(
                 "this journal write was skipped, because it depends on an earlier write that failed: retry both"
             )
         try:
             return work(connection)
         except Exception as error:
-            # For later tasks in the same transaction. An error of the disk ends that, and it may be tried again.
-            if _code(error) not in _OF_THE_DISK:
-                self._failed = number
+            # Later tasks of the same transaction must fail too. A disk error instead ends the whole transaction, which
+            # may be retried.
+            if _primary_error_code(error) not in _TRANSACTION_ERRORS:
+                self._first_failed = number
             raise
 
     def _settle(self, error: Exception | None) -> None:
         if error is not None:
-            self._failed = 0
+            self._first_failed = 0
 
 
-ROWS_A_STATEMENT: Final = (256, 64, 16, 4, 1)  # few enough for SQLite to keep them all prepared
+# Statements exist only for these numbers of rows, so that SQLite can keep all of them prepared.
+STATEMENT_SIZES: Final = (256, 64, 16, 4, 1)
 
 
 class BulkStatement:
@@ -761,7 +814,7 @@ class BulkStatement:
         self._padding = [0] * row.count("?")
         self._exact: dict[int, str] = {}
         self._padded: dict[int, str] = {}
-        for size in ROWS_A_STATEMENT:
+        for size in STATEMENT_SIZES:
             self._exact[size] = begin + ", ".join([row] * size) + end
             table = ", ".join([f"({row.strip('()')})"] * size)
             self._padded[size] = f"{begin.removesuffix('VALUES ')}SELECT * FROM (VALUES {table}) LIMIT ?{end}"  # noqa: S608  # only constants
@@ -769,13 +822,14 @@ class BulkStatement:
     def run(self, connection: sqlite3.Connection, rows: Sequence[tuple[Any, ...]]) -> int:
         """Execute it for all rows, in order. Returns the number of changed rows."""
         changed = 0
-        for first in range(0, len(rows), ROWS_A_STATEMENT[0]):
-            part = rows[first : first + ROWS_A_STATEMENT[0]]
+        max_rows = max(STATEMENT_SIZES)
+        for first in range(0, len(rows), max_rows):
+            part = rows[first : first + max_rows]
             count = len(part)
             values = list(chain.from_iterable(part))
             statement = self._exact.get(count)
             if statement is None:
-                size = min(size for size in ROWS_A_STATEMENT if size > count)
+                size = min(size for size in STATEMENT_SIZES if size > count)
                 statement = self._padded[size]
                 values += self._padding * (size - count)
                 values.append(count)

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from typing import Final
+from operator import attrgetter
+from typing import Final, NamedTuple
 
 from zmesh.state.protocol.kv_codec import decode_lease_ages, encode_lease_ages
 from zmesh.state.protocol.kv_store import GRACE, Delete, Get, KeyValueStore, LeaseTimers, Put, ReadResult, Txn
 
+# A checkpoint stores the ages of the leases under this key.
 AGES_KEY: Final = "~lease ages"
-CHECKPOINT_SHARE: Final = 0.05  # of the shortest ttl: the interval between checkpoints, within the following limits
+# The interval between checkpoints is this fraction of the shortest ttl, within the two limits below.
+CHECKPOINT_SHARE: Final = 0.05
 MIN_CHECKPOINT_S: Final = 1.0
 MAX_CHECKPOINT_S: Final = 300.0
-# A lease can seem this much younger than it is. That keeps the marks of years below ``MAX_INLINE_BYTES``.
+# A lease can seem younger by this fraction of its age. That keeps the marks of years below ``MAX_INLINE_BYTES``.
 PRECISION: Final = 0.1
+
+
+class _Mark(NamedTuple):
+    """All leases up to this one had begun by this time."""
+
+    lease: int
+    begun_by: float
 
 
 class KeyExpiry:
@@ -25,25 +35,30 @@ class KeyExpiry:
     """
 
     def __init__(self, now: float, store: KeyValueStore, timers: LeaseTimers) -> None:
-        """Create this together with ``timers``."""
+        """Shorten the new leader's fresh ``timers`` by the ages in the last checkpoint."""
         self._store = store
         self._timers = timers
-        self._marks = [(lease, now - age_s) for lease, age_s in decode_lease_ages(self._recorded())]
-        self._marks.append((store.last_lease, now))
+        self._marks = [_Mark(lease, now - age_s) for lease, age_s in decode_lease_ages(self._recorded())]
+        self._marks.append(_Mark(store.last_lease, now))
         for lease in store.key_leases:
-            _, begun = self._marks[bisect_left(self._marks, (lease,))]
+            position = bisect_left(self._marks, lease, key=attrgetter("lease"))
+            begun = self._marks[position].begun_by
             timers.end_by(lease, begun + store.ttl_ms_of(lease) / 1000 * GRACE)
         self._checkpoint_at = now + self._interval_s()
 
     def _recorded(self) -> bytes:
+        """Return the last checkpoint, or empty bytes if there is none."""
         (found,) = self._store.read((Get(AGES_KEY),)).answers
-        return found.items[0].value if isinstance(found, ReadResult) and found.items else b""
+        if isinstance(found, ReadResult) and found.items:
+            return found.items[0].value
+        return b""
 
     def granted(self, now: float, ttl_ms: int) -> None:
+        """Bring the next checkpoint forward if a new lease's ttl requires that."""
         self._checkpoint_at = min(self._checkpoint_at, now + _interval_for(ttl_ms))
 
     def handle_timeout(self, now: float) -> Txn | None:
-        """Call this before ``LeaseTimers.due``. Returns a checkpoint to propose, if one is due."""
+        """End unused leases, and return a checkpoint to propose if one is due. Call it before ``LeaseTimers.due``."""
         for lease in self._store.unused_leases:
             self._timers.end_by(lease, now)
         if now < self._checkpoint_at or not (self._store.key_leases or self._recorded()):
@@ -51,8 +66,8 @@ class KeyExpiry:
         self._checkpoint_at = now + self._interval_s()
         if not self._store.key_leases:
             return Txn((), (Delete(AGES_KEY),))
-        if self._store.last_lease > self._marks[-1][0]:
-            self._marks.append((self._store.last_lease, now))
+        if self._store.last_lease > self._marks[-1].lease:
+            self._marks.append(_Mark(self._store.last_lease, now))
         self._thin_out(now)
         ages = [(lease, int(now - begun)) for lease, begun in self._marks]
         return Txn((), (Put(AGES_KEY, encode_lease_ages(ages)),))
@@ -62,10 +77,14 @@ class KeyExpiry:
 
     def _thin_out(self, now: float) -> None:
         """Drop the marks that repeat a lease, or whose neighbours are about equally old. Their leases seem younger."""
-        kept = self._marks[:1]
-        for at, mark in enumerate(self._marks[1:], 2):
-            following = self._marks[at][1] if at < len(self._marks) else now
-            if mark[0] > kept[-1][0] and following - kept[-1][1] >= PRECISION * (now - following):
+        oldest, *others = self._marks
+        times = [mark.begun_by for mark in others] + [now]
+        kept = [oldest]
+        for mark, next_time in zip(others, times[1:], strict=True):
+            previous = kept[-1]
+            # Without this mark, its leases would count as begun at ``next_time``.
+            max_error_s = next_time - previous.begun_by
+            if mark.lease > previous.lease and max_error_s >= PRECISION * (now - next_time):
                 kept.append(mark)
         self._marks = kept
 

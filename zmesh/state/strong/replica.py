@@ -104,26 +104,37 @@ from zmesh.state.value_references import references_in
 logger = logging.getLogger("zmesh.strong")
 
 NEVER: Final = float("inf")
-# added to each timer: uvloop's timers have this resolution, and one that fires too early costs a tick of the loop
+# This is added to each timer, because uvloop's timers have this resolution, and firing too early wastes a wakeup.
 TICK_S: Final = 0.001
-ROOM_S: Final = 1.0  # between two snapshots that are to make room on a full disk
-FAILED_S: Final = 1.0  # how long a failed write is given as the reason for turning requests away
-APPLIED_AT_ONCE: Final = 1024  # entries in one tick of the loop: about ten milliseconds
-KEYS_AN_ENTRY: Final = 4  # of a snapshot, at most, for each entry since the last one: else writes slow down with size
+# Snapshots that are meant to make room on a full disk are at least this far apart.
+ROOM_S: Final = 1.0
+# For this long after a failed write, its error is given as the reason for refusing requests.
+FAILED_S: Final = 1.0
+# One iteration of the event loop applies this many entries, which takes about ten milliseconds.
+APPLIED_AT_ONCE: Final = 1024
+# A snapshot is due only after one new entry for every so many keys. Otherwise, writes would slow down as the store
+# grows.
+KEYS_PER_ENTRY: Final = 4
 # Under a light load, the log would grow for many minutes until a snapshot is due. So it is also checked at intervals.
 LOG_CHECK_S: Final = 30.0
 MIN_RECLAIMED_ENTRIES: Final = 500
-MAX_WRITE_AMPLIFICATION: Final = 4  # bytes of values in such a snapshot, for each byte of the log that it drops
-# Of the log and of deleted values, which a snapshot frees if it is smaller than that. This bounds a replica's memory.
+# A snapshot after such a check may write this many bytes of values for each byte of the log that it drops.
+MAX_WRITE_AMPLIFICATION: Final = 4
+# A snapshot is due if the log and the deleted values exceed both this size and the last snapshot's. This bounds a
+# replica's memory.
 RECLAIMED_BYTES: Final = 24 * 1024 * 1024
-SPILL_BYTES: Final = 8 * 1024 * 1024  # of further entries, while that snapshot waits for a follower
-POSTPONE_S: Final = 0.2  # until the leader checks again whether that follower has caught up
-MAX_POSTPONED: Final = 50_000  # entries; small ones stay in memory, and the follower's disk may be full
+# While that snapshot waits for a follower, large values move to the disk whenever the log has grown by this much.
+SPILL_BYTES: Final = 8 * 1024 * 1024
+# The leader checks at this interval whether that follower has caught up.
+POSTPONE_S: Final = 0.2
+# The snapshot stops waiting at this many entries, because small ones stay in memory, and the follower's disk may be
+# full.
+MAX_POSTPONED: Final = 50_000
 ELECTION: Final = (VoteRequest, VoteAnswer)
 
 
 class SendRaft(Protocol):
-    """Sends an encoded message to a member. ``is_election``: it asks for a vote, or answers that."""
+    """Sends an encoded message to a member. ``is_election`` is true for vote requests and their answers."""
 
     def __call__(self, node_id: str, data: bytes, *, is_election: bool, is_ordered: bool) -> None: ...
 
@@ -132,12 +143,14 @@ class StoreSummary(NamedTuple):
     """What reports say about the contents of a store."""
 
     revision: int
-    keys: int  # without those that only record the voters, as in the status of a store that has a leader
+    # As in the status of a store with a leader, this omits the keys that only record the voters.
+    keys: int
 
 
 def _summary_of(store: KeyValueStore) -> StoreSummary:
     (voters,) = store.read((Range(VOTERS_PREFIX),)).answers
-    return StoreSummary(store.revision, len(store) - len(voters.items if isinstance(voters, ReadResult) else ()))
+    voter_keys = len(voters.items) if isinstance(voters, ReadResult) else 0
+    return StoreSummary(store.revision, len(store) - voter_keys)
 
 
 def _summary_after(snapshot: StoreSnapshot, first: int, batches: Iterable[EntryBatch]) -> StoreSummary:
@@ -167,7 +180,8 @@ class RaftReplica:
     ) -> None:
         """``file`` is open, and belongs to the group. ``send`` may lose a message. ``rng`` draws election timeouts."""
         self.store = file.contents.store
-        self.damage = ""  # what a read has found wrong with the disk
+        # If a read finds the disk damaged, this describes the damage.
+        self.damage = ""
         self.contents = file.contents
         self._loop = loop
         self._clock = clock
@@ -176,33 +190,39 @@ class RaftReplica:
         self._server = server
         self.machine = Raft(clock(), file.node_id, file.group_id, file.take_stored(), rng, settings)
         self.pending = PendingRequests(loop, clock, self.machine, self.perform)
-        # committed entries, and the reads behind them, that wait for later ticks of the loop
+        # These committed entries, and the reads behind them, wait for later iterations of the event loop.
         self._backlog: deque[Apply | ReadsReady] = deque()
-        self._pieces = 0
-        # the last message and its encoding, since several members may get it
-        self._encoded: tuple[Any, bytes] = (None, b"")
-        self._delayed_sends: dict[str, asyncio.Task[None]] = {}  # by member: the last one that waits for the disk
+        self._received_pieces = 0
+        # The encoding of the last message is kept, because several members may get the same message.
+        self._last_message: RaftMessage | None = None
+        self._last_encoding = b""
+        # For each member, this has the last send that waits for values from the disk.
+        self._delayed_sends: dict[str, asyncio.Task[None]] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_at = NEVER
         self._tasks = tasks
-        self._needs_room = False  # a write has failed since the last snapshot began
-        self._room_at = 0.0  # when that may cause the next one
+        # A write has failed since the last snapshot began. That causes another snapshot, but not before ``_room_at``.
+        self._needs_room = False
+        self._room_at = 0.0
         self._log_check_at = clock() + LOG_CHECK_S
         self._postponed_until = 0.0
         self._spill_at_bytes = RECLAIMED_BYTES + SPILL_BYTES
-        self._saved_bytes = self.store.used_bytes  # at the last snapshot
-        # of the last failed write
+        # The store had this size at the last snapshot.
+        self._saved_bytes = self.store.used_bytes
+        # These describe the last failed write.
         self._failure = ""
         self._failed_at = -NEVER
-        self._failed_term = -1  # the last term in which one has failed
-        self._is_storing = False  # a snapshot
-        self._is_failing = False  # the last write
+        self._failed_term = -1
+        # A snapshot is being written, or large values are being moved to the disk.
+        self._is_storing = False
+        self._has_write_failed = False
         self._summary = StoreSummary(0, 0)
-        self._summarized_end = (0, 0)  # the term and index of the last entry in that summary
+        # The cached summary covers the log up to this term and index.
+        self._summarized_end = (0, 0)
         self._summary_lock = asyncio.Lock()
         self._is_closed = False
         self._delete_unused()
-        self._arm()
+        self._arm_timer()
 
     @property
     def is_leader(self) -> bool:
@@ -265,10 +285,11 @@ class RaftReplica:
         """Notify the machine that a write is finished, or has failed with ``error``."""
         if self._is_closed:
             return
-        if error is not None and not self._is_failing:  # it is tried ten times per second
+        # Only the first failure is logged, because the write is retried ten times per second.
+        if error is not None and not self._has_write_failed:
             logger.warning("cannot write the Raft log, so this node is not voting: %s", error)
             self._failure = str(error)
-        self._is_failing = error is not None
+        self._has_write_failed = error is not None
         if error is None:
             self.perform(self.machine.persisted(self._clock(), token))
         else:
@@ -281,12 +302,13 @@ class RaftReplica:
         self._timer = None
         self._timer_at = NEVER
         now = self._clock()
-        self.perform(self.machine.handle_timeout(now) if self.machine.next_deadline() <= now else ())
+        effects = self.machine.handle_timeout(now) if self.machine.next_deadline() <= now else ()
+        self.perform(effects)
         # A postponed snapshot must not wait for another write: a restart would load the whole log.
         if self.machine.state.log.size_bytes > RECLAIMED_BYTES and now >= self._room_at:
             self._reclaim(now)
 
-    def _arm(self) -> None:
+    def _arm_timer(self) -> None:
         """Keep a single timer. If the deadline moves to a later time, it fires without effect, and is set again."""
         deadline = self.machine.next_deadline()
         if deadline >= self._timer_at:
@@ -303,19 +325,20 @@ class RaftReplica:
         for effect in effects:
             self._performers[type(effect)](self, effect)
         if not self._is_closed:
-            self._arm()
+            self._arm_timer()
 
     def _send_message(self, effect: Send) -> None:
         before = self._delayed_sends.get(effect.to) if effect.is_ordered else None
-        if self._encoded[0] is not effect.message:
+        if self._last_message is not effect.message:
             try:
-                self._encoded = effect.message, encode_raft(effect.message)
+                self._last_encoding = encode_raft(effect.message)
             except TypeError:
                 # The message has references to payloads on the disk.
-                self._encoded = effect.message, b""
-        if self._encoded[1] and (before is None or before.done()):
+                self._last_encoding = b""
+            self._last_message = effect.message
+        if self._last_encoding and (before is None or before.done()):
             is_election = type(effect.message) in ELECTION
-            self._send(effect.to, self._encoded[1], is_election=is_election, is_ordered=effect.is_ordered)
+            self._send(effect.to, self._last_encoding, is_election=is_election, is_ordered=effect.is_ordered)
         else:
             self._delayed_sends[effect.to] = self._tasks.spawn(self._send_after(before, effect), "sending the Raft log")
 
@@ -327,7 +350,7 @@ class RaftReplica:
             self._send(effect.to, encoded[0], is_election=False, is_ordered=True)
 
     async def _encode(self, messages: Sequence[object]) -> list[bytes]:
-        """Encode messages with their large values. Returns none if those cannot be read."""
+        """Encode messages with their large values. Returns an empty list if those cannot be read."""
         try:
             return await self.contents.encode(messages)
         except Unreadable as error:
@@ -338,8 +361,13 @@ class RaftReplica:
 
     def encode_later(self, results: Sequence[object], done: Callable[[list[bytes]], None]) -> None:
         """Call ``done`` with the encoded results once their large values are read, or with none if that fails."""
+
+        def report_cancellation(task: asyncio.Task[None]) -> None:
+            if task.cancelled():
+                done([])
+
         task = self._tasks.spawn(self._encode_for(results, done), "reading large values")
-        task.add_done_callback(lambda _: done([]) if task.cancelled() else None)
+        task.add_done_callback(report_cancellation)
 
     async def _encode_for(self, results: Sequence[object], done: Callable[[list[bytes]], None]) -> None:
         done(await self._encode(results))
@@ -352,15 +380,15 @@ class RaftReplica:
 
     def _store_piece(self, effect: StorePiece) -> None:
         self._file.store_piece(effect, *self.contents.receive(effect))
-        self._pieces = effect.number + 1
+        self._received_pieces = effect.number + 1
         if effect.number == 0:
             self._delete_unused()
 
     def _install(self, effect: InstallSnapshot) -> None:
-        self._file.install(effect, self._pieces)
+        self._file.install(effect, self._received_pieces)
 
     def _restore(self, _effect: Restore) -> None:
-        self._backlog = deque(each for each in self._backlog if not isinstance(each, Apply))
+        self._backlog = deque(effect for effect in self._backlog if not isinstance(effect, Apply))
         self.contents.restore()
         self.store = self.contents.store
         self._saved_bytes = self.store.used_bytes
@@ -375,8 +403,9 @@ class RaftReplica:
             self._loop.call_soon(self._catch_up)
         first = effect.first
         for term, kind, payloads in effect.batches:
-            for at in range(0, len(payloads), APPLIED_AT_ONCE):
-                self._backlog.append(Apply(first + at, (EntryBatch(term, kind, payloads[at : at + APPLIED_AT_ONCE]),)))
+            for start in range(0, len(payloads), APPLIED_AT_ONCE):
+                batch = EntryBatch(term, kind, payloads[start : start + APPLIED_AT_ONCE])
+                self._backlog.append(Apply(first + start, (batch,)))
             first += len(payloads)
 
     def _catch_up(self) -> None:
@@ -447,7 +476,7 @@ class RaftReplica:
         log_bytes = self.machine.state.log.size_bytes
         deleted_bytes = max(0, self._saved_bytes - self.store.used_bytes)
         is_large = log_bytes + deleted_bytes > max(RECLAIMED_BYTES, self.contents.snapshot.size_bytes)
-        is_due = self.machine.is_snapshot_due(now, len(self.store) // KEYS_AN_ENTRY, is_large=is_large)
+        is_due = self.machine.is_snapshot_due(now, len(self.store) // KEYS_PER_ENTRY, is_large=is_large)
         if (is_due and not self._is_postponed(now)) or (self._needs_room and now >= self._room_at):
             self.store_snapshot()
         elif log_bytes > self._spill_at_bytes:
@@ -464,14 +493,15 @@ class RaftReplica:
         is_short = state.log.size_bytes < self.store.used_bytes and state.commit < state.log.base_index + MAX_POSTPONED
         if is_short and now >= self._postponed_until:
             dropped = range(state.log.base_index, state.dropped_by(state.commit))
-            timeout_s = state.settings.election_timeout_s[1]
+            _, timeout_s = state.settings.election_timeout_s
             if any(peer.match in dropped and peer.silent_s < timeout_s for peer in self.status().peers):
                 self._postponed_until = now + POSTPONE_S
         return now < self._postponed_until
 
     async def _spill(self) -> None:
         state = self.machine.state
-        with suppress(JournalError):  # the values stay in memory
+        # If this fails, the values stay in memory.
+        with suppress(JournalError):
             await self.contents.spill(state.log, min(self.store.applied, state.disk.stable))
         self._is_storing = False
 
@@ -479,19 +509,20 @@ class RaftReplica:
         self._tasks.spawn(self.contents.delete_unused(), "deleting large values")
 
     def _snapshot_if_cheap(self, now: float) -> None:
-        min_entries = max(MIN_RECLAIMED_ENTRIES, len(self.store) // KEYS_AN_ENTRY)
+        min_entries = max(MIN_RECLAIMED_ENTRIES, len(self.store) // KEYS_PER_ENTRY)
         reclaimable = self.machine.reclaimable_bytes(now, min_entries)
         is_cheap = reclaimable and self.store.used_bytes <= MAX_WRITE_AMPLIFICATION * reclaimable
         if is_cheap and not self._is_postponed(now):
             self.store_snapshot()
 
     async def _store_snapshot(self) -> None:
-        if self._backlog:  # the store is not at the machine's point; the last entries ask again
+        # With a backlog, the store has not reached the machine's commit index. Applying the rest checks again.
+        if self._backlog:
             self._is_storing = False
             return
         point = self.machine.snapshot_point()
         self._saved_bytes = self.store.used_bytes
-        # only a snapshot frees the room of deleted values
+        # Only a snapshot frees the disk space of deleted values.
         needs_room = self._needs_room
         self._needs_room = False
         try:
@@ -521,8 +552,10 @@ class RaftReplica:
         data, is_last = read
         encoded = await self._encode([self.contents.values.unpack(data)])
         if encoded and not self._is_closed:
-            asked = (effect.to, effect.point, effect.number)
-            self.perform(self.machine.piece_read(self._clock(), *asked, encoded[0], is_last=is_last))
+            (piece,) = encoded
+            self.perform(
+                self.machine.piece_read(self._clock(), effect.to, effect.point, effect.number, piece, is_last=is_last)
+            )
 
     def stop(self) -> None:
         """Stop sending, answering and voting."""
@@ -553,10 +586,13 @@ class RaftReplica:
 
 # -- running commands and reads ----------------------------------------------------------------------------------------
 
-ALL: Final = 1 << 62  # a ticket above all that are given out
+# This ticket is higher than that of any read.
+MAX_TICKET: Final = 1 << 62
 
-Settled = Callable[[list[Result] | None], None]  # gets the results, or None if this node is not the leader
-Readable = Callable[[bool], None]  # gets whether the store may answer in its present state
+# This callback gets the results of commands, or None if this node is not the leader.
+Settled = Callable[[list[Result] | None], None]
+# This callback learns whether the store may answer a read in its present state.
+Readable = Callable[[bool], None]
 
 
 class PendingRequests:
@@ -573,16 +609,19 @@ class PendingRequests:
         machine: Raft,
         perform: Callable[[Iterable[RaftEffect]], Any],
     ) -> None:
-        self.term = 0  # the machine's term
+        # The replica keeps this equal to the machine's term.
+        self.term = 0
         self._loop = loop
         self._clock = clock
         self._machine = machine
         self._perform = perform
         self._proposals: list[_Proposal] = []
-        self._large: deque[_Proposal] = deque()  # not yet admitted to the log
+        # These large proposals have not been admitted to the log yet.
+        self._large: deque[_Proposal] = deque()
         self._admitted_bytes = 0
         self._readers: list[Readable] = []
-        self._is_urgent = False  # whether any of those reads is
+        # This is true if any of those reads is urgent.
+        self._is_urgent = False
         self._batches: deque[_Batch] = deque()
         self._reads: deque[tuple[int, list[Readable]]] = deque()
         self._is_closed = False
@@ -593,14 +632,14 @@ class PendingRequests:
             self._large.append(_Proposal(payloads, settled))
             self._admit_large()
         else:
-            self._gather()
+            self._schedule_flush()
             self._proposals.append(_Proposal(payloads, settled))
 
     def _admit_large(self) -> None:
         while self._large and self._admitted_bytes < WINDOW_BYTES:
             proposal = self._large.popleft()
             self._admitted_bytes += sum(map(len, proposal.payloads))
-            self._gather()
+            self._schedule_flush()
             self._proposals.append(_Proposal(proposal.payloads, partial(self._settle_large, proposal)))
 
     def _settle_large(self, proposal: _Proposal, results: list[Result] | None) -> None:
@@ -610,23 +649,23 @@ class PendingRequests:
 
     def read(self, readable: Readable, *, is_urgent: bool = True) -> None:
         """Confirm with the voters that this node still leads. The store then has everything acknowledged before."""
-        self._gather()
+        self._schedule_flush()
         self._is_urgent = is_urgent or (self._is_urgent and bool(self._readers))
         self._readers.append(readable)
 
-    def _gather(self) -> None:
+    def _schedule_flush(self) -> None:
         if not self._proposals and not self._readers:
-            self._loop.call_soon(self._ask)
+            self._loop.call_soon(self._flush)
 
-    def _ask(self) -> None:
+    def _flush(self) -> None:
         proposals = self._proposals
         self._proposals = []
         readers = self._readers
         self._readers = []
         if readers:
-            ticket, effects = (
-                (0, []) if self._is_closed else self._machine.read(self._clock(), is_urgent=self._is_urgent)
-            )
+            ticket = 0
+            if not self._is_closed:
+                ticket, effects = self._machine.read(self._clock(), is_urgent=self._is_urgent)
             if ticket:
                 self._reads.append((ticket, readers))
                 self._perform(effects)
@@ -636,8 +675,11 @@ class PendingRequests:
             self._propose(proposals)
 
     def _propose(self, proposals: list[_Proposal]) -> None:
+        if self._is_closed:
+            _reject(proposals)
+            return
         payloads = [data for proposal in proposals for data in proposal.payloads]
-        indexes, effects = (range(0), []) if self._is_closed else self._machine.propose(self._clock(), payloads)
+        indexes, effects = self._machine.propose(self._clock(), payloads)
         if indexes:
             self._batches.append(_Batch(indexes[0], len(payloads), self.term, proposals))
             self._perform(effects)
@@ -652,7 +694,8 @@ class PendingRequests:
         end = first + len(results)
         while batches and batches[0].first < end:
             batch = batches[0]
-            if batch.term != term:  # another leader's entries have replaced it
+            # With another term, the entries of another leader have replaced the batch.
+            if batch.term != term:
                 batches.popleft()
                 _reject(batch.proposals)
                 continue
@@ -665,8 +708,12 @@ class PendingRequests:
 
     def readable(self, ticket: int, is_readable: bool) -> None:
         """Resolve all reads up to this ticket: they may be answered now, or never."""
-        while self._reads and self._reads[0][0] <= ticket:
-            _answer(self._reads.popleft()[1], is_readable)
+        while self._reads:
+            read_ticket, readers = self._reads[0]
+            if read_ticket > ticket:
+                break
+            self._reads.popleft()
+            _answer(readers, is_readable)
 
     def stop_leading(self) -> None:
         """Redirect all callers to the next leader. Commands in the log may still take effect, but only once."""
@@ -679,7 +726,7 @@ class PendingRequests:
         """Stop answering."""
         self._is_closed = True
         self.stop_leading()
-        self.readable(ALL, False)
+        self.readable(MAX_TICKET, False)
 
 
 class _Proposal(Struct):
@@ -698,11 +745,11 @@ class _Batch(Struct):
 
     def settle(self) -> None:
         """Give each caller its results, once all commands were applied."""
-        at = 0
+        start = 0
         for proposal in self.proposals:
-            end = at + len(proposal.payloads)
-            proposal.settled(self.results[at:end])
-            at = end
+            end = start + len(proposal.payloads)
+            proposal.settled(self.results[start:end])
+            start = end
 
 
 def _reject(proposals: Iterable[_Proposal]) -> None:
@@ -717,9 +764,12 @@ def _answer(readers: Iterable[Readable], is_readable: bool) -> None:
 
 # -- answers to other nodes --------------------------------------------------------------------------------------------
 
-MAX_WATCHES: Final = 50_000  # of one node at one member: about 50 MB
-# how long there must be no leader before watches are moved to other members; most elections are shorter
+# One node may have this many watches at one member, which take about 50 MB.
+MAX_WATCHES: Final = 50_000
+# After this long without a leader, watches are moved to other members. Most elections are shorter.
 ALONE_S: Final = 2.0
+# A watcher is notified with this revision when its watch has ended.
+WATCH_ENDED: Final = -1
 
 
 class StrongServer:
@@ -733,13 +783,16 @@ class StrongServer:
         self._clock = clock
         self._replica: RaftReplica | None = None
         self._watches: WatchServer | None = None
-        # numbers of the watches, by the node and the number that it uses
+        # For each node, this maps the numbers that the node has given its watches to their numbers in ``_watches``.
         self._numbers: dict[str, dict[int, int]] = {}
-        self._leases: LeaseTimers | None = None  # set while this node leads
-        self._key_expiry: KeyExpiry | None = None  # It belongs to ``_leases``.
-        self._led_term = 0  # the term in which this node leads, or 0
-        self._follows = asyncio.Event()
-        self._alone_since: float | None = clock()  # None while there is a leader
+        # These two exist while this node leads, once it has applied an entry of its own term.
+        self._leases: LeaseTimers | None = None
+        self._key_expiry: KeyExpiry | None = None
+        # This node leads in this term. It is 0 while the node does not lead.
+        self._led_term = 0
+        self._stopped_leading = asyncio.Event()
+        # There has been no leader since this time. It is None while there is one.
+        self._leaderless_since: float | None = clock()
 
     def serve(self, replica: RaftReplica) -> None:
         """Start to answer for a member, which reports every change to this object."""
@@ -749,7 +802,7 @@ class StrongServer:
     def stop(self) -> None:
         """End all watches and leases, because the member's store must not be used any more."""
         self._leases = None
-        self._alone_since = self._clock()
+        self._leaderless_since = self._clock()
         self.restored()
 
     @property
@@ -761,7 +814,7 @@ class StrongServer:
 
     def receive(self, node_id: str, message: StrongMessage, reply: Reply) -> None:
         """Answer a request, at once or later. Its commands must be valid. Raises ``ProtocolViolation``."""
-        serve = self._servers.get(type(message))
+        serve = self._handlers.get(type(message))
         if serve is None or self._replica is None:
             raise ProtocolViolation("malformed_strong", "the Raft replica received a reply to an unknown request")
         serve(self, node_id, message, reply)
@@ -775,13 +828,13 @@ class StrongServer:
 
         self._open_replica.pending.propose(message.commands, settled)
 
-    def _ask(self, _node_id: str, message: SubmitReads, reply: Reply) -> None:
+    def _read(self, _node_id: str, message: SubmitReads, reply: Reply) -> None:
         reads = [decode_reads(data) for data in message.reads]
 
         def readable(is_readable: bool) -> None:
             if is_readable:
                 store = self._open_replica.store
-                self._reply_with(message, [store.read(each) for each in reads], reply)
+                self._reply_with(message, [store.read(read) for read in reads], reply)
             else:
                 reply(self._not_leader(message.ticket))
 
@@ -819,14 +872,14 @@ class StrongServer:
             raise ProtocolViolation("too_many_watches", f"a node can watch at most {MAX_WATCHES} keys and prefixes")
 
         def notify(revision: int, events: list[KeyValue]) -> None:
-            if revision < 0:
+            if revision == WATCH_ENDED:
                 numbers.pop(message.watch, None)
                 reply(WatchBroken(message.watch, 0))
             else:
                 reply(KeyEvents(message.watch, revision, events))
 
         watched = Range(message.key) if message.is_prefix else Get(message.key)
-        if self._is_alone(self._clock()):
+        if self._is_leaderless(self._clock()):
             reply(WatchBroken(message.watch, 0))
             return
         number = watches.add(watched, message.since, notify)
@@ -857,7 +910,7 @@ class StrongServer:
                 return
             status = replica.status()
             if message.argument in status.configuration.voters and message.argument != status.leader:
-                # another node could not take over, and the leader would accept no commands while it waits
+                # Only a voter can take over, and the leader accepts no commands while it waits for that.
                 replica.perform(replica.machine.transfer(self._clock(), message.argument))
         self._describe(node_id, DescribeGroup(message.ticket), reply)
 
@@ -867,7 +920,9 @@ class StrongServer:
         peers = {peer.name: peer for peer in status.peers}
         configuration = status.configuration
         # A leader names the old voters until the new ones are in force. An election needs both.
-        voters = (configuration.outgoing or configuration.voters) if status.leader else configuration.electorate
+        voters = configuration.electorate
+        if status.leader:
+            voters = configuration.outgoing or configuration.voters
         members = [
             MemberDescription(
                 name=name,
@@ -909,11 +964,11 @@ class StrongServer:
         elif self._leases is not None:
             for command, result in done:
                 if not isinstance(result, TxnDone):
-                    self._follow(self._leases, command, result)
+                    self._track_leases(self._leases, command, result)
         if self._watches is not None:
             self._watches.changed()
 
-    def _follow(self, leases: LeaseTimers, command: Command, result: Result) -> None:
+    def _track_leases(self, leases: LeaseTimers, command: Command, result: Result) -> None:
         if isinstance(command, SessionCommand):
             command = command.command
         if isinstance(command, GrantLease) and isinstance(result, LeaseGranted):
@@ -927,23 +982,23 @@ class StrongServer:
         """Handle a new role, leader or term."""
         self._led_term = change.term if change.role is Role.LEADER else 0
         if change.leader:
-            self._alone_since = None
-        elif self._alone_since is None:
-            self._alone_since = self._clock()
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = self._clock()
         if change.role is not Role.LEADER:
             self._leases = None
-            self._follows.set()
+            self._stopped_leading.set()
         else:
-            self._follows.clear()
+            self._stopped_leading.clear()
 
     async def wait_until_led_by_another(self, deadline: float) -> None:
         """Wait until this node is not the leader any more, or until the deadline."""
         with suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, deadline - self._clock())):
-                await self._follows.wait()
+                await self._stopped_leading.wait()
 
-    def _is_alone(self, now: float) -> bool:
-        return self._alone_since is not None and now - self._alone_since > ALONE_S
+    def _is_leaderless(self, now: float) -> bool:
+        return self._leaderless_since is not None and now - self._leaderless_since > ALONE_S
 
     def restored(self) -> None:
         """Use the new store that the member has built from a snapshot."""
@@ -959,7 +1014,7 @@ class StrongServer:
 
         A member that is cut off, or was removed without knowing it, would otherwise never report a change.
         """
-        if self._watches is not None and self._is_alone(now):
+        if self._watches is not None and self._is_leaderless(now):
             self._watches.restored(self._open_replica.store)
         if self._leases is None or self._key_expiry is None:
             self._key_expiry = None
@@ -971,9 +1026,9 @@ class StrongServer:
         if due:
             self._open_replica.pending.propose([encode_command(ExpireLeases(due))], lambda results: None)
 
-    _servers: ClassVar[Mapping[type, Callable[[StrongServer, str, Any, Reply], None]]] = {
+    _handlers: ClassVar[Mapping[type, Callable[[StrongServer, str, Any, Reply], None]]] = {
         SubmitCommands: _submit,
-        SubmitReads: _ask,
+        SubmitReads: _read,
         RenewLeases: _renew,
         WatchKeys: _watch,
         CancelWatch: _unwatch,
@@ -988,16 +1043,18 @@ def _within_window(results: Sequence[Result]) -> list[object]:
     room = WINDOW_BYTES
     for result in results:
         size = sum(map(len, references_in(result)))
-        kept.append(Raw(b"%s%d" % (DEFERRED, size)) if size and room <= 0 else result)
+        if size and room <= 0:
+            kept.append(Raw(b"%s%d" % (DEFERRED, size)))
+        else:
+            kept.append(result)
         room -= size
     return kept
 
 
 EVERYTHING = Range("")
 
-OnChanges = Callable[
-    [int, list[KeyValue]], None
-]  # gets the store's revision, or -1 if the watch has ended, and the changes
+# This callback gets the store's revision, or ``WATCH_ENDED``, and the changes.
+OnChanges = Callable[[int, list[KeyValue]], None]
 
 
 class WatchServer:
@@ -1008,9 +1065,8 @@ class WatchServer:
         self._reported_revision = store.revision
         self._numbers = count(1)
         self._watchers = Watchers()
-        self._callbacks: dict[
-            int, tuple[int, OnChanges]
-        ] = {}  # by watch: the first revision to report, and the function to call
+        # Each watch's number maps to the first revision to report, and the function to call.
+        self._callbacks: dict[int, tuple[int, OnChanges]] = {}
 
     def add(self, watched: Read, since: int, notify: OnChanges) -> int | Compacted:
         """Watch changes from revision ``since`` on. Returns the watch's number, or ``Compacted`` if it is too old."""
@@ -1046,7 +1102,7 @@ class WatchServer:
                 found.setdefault(number, []).append(event)
         for number, changes in found.items():
             if number not in self._callbacks:
-                continue  # a watcher that was notified just now has ended it
+                continue  # A watcher that was notified just now has ended this watch.
             first, notify = self._callbacks[number]
             if changes := [event for event in changes if event.mod_revision >= first]:
                 notify(revision, changes)
@@ -1055,8 +1111,8 @@ class WatchServer:
         """End all watches, because the store was built from a snapshot and has no history."""
         self._store = store
         self._reported_revision = store.revision
-        over = self._callbacks
+        ended = self._callbacks
         self._callbacks = {}
         self._watchers = Watchers()
-        for _, notify in over.values():
-            notify(-1, [])
+        for _, notify in ended.values():
+            notify(WATCH_ENDED, [])

@@ -27,59 +27,80 @@ from zmesh.state.protocol.raft.messages import (
     TimeoutNow,
 )
 
-LONE_INTERVALS: Final = 50  # between the timeouts of a leader that has nobody to send heartbeats to
-NO_PIECE: Final = 1 << 62  # no snapshot has this piece, so a follower answers with the number that it needs
-NEVER: Final = float("-inf")  # a time for events that have not happened
-PATIENCE_INTERVALS: Final = 0.1  # of heartbeats, until the other voters get a question that only some were asked
-PROBE_BYTES: Final = 4096  # of entries in a probe. A new member drops its first one while it opens its file.
+# A leader without peers wakes up only once in this many heartbeat intervals.
+LONE_INTERVALS: Final = 50
+# No snapshot has a piece with this number, so a follower answers it with the number that it needs.
+NO_PIECE: Final = 1 << 62
+# Events that have not happened yet have this time.
+NEVER: Final = float("-inf")
+# If only a majority was asked to confirm a read, the other voters are asked after this many heartbeat intervals.
+PATIENCE_INTERVALS: Final = 0.1
+# A probe carries at most this many bytes of entries, because a new member drops its first one while it opens its file.
+PROBE_BYTES: Final = 4096
 
 
 class ChangeResult(enum.Enum):
     """A leader's answer to a request to change the members."""
 
-    STARTED = "started"  # the change is complete when ``configuration`` is the requested one and committed
-    DONE = "done"  # these are already the members
+    # The change is complete once the requested configuration is committed.
+    STARTED = "started"
+    # The group already has the requested members.
+    DONE = "done"
     NOT_LEADING = "this node is not the Raft leader"
-    BUSY = "busy"  # another change is not complete, or this leader has committed nothing yet
-    BEHIND = "behind"  # a new voter is no learner yet, or lacks much of the log
+    # Another change is incomplete, or this leader has committed nothing yet.
+    BUSY = "busy"
+    # A new voter is not a learner yet, or lacks much of the log.
+    BEHIND = "behind"
 
 
 class Leader:
-    """The state of a node during one term as leader. If ``is_over``, the node must become a follower.
+    """The state of a node during one term as leader. Once ``is_over`` is true, the node must become a follower.
 
     The leader appends proposals to its log, and tracks in a ``Peer`` how much of the log each other member has. An
-    entry is committed once a majority of the voters has it on disk.
+    entry is committed once a majority of the voters has it on disk. Only that majority gets new entries at once. The
+    other peers are *spares*, which get them in batches, at the next *catch-up*.
+
+    Each message carries the current *round*, which its answer repeats. The leader starts a new round whenever it must
+    tell fresh answers from old ones, for example to confirm a read.
     """
 
     def __init__(self, state: RaftState, now: float, ticket: int) -> None:
-        """``ticket`` is the last one that this node gave to a read, in any term."""
+        """Begin to lead. ``ticket`` is the last ticket that this node has given to a read, in any term."""
         self.leader = state.name
         self.is_over = False
         self.reads = PendingReads(ticket)
-        self.peers: dict[str, Peer] = {}  # all other nodes that get the log
-        self.round = 1  # increases with each question whether this node still leads
+        self.peers: dict[str, Peer] = {}
+        self.round = 1
         self.state = state
-        # with the end of its entries, and the log's end at that time
+        # This caches the last message with entries, the index after those entries, and the log's last index then.
         self._last_append: tuple[Append, int, int] | None = None
         self._uncommitted_bytes = 0
         self._heartbeat_at = now + state.settings.heartbeat_s
-        self._ask_all_at = inf  # when the open question goes to the voters that it has left out
+        # At this time, the voters that ``_ask_majority`` has left out are asked too.
+        self._ask_all_at = inf
         self._update_peers(now)
-        self.first_index = state.log.last_index + 1  # of this term
-        self._catch_up_at: float | None = None  # when to send all peers the entries and the commit index that they lack
-        self._catch_up_by = 0.0  # the limit for postponing that
-        self._released = 0  # spare peers get the log up to here
-        self._successor = ""  # the next leader,
-        self._successor_until = 0.0  # if it has the whole log by then
+        # The first entry of this term has this index.
+        self.first_index = state.log.last_index + 1
+        # At this time, all peers get the entries and the commit index that they lack. Further writes postpone it, but
+        # not beyond ``_catch_up_by``.
+        self._catch_up_at: float | None = None
+        self._catch_up_by = 0.0
+        # Spare peers get the log only up to this index.
+        self._spare_index = 0
+        # This voter takes over the leadership if it has the whole log by ``_successor_until``.
+        self._successor = ""
+        self._successor_until = 0.0
         state.append(state.term, EntryKind.NO_OP, [b""])
         self._replicate()
 
     @property
     def deadline(self) -> float:
-        return min(self._heartbeat_at, self._ask_all_at, inf if self._catch_up_at is None else self._catch_up_at)
+        if self._catch_up_at is None:
+            return min(self._heartbeat_at, self._ask_all_at)
+        return min(self._heartbeat_at, self._ask_all_at, self._catch_up_at)
 
     def handle_timeout(self, now: float) -> None:
-        """Send heartbeats. Give up leading after as long without a majority as followers wait before an election."""
+        """Send what is due, including heartbeats. Step down if no majority has answered for an election timeout."""
         if self._catch_up_at is not None and now >= self._catch_up_at:
             self._catch_up_at = None
             self._replicate()
@@ -88,7 +109,8 @@ class Leader:
             self._ask_all(now)
         if now < self._heartbeat_at:
             return
-        self._heartbeat_at = now + self.state.settings.heartbeat_s * (1 if self.peers else LONE_INTERVALS)
+        intervals = 1 if self.peers else LONE_INTERVALS
+        self._heartbeat_at = now + intervals * self.state.settings.heartbeat_s
         if self._successor and now >= self._successor_until:
             self._successor = ""
         self.send_heartbeats(now)
@@ -97,7 +119,8 @@ class Leader:
 
     def hears_majority(self, now: float) -> bool:
         peers = self.peers
-        timeout_s = self.state.settings.election_timeout_s[0] * self.state.slowdown.factor(now)
+        min_timeout_s, _ = self.state.settings.election_timeout_s
+        timeout_s = min_timeout_s * self.state.slowdown.factor(now)
         return self.state.configuration.has_majority(
             lambda name: name == self.state.name or (name in peers and now - peers[name].heard_at < timeout_s)
         )
@@ -106,7 +129,7 @@ class Leader:
 
     @property
     def accepts_proposals(self) -> bool:
-        """False while it hands over, after it was removed, or while too much is uncommitted."""
+        """Whether the leader takes commands. It does not during a transfer, after its removal, or with a backlog."""
         state = self.state
         is_staying = not self._successor and state.configuration.is_voter(state.name)
         return is_staying and self._uncommitted_bytes <= state.settings.max_uncommitted_bytes
@@ -122,13 +145,17 @@ class Leader:
         self._choose_spares()
         for peer in self.peers.values():
             self._replicate_to(peer)
-        is_behind_uncommitted = self.state.commit < first - 1  # which may need a spare, if a voter is silent
+        # If a voter is silent, earlier entries need a spare for their commit. The catch-up is then not postponed.
+        is_behind_uncommitted = self.state.commit < first - 1
         if self.peers and (self._catch_up_at is None or not is_behind_uncommitted):
             self._schedule_catch_up(now)
         return range(first, first + len(payloads))
 
     def _choose_spares(self) -> None:
-        """The voters with most of the log are needed, so one that is slow or gone becomes a spare by itself."""
+        """Mark the peers that a majority does not need.
+
+        The voters with most of the log count as needed, so a slow or dead voter soon becomes a spare.
+        """
         configuration = self.state.configuration
         needed = len(configuration.voters) // 2
         for peer in sorted(self.peers.values(), key=lambda peer: (-peer.match, peer.is_spare)):
@@ -169,7 +196,7 @@ class Leader:
     # -- sending the log -----------------------------------------------------------------------------------------------
 
     def _replicate(self) -> None:
-        self._released = self.state.log.last_index
+        self._spare_index = self.state.log.last_index
         for peer in self.peers.values():
             self._replicate_to(peer)
 
@@ -177,7 +204,7 @@ class Leader:
         """Send the entries that a peer lacks, within its window."""
         state = self.state
         log = self.state.log
-        last = self._released if peer.is_spare else log.last_index
+        last = self._spare_index if peer.is_spare else log.last_index
         while peer.next <= last and peer.has_room(state.settings):
             if peer.next <= log.base_index:
                 self._continue_snapshot(peer.heard_at, peer)
@@ -196,13 +223,9 @@ class Leader:
         state = self.state
         log = self.state.log
         if self._last_append is not None:
-            message, end, last = self._last_append
-            is_equal = (message.previous_index, message.commit, message.round) == (
-                first - 1,
-                state.commit,
-                self.round,
-            )
-            if is_equal and last == log.last_index:
+            message, end, last_index = self._last_append
+            is_current = message.commit == state.commit and message.round == self.round and last_index == log.last_index
+            if is_current and message.previous_index == first - 1:
                 return message, end
         end = log.end_within(first, state.settings.append_bytes)
         previous_term = log.term_at(first - 1) or 0
@@ -212,13 +235,14 @@ class Leader:
         return message, end
 
     def send_heartbeats(self, now: float) -> None:
-        last_change = self.state.configurations[-1][0]
+        last_change = self.state.configurations[-1].log_index
         for peer in list(self.peers.values()):
             if peer.leaves_at is not None and (now >= peer.leaves_at or peer.commit >= last_change):
                 del self.peers[peer.name]
                 continue
             if peer.state is PeerState.REPLICATE and peer.next <= self.state.log.base_index:
-                peer.probe(peer.match + 1)  # it was away for long, and its window would never open again
+                # The peer was away for so long that its window would never open again.
+                peer.probe(peer.match + 1)
             self._send_heartbeat(peer)
             if peer.in_flight:
                 self._send_position(peer)
@@ -241,7 +265,7 @@ class Leader:
         state = self.state
         term = state.log.term_at(previous) if peer.state is not PeerState.SNAPSHOT else None
         if term is None:
-            # every log has this entry
+            # Every log matches at index 0.
             previous = 0
             term = 0
         return Append(state.group_id, state.term, self.round, previous, term, state.commit, ())
@@ -256,9 +280,9 @@ class Leader:
     # -- answers -------------------------------------------------------------------------------------------------------
 
     def heard(self, now: float, sender: str, round_number: int) -> Peer | None:
-        """Record a peer's answer in this term.
+        """Record a peer's answer in this term, and return the peer.
 
-        None if it is no peer, or an earlier process of that name has answered.
+        Returns None if the sender is no peer, or if the answer comes from an earlier process of that name.
         """
         peer = self.peers.get(sender)
         if peer is None or round_number < peer.first_round:
@@ -304,7 +328,8 @@ class Leader:
         if is_late or message.round < peer.resend_round or peer.state is PeerState.SNAPSHOT:
             return
         shared, term = self.state.log.find_conflict_by_term(message.hint_index, message.hint_term)
-        if term > message.hint_term:  # the logs differ before this one begins: only the snapshot helps
+        # If the logs differ before this log begins, only the snapshot helps.
+        if term > message.hint_term:
             shared -= 1
         next_index = max(min(shared, message.hint_index), peer.match) + 1
         if next_index < peer.next:
@@ -318,7 +343,7 @@ class Leader:
 
     def is_sending_snapshot(self, now: float) -> bool:
         """Whether a responsive peer is receiving the present snapshot."""
-        timeout_s = self.state.settings.election_timeout_s[1]
+        _, timeout_s = self.state.settings.election_timeout_s
         return any(peer.state is PeerState.SNAPSHOT and now - peer.heard_at < timeout_s for peer in self.peers.values())
 
     def piece_read(self, now: float, to: str, point: SnapshotPoint, number: int, data: bytes, *, is_last: bool) -> None:
@@ -341,10 +366,11 @@ class Leader:
     def _continue_snapshot(self, now: float, peer: Peer) -> None:
         """Start again if there is a later snapshot. Ask whether an unanswered piece was lost, or is only slow."""
         state = self.state
+        timeout_s, _ = state.settings.election_timeout_s
         if peer.point != state.snapshot:
             peer.send_snapshot(state.snapshot)
             self._read_piece(now, peer, state.snapshot)
-        elif now - peer.piece_at >= state.settings.election_timeout_s[0]:
+        elif now - peer.piece_at >= timeout_s:
             peer.piece_at = now
             self.round += 1
             question = SnapshotPiece(state.group_id, state.term, self.round, state.snapshot, NO_PIECE, False, b"")
@@ -390,7 +416,8 @@ class Leader:
         settings = self.state.settings
         if peer.match < max(log.base_index, log.last_index - settings.behind_entries):
             return False
-        return sum(map(len, map(log.payload, range(peer.match + 1, log.last_index + 1)))) <= settings.kept_bytes
+        missing = range(peer.match + 1, log.last_index + 1)
+        return sum([len(log.payload(index)) for index in missing]) <= settings.kept_bytes
 
     def _append_configuration(self, now: float, configuration: Configuration) -> None:
         """Append a configuration. It takes effect at once on each node that appends it."""
@@ -426,7 +453,7 @@ class Leader:
                 self._heartbeat_at = min(self._heartbeat_at, now + state.settings.heartbeat_s)
         for peer in self.peers.values():
             if peer.name not in members and peer.leaves_at is None:
-                peer.leaves_at = now + state.settings.election_timeout_s[1]
+                peer.leaves_at = now + max(state.settings.election_timeout_s)
 
     def status(self, now: float) -> tuple[PeerStatus, ...]:
         return tuple(
@@ -486,7 +513,7 @@ class Leader:
         self._send_heartbeat(peer)
 
     def _answer_reads(self, now: float) -> None:
-        """Release the reads whose question a majority has answered."""
+        """Release the reads whose round a majority has answered."""
         rounds = {name: peer.round for name, peer in self.peers.items()}
         rounds[self.state.name] = self.round
         ready = self.reads.confirmed(self.state.configuration.majority_value(rounds))
@@ -500,7 +527,7 @@ class Leader:
     def transfer(self, now: float, successor: str) -> None:
         """Hand over to another voter as soon as it has the whole log. Until then no proposals are accepted."""
         self._successor = successor
-        self._successor_until = now + self.state.settings.election_timeout_s[0]
+        self._successor_until = now + min(self.state.settings.election_timeout_s)
         self._replicate()
         self._send_timeout_now()
 
@@ -509,7 +536,9 @@ class Leader:
         peers = self.peers.values()
         configuration = self.state.configuration
         voters = [peer for peer in peers if peer.name in configuration.voters]
-        return max(voters, key=lambda peer: (peer.match, peer.heard_at)).name if voters else ""
+        if not voters:
+            return ""
+        return max(voters, key=lambda peer: (peer.match, peer.heard_at)).name
 
     def _send_timeout_now(self) -> None:
         peer = self.peers.get(self._successor)
@@ -520,9 +549,12 @@ class Leader:
 class PeerState(enum.Enum):
     """How the log is sent to a peer."""
 
-    PROBE = "probe"  # one message at a time, until it is known where the logs differ
-    REPLICATE = "replicate"  # messages are sent before earlier ones are answered, within the window
-    SNAPSHOT = "snapshot"  # it needs entries that are no longer in the log
+    # The leader sends one message at a time, until it knows where the logs differ.
+    PROBE = "probe"
+    # The leader pipelines its messages, within the window.
+    REPLICATE = "replicate"
+    # The peer needs entries that are no longer in the log, so it gets the snapshot.
+    SNAPSHOT = "snapshot"
 
 
 class Peer(Struct, eq=False):
@@ -531,24 +563,34 @@ class Peer(Struct, eq=False):
     name: str
     heard_at: float
     next: int
-    first_round: int  # earlier answers are from another process of that name, perhaps with another disk
+    # Answers of earlier rounds come from another process of that name, which may have had another disk.
+    first_round: int
     match: int = 0
-    round: int = 0  # the last one that it has answered
-    asked_round: int = 0  # the last one in which it was asked for reads,
-    asked_at: float = NEVER  # and when
-    commit: int = 0  # the last commit index sent to it
+    # The peer has answered all rounds up to this one.
+    round: int = 0
+    # The peer was last asked to confirm reads in this round, and at this time.
+    asked_round: int = 0
+    asked_at: float = NEVER
+    # This commit index was last sent to the peer.
+    commit: int = 0
     state: PeerState = PeerState.PROBE
-    is_probed: bool = False  # a message is unanswered
-    is_spare: bool = False  # a majority does not need it, so new commands may wait for it
-    # the last index and the size of each message with entries
+    # A probe was sent, and is still unanswered.
+    is_probed: bool = False
+    # A majority does not need this peer, so it gets new commands only at the next catch-up.
+    is_spare: bool = False
+    # Each unanswered message with entries is listed as ``(last index, size in bytes)``.
     in_flight: deque[tuple[int, int]] = field(default_factory=deque)
     in_flight_bytes: int = 0
-    resend_round: int = 0  # rejections of earlier rounds concern entries that were already sent again
-    point: SnapshotPoint | None = None  # the snapshot that is being sent to it,
-    piece: int = 0  # its next piece,
-    piece_at: float = 0.0  # when that was last sent or asked about,
-    piece_round: int = 0  # and the round in which it was sent
-    leaves_at: float | None = None  # it is no longer a member, and gets the log until then
+    # Rejections of earlier rounds concern entries that were already sent again.
+    resend_round: int = 0
+    # While the snapshot at ``point`` is being sent, ``piece`` is the number of the piece that the peer needs.
+    point: SnapshotPoint | None = None
+    piece: int = 0
+    # That piece was last sent or asked about at ``piece_at``, and was sent in ``piece_round``.
+    piece_at: float = 0.0
+    piece_round: int = 0
+    # A peer that is no longer a member gets the log until this time.
+    leaves_at: float | None = None
 
     def has_room(self, settings: RaftSettings) -> bool:
         """Whether entries may be sent to it now."""
@@ -570,8 +612,12 @@ class Peer(Struct, eq=False):
         is_new = match > self.match
         if is_new:
             self.match = match
-            while self.in_flight and self.in_flight[0][0] <= match:
-                self.in_flight_bytes -= self.in_flight.popleft()[1]
+            while self.in_flight:
+                last_index, size = self.in_flight[0]
+                if last_index > match:
+                    break
+                self.in_flight.popleft()
+                self.in_flight_bytes -= size
         has_snapshot = self.state is PeerState.SNAPSHOT and self.point is not None and match >= self.point.index
         if self.state is PeerState.PROBE or has_snapshot:
             self._become(PeerState.REPLICATE, self.match + 1)
@@ -609,9 +655,12 @@ class PendingReads:
     """
 
     def __init__(self, ticket: int) -> None:
-        self.ticket = ticket  # the last one given
-        self._round = 0  # the question for which the reads up to ``_asked`` wait
-        self._asked = self._ready = ticket
+        # Reads get consecutive tickets, of which this is the latest.
+        self.ticket = ticket
+        # The reads up to ``_ready`` are answered. Those up to ``_asked`` wait for the answers of ``_round``.
+        self._ready = ticket
+        self._asked = ticket
+        self._round = 0
 
     @property
     def are_open(self) -> bool:

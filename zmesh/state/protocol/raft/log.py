@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections import deque
 from itertools import accumulate
 from math import exp2
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from msgspec import Struct
 
@@ -33,8 +33,17 @@ from zmesh.state.protocol.raft.messages import (
 if TYPE_CHECKING:
     import random
 
-ENTRY_BYTES: Final = 5  # an entry's header in a message, at most
-SLICE_ENTRIES: Final = 4096  # in one message, at most
+# The header of an entry in a message has at most this size.
+ENTRY_BYTES: Final = 5
+# A message has at most this many entries.
+SLICE_ENTRIES: Final = 4096
+
+
+class LoggedConfiguration(NamedTuple):
+    """A configuration, and the index of the entry or snapshot that contains it."""
+
+    log_index: int
+    configuration: Configuration
 
 
 class RaftState:
@@ -52,12 +61,16 @@ class RaftState:
         self.term, self.vote = stored.hard_state
         self.snapshot = stored.point
         self.commit = stored.point.index
-        self.configurations = [(stored.point.index, stored.point.configuration)]  # those in the log, by index
+        # These are the snapshot's configuration and all later ones in the log, oldest first.
+        self.configurations = [LoggedConfiguration(stored.point.index, stored.point.configuration)]
         self.log = Log(stored.point.index, stored.point.term)
         self.effects: list[RaftEffect] = []
-        self.urgent_attempts = 0  # to elect a leader since the last one's process ended; 0: it has not
-        self.floor = RaftLogEnd(0, 0)  # see ``Raft.set_floor``
-        self.slowdown = Slowdown(settings.election_timeout_s[0])
+        # This counts the attempts to elect a leader since the last leader's process ended. It is 0 at other times.
+        self.urgent_attempts = 0
+        # A log that ends before this point must not win an election (see ``Raft.set_floor``).
+        self.floor = RaftLogEnd(0, 0)
+        min_timeout_s, _ = settings.election_timeout_s
+        self.slowdown = Slowdown(min_timeout_s)
         self._rng = rng
         self._unpersisted_sends: list[Send] = []
         self._load(stored)
@@ -67,7 +80,8 @@ class RaftState:
         first = stored.first
         for batch in stored.batches:
             end = first + len(batch.payloads)
-            known = max(self.log.last_index + 1 - first, 0)  # entries that the snapshot contains
+            # Skip the entries that the snapshot contains.
+            known = max(self.log.last_index + 1 - first, 0)
             if known < len(batch.payloads):
                 check(first <= self.log.last_index + 1, f"the Raft log file is missing the entries before {first}")
                 self.append(batch.term, batch.kind, batch.payloads[known:])
@@ -75,8 +89,8 @@ class RaftState:
 
     @property
     def configuration(self) -> Configuration:
-        """The last one in the log. It takes effect when it is appended, committed or not."""
-        return self.configurations[-1][1]
+        """The last configuration in the log. It takes effect when it is appended, whether committed or not."""
+        return self.configurations[-1].configuration
 
     @property
     def may_lead(self) -> bool:
@@ -99,7 +113,9 @@ class RaftState:
     def append(self, term: int, kind: EntryKind, payloads: list[bytes]) -> None:
         if kind is EntryKind.CONFIGURATION:
             first = self.log.last_index + 1
-            self.configurations += [(i, Configuration.from_bytes(data)) for i, data in enumerate(payloads, first)]
+            self.configurations += [
+                LoggedConfiguration(index, Configuration.from_bytes(data)) for index, data in enumerate(payloads, first)
+            ]
         self.log.append(term, kind, payloads)
 
     def merge(self, first: int, batch: EntryBatch) -> None:
@@ -117,7 +133,7 @@ class RaftState:
         check(first > self.commit, f"Raft log entry {first} is committed, but another leader has a conflicting entry")
         self.log.truncate(first)
         self.disk.truncated(first)
-        while self.configurations[-1][0] >= first:
+        while self.configurations[-1].log_index >= first:
             self.configurations.pop()
 
     def commit_to(self, index: int) -> int:
@@ -153,13 +169,13 @@ class RaftState:
         if end > self.log.base_index:
             self.log.compact(end)
             self.effects.append(Compact(end))
-        while len(self.configurations) > 1 and self.configurations[1][0] <= point.index:
+        while len(self.configurations) > 1 and self.configurations[1].log_index <= point.index:
             del self.configurations[0]
 
     def dropped_by(self, index: int) -> int:
         """The last entry that a snapshot at ``index`` drops. Later ones stay for followers that lag slightly."""
         kept = range(index, max(index - self.settings.kept_entries, self.log.base_index), -1)
-        sizes = list(accumulate(len(self.log.payload(each)) for each in kept))
+        sizes = list(accumulate(len(self.log.payload(kept_index)) for kept_index in kept))
         return index - bisect_right(sizes, self.settings.kept_bytes)
 
     def restore(self, point: SnapshotPoint) -> None:
@@ -167,7 +183,7 @@ class RaftState:
         self.snapshot = point
         self.log.restart(point.index, point.term)
         self.disk.restarted(point.index)
-        self.configurations = [(point.index, point.configuration)]
+        self.configurations = [LoggedConfiguration(point.index, point.configuration)]
         self.commit = point.index
         self.effects.append(Restore(point))
 
@@ -204,7 +220,7 @@ class RaftState:
         return timeout_s
 
     def election_factor(self, now: float) -> float:
-        """What stretches that timeout while there is no leader: recent delays, or terms that have elected nobody."""
+        """The factor for that timeout while there is no leader. It grows with delays, and with failed elections."""
         return max(self.slowdown.factor(now), min(self.term - self.log.last_term, Slowdown.MAX_FACTOR))
 
 
@@ -214,7 +230,8 @@ class Slowdown:
     With a fixed timeout, overloaded members depose a working leader, and abandon each election before its votes arrive.
     """
 
-    MARGIN: Final = 2.5  # the timeout is this multiple of a delay, so one lost heartbeat does not stretch it
+    # The timeout becomes this multiple of an observed delay. One lost heartbeat is too short to stretch it.
+    MARGIN: Final = 2.5
     MAX_FACTOR: Final = 5.0
     HALF_LIFE_S: Final = 10.0
 
@@ -234,6 +251,13 @@ class Slowdown:
         return max(1.0, self._peak * exp2((self._peak_at - now) / self.HALF_LIFE_S))
 
 
+class _Section(Struct, gc=False):
+    """What all entries in a section of the log have in common."""
+
+    term: int
+    kind: EntryKind
+
+
 class Log:
     """The entries from ``base_index`` + 1 to ``last_index``. A snapshot replaces the earlier ones.
 
@@ -241,7 +265,16 @@ class Log:
     costs only its slot in the list, and messages, files and the state machine get slices of it.
     """
 
-    __slots__ = ("_firsts", "_kinds", "_payloads", "base_index", "base_term", "last_index", "last_term", "size_bytes")
+    __slots__ = (
+        "_first_indexes",
+        "_payloads",
+        "_sections",
+        "base_index",
+        "base_term",
+        "last_index",
+        "last_term",
+        "size_bytes",
+    )
 
     def __init__(self, base_index: int = 0, base_term: int = 0) -> None:
         self.restart(base_index, base_term)
@@ -252,17 +285,19 @@ class Log:
         self.base_term = self.last_term = base_term
         self.size_bytes = 0
         self._payloads: list[bytes] = []
-        self._firsts: list[int] = []  # the first index of each section,
-        self._kinds: list[tuple[int, EntryKind]] = []  # and its term and kind
+        # These parallel lists have one item per section. The first indexes are separate for the binary search.
+        self._first_indexes: list[int] = []
+        self._sections: list[_Section] = []
 
     def append(self, term: int, kind: EntryKind, payloads: list[bytes]) -> None:
-        if not self._kinds or self._kinds[-1] != (term, kind):
+        section = _Section(term, kind)
+        if not self._sections or self._sections[-1] != section:
             check(
                 term >= self.last_term,
                 f"cannot append a Raft log entry of term {term} after one of term {self.last_term}",
             )
-            self._firsts.append(self.last_index + 1)
-            self._kinds.append((term, kind))
+            self._first_indexes.append(self.last_index + 1)
+            self._sections.append(section)
         self._payloads += payloads
         self.last_index += len(payloads)
         self.last_term = term
@@ -274,31 +309,32 @@ class Log:
             self.base_index < first <= self.last_index,
             f"cannot truncate the Raft log at entry {first}, which does not exist",
         )
-        at = first - self.base_index - 1
-        self.size_bytes -= sum(map(len, self._payloads[at:]))
-        del self._payloads[at:]
-        while self._firsts and self._firsts[-1] >= first:
-            self._firsts.pop()
-            self._kinds.pop()
+        position = first - self.base_index - 1
+        self.size_bytes -= sum(map(len, self._payloads[position:]))
+        del self._payloads[position:]
+        while self._first_indexes and self._first_indexes[-1] >= first:
+            self._first_indexes.pop()
+            self._sections.pop()
         self.last_index = first - 1
-        self.last_term = self._kinds[-1][0] if self._kinds else self.base_term
+        self.last_term = self._sections[-1].term if self._sections else self.base_term
 
     def compact(self, index: int) -> None:
         """Drop the entries up to ``index``: a snapshot has them."""
         term = self.term_at(index)
         check(term is not None, f"cannot compact the Raft log up to entry {index}, which does not exist")
-        gone = index - self.base_index
-        self.size_bytes -= sum(map(len, self._payloads[:gone]))
-        del self._payloads[:gone]
-        stale = bisect_right(self._firsts, index + 1) - 1  # sections that end at or before ``index``
+        dropped_count = index - self.base_index
+        self.size_bytes -= sum(map(len, self._payloads[:dropped_count]))
+        del self._payloads[:dropped_count]
+        # This many sections end at or before ``index``.
+        stale = bisect_right(self._first_indexes, index + 1) - 1
         if stale > 0:
-            del self._firsts[:stale]
-            del self._kinds[:stale]
+            del self._first_indexes[:stale]
+            del self._sections[:stale]
         if not self._payloads:
-            self._firsts.clear()
-            self._kinds.clear()
-        elif self._firsts[0] <= index:
-            self._firsts[0] = index + 1
+            self._first_indexes.clear()
+            self._sections.clear()
+        elif self._first_indexes[0] <= index:
+            self._first_indexes[0] = index + 1
         self.base_index = index
         self.base_term = term or 0
 
@@ -315,21 +351,26 @@ class Log:
         """The term of an entry, or None if the log does not have it."""
         if index == self.last_index:
             return self.last_term
-        if index <= self.base_index:
-            return self.base_term if index == self.base_index else None
-        return self._kinds[bisect_right(self._firsts, index) - 1][0] if index < self.last_index else None
+        if index == self.base_index:
+            return self.base_term
+        if not self.base_index < index < self.last_index:
+            return None
+        position = bisect_right(self._first_indexes, index) - 1
+        return self._sections[position].term
 
     def batches(self, first: int, end: int) -> tuple[EntryBatch, ...]:
         """The entries from ``first`` to ``end`` (exclusive)."""
         found = []
-        at = bisect_right(self._firsts, first) - 1
+        position = bisect_right(self._first_indexes, first) - 1
         offset = self.base_index + 1
         while first < end:
-            stop = min(end, self._firsts[at + 1]) if at + 1 < len(self._firsts) else end
-            term, kind = self._kinds[at]
-            found.append(EntryBatch(term, kind, self._payloads[first - offset : stop - offset]))
+            stop = end
+            if position + 1 < len(self._first_indexes):
+                stop = min(end, self._first_indexes[position + 1])
+            section = self._sections[position]
+            found.append(EntryBatch(section.term, section.kind, self._payloads[first - offset : stop - offset]))
             first = stop
-            at += 1
+            position += 1
         return tuple(found)
 
     def end_within(self, first: int, limit_bytes: int) -> int:
@@ -356,15 +397,16 @@ class Log:
         """
         index = min(index, self.last_index)
         while index > self.base_index:
-            at = bisect_right(self._firsts, index) - 1
-            here = self._kinds[at][0]
-            if here <= term:
-                return index, here
-            index = self._firsts[at] - 1
+            position = bisect_right(self._first_indexes, index) - 1
+            own_term = self._sections[position].term
+            if own_term <= term:
+                return index, own_term
+            index = self._first_indexes[position] - 1
         return self.base_index, self.base_term
 
 
-UNKNOWN: Final = 1 << 62  # after a failed write the disk may have entries beyond all known ones
+# This stands for the end of the disk's log after a failed write, which may have left entries beyond all known ones.
+UNKNOWN: Final = 1 << 62
 
 
 class _Write(Struct):
@@ -383,15 +425,20 @@ class DiskState:
     """
 
     def __init__(self, hard_state: HardState, last_index: int) -> None:
-        self.hard_state = hard_state  # on the disk
-        self.stable = last_index  # the disk agrees with the log up to here
-        self.retry_at: float | None = None  # a write has failed, and the next one must wait until then
+        # The disk has this hard state, and agrees with the log up to the index ``stable``.
+        self.hard_state = hard_state
+        self.stable = last_index
+        # After a failed write, the next one must wait until this time.
+        self.retry_at: float | None = None
         self._token = 0
-        self._given = hard_state  # the hard state of the last write
-        self.written = last_index  # entries up to here were given to the disk
-        self._end = last_index  # the last entry on the disk when all writes are done
+        # This hard state, and the entries up to ``written``, were submitted to the disk. They may not be stable yet.
+        self._submitted_hard_state = hard_state
+        self.written = last_index
+        # The disk's log will end at this index once all running writes are done.
+        self._end = last_index
         self._writes: deque[_Write] = deque()
-        self._held: deque[tuple[int, Send]] = deque()  # each with the token of the write that it waits for
+        # Each held message is paired with the token of the write that it waits for.
+        self._held: deque[tuple[int, Send]] = deque()
 
     @property
     def is_busy(self) -> bool:
@@ -401,7 +448,7 @@ class DiskState:
     def next_token(self, hard_state: HardState | None = None, last: int = 0) -> int:
         """Begin a write. Returns its token."""
         self._token += 1
-        self._writes.append(_Write(self._token, last, hard_state or self._given))
+        self._writes.append(_Write(self._token, last, hard_state or self._submitted_hard_state))
         return self._token
 
     def truncated(self, first: int) -> None:
@@ -424,16 +471,18 @@ class DiskState:
 
     def write(self, term: int, vote: str, log: Log) -> Persist | None:
         """Write all changes since the last write; None if there are none."""
-        is_same = self._given == (term, vote)
-        if (is_same and self.written == log.last_index >= self._end) or self.retry_at is not None:
+        has_same_hard_state = self._submitted_hard_state == (term, vote)
+        has_same_log = self.written == log.last_index >= self._end
+        if (has_same_hard_state and has_same_log) or self.retry_at is not None:
             return None
-        hard_state = None if is_same else HardState(term, vote)
-        if hard_state is not None:
-            self._given = hard_state
+        hard_state = None
+        if not has_same_hard_state:
+            hard_state = HardState(term, vote)
+            self._submitted_hard_state = hard_state
         first = self.written + 1
         truncate_from = first if self._end >= first else 0
         self.written = self._end = log.last_index
-        token = self.next_token(self._given, log.last_index)
+        token = self.next_token(self._submitted_hard_state, log.last_index)
         return Persist(token, hard_state, truncate_from, first, log.batches(first, log.last_index + 1))
 
     def hold(self, sends: list[Send]) -> list[Send]:
@@ -454,8 +503,12 @@ class DiskState:
             self.stable = max(self.stable, write.last)
             self.hard_state = write.hard_state
         released = []
-        while self._held and self._held[0][0] <= token:
-            released.append(self._held.popleft()[1])
+        while self._held:
+            awaited_token, send = self._held[0]
+            if awaited_token > token:
+                break
+            self._held.popleft()
+            released.append(send)
         return released
 
     def failed(self, token: int, retry_at: float) -> bool:
@@ -466,6 +519,7 @@ class DiskState:
         self._held.clear()
         self.written = self.stable
         self._end = UNKNOWN
-        self._given = HardState(-1)  # equal to no hard state, so that the next write contains it
+        # No real hard state has this term, so the next write includes the hard state again.
+        self._submitted_hard_state = HardState(-1)
         self.retry_at = retry_at
         return True

@@ -18,8 +18,10 @@ from zmesh.security.protocol.chains import NAME_PATTERN
 
 KIB: Final = 1024
 MAX_GROUP_ID_BYTES: Final = 64
-MAX_ENTRIES: Final = 4096  # in one message, so that no message keeps its receiver busy for long
-MAX_MEMBERS: Final = 64  # of each kind; every further voter makes every write slower
+# A message has at most this many entries, so that it does not keep its receiver busy for long.
+MAX_ENTRIES: Final = 4096
+# A group has at most this many voters, and as many learners. Each further voter makes every write slower.
+MAX_MEMBERS: Final = 64
 
 GroupId = Annotated[bytes, Meta(min_length=1, max_length=MAX_GROUP_ID_BYTES)]
 Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
@@ -38,7 +40,8 @@ class Configuration(NamedTuple):
     """
 
     voters: tuple[str, ...] = ()
-    learners: tuple[str, ...] = ()  # they get the log, but do not vote
+    # Learners receive the log, but do not vote.
+    learners: tuple[str, ...] = ()
     outgoing: tuple[str, ...] = ()
 
     @property
@@ -71,7 +74,9 @@ class Configuration(NamedTuple):
         if not self.voters:
             return 0
         reached = _majority_value(self.voters, values)
-        return min(reached, _majority_value(self.outgoing, values)) if self.outgoing else reached
+        if self.outgoing:
+            return min(reached, _majority_value(self.outgoing, values))
+        return reached
 
     def changed_to(self, voters: tuple[str, ...], learners: tuple[str, ...]) -> Configuration:
         """The next step towards these members: a joint configuration if the voters change."""
@@ -87,7 +92,7 @@ class Configuration(NamedTuple):
         """Read what ``to_bytes`` wrote. Raises ``ProtocolViolation``."""
         try:
             voters, learners, outgoing = (tuple(line.split()) for line in data.decode().split("\n"))
-        except ValueError as error:  # UnicodeDecodeError is one
+        except ValueError as error:  # This includes UnicodeDecodeError.
             raise ProtocolViolation("malformed_configuration", str(error)) from None
         return cls(voters, learners, outgoing)
 
@@ -97,7 +102,9 @@ def _has_majority(voters: tuple[str, ...], is_for: Callable[[str], bool]) -> boo
 
 
 def _majority_value(voters: tuple[str, ...], values: Mapping[str, int]) -> int:
-    return sorted([values.get(voter, 0) for voter in voters])[(len(voters) - 1) // 2]
+    ascending = sorted([values.get(voter, 0) for voter in voters])
+    # A majority has reached at least the lower median.
+    return ascending[(len(voters) - 1) // 2]
 
 
 # -- log entries -------------------------------------------------------------------------------------------------------
@@ -106,8 +113,8 @@ def _majority_value(voters: tuple[str, ...], values: Mapping[str, int]) -> int:
 class EntryKind(enum.IntEnum):
     """The purpose of an entry."""
 
-    COMMAND = 0  # for the state machine
-    NO_OP = 1  # the first entry of every leader
+    COMMAND = 0  # The state machine applies these entries.
+    NO_OP = 1  # Every leader begins its term with such an entry.
     CONFIGURATION = 2
 
 
@@ -123,7 +130,7 @@ class EntryBatch(NamedTuple):
 
 
 class RaftLogEnd(NamedTuple):
-    """The term and the index of a log's last entry. The greater end is that of the log that is more up to date."""
+    """The term and the index of a log's last entry. Of two logs, the one with the greater end is more up to date."""
 
     term: Number
     entries: Number
@@ -137,7 +144,7 @@ def count_entries(batches: Iterable[EntryBatch]) -> int:
 
 
 def numbered(first: int, batches: Iterable[EntryBatch]) -> Iterator[tuple[int, int, EntryKind, bytes]]:
-    """The single entries: index, term, kind, payload."""
+    """Yield ``(index, term, kind, payload)`` for each entry of the batches, beginning with the index ``first``."""
     for term, kind, payloads in batches:
         for index, payload in enumerate(payloads, first):
             yield index, term, kind, payload
@@ -173,17 +180,21 @@ LOG_START: Final = SnapshotPoint(0, 0, *Configuration())
 
 
 class _Message(Struct, array_like=True, frozen=True):
-    """One object may be sent to several nodes, and is encoded once."""
+    """The fields of all Raft messages. A message is immutable, so it is encoded once for all of its receivers."""
 
     group_id: GroupId
-    term: Number  # of the sender, except in the request and the grant of a pre-vote
+    # A message has its sender's term. Only the request and the grant of a pre-vote have the next term.
+    term: Number
 
 
 class Append(_Message, tag=0, frozen=True):
     """AppendEntries. Without entries it is a heartbeat, and its answer shows whether earlier entries were lost."""
 
-    round: Number  # grows with each question; an answer repeats it, which proves that the leader still led after asking
-    previous_index: Number  # the entry that the follower must have before it accepts these
+    # The leader starts a new round whenever it needs fresh answers. An answer repeats the round, which proves that the
+    # follower still accepted this leader after the round began.
+    round: Number
+    # The follower accepts the new entries only if it has the entry with this index and term.
+    previous_index: Number
     previous_term: Number
     commit: Number
     batches: Annotated[tuple[EntryBatch, ...], Meta(max_length=MAX_ENTRIES)]
@@ -214,11 +225,12 @@ class VoteRequest(_Message, tag=3, frozen=True):
     last_index: Number
     last_term: Number
     is_pre_vote: bool
-    is_transfer: bool  # the leader itself asked for this election, so voters answer although they hear a leader
+    # If the leader itself has asked for this election, voters answer although they still hear from a leader.
+    is_transfer: bool
 
 
 class VoteAnswer(_Message, tag=4, frozen=True):
-    """A granted pre-vote has the requested term, every other answer the sender's own."""
+    """The answer to a ``VoteRequest``. A granted pre-vote has the requested term, and any other the sender's own."""
 
     is_granted: bool
     is_pre_vote: bool
@@ -229,7 +241,7 @@ class SnapshotPiece(_Message, tag=5, frozen=True):
 
     round: Number
     point: SnapshotPoint
-    number: Number  # from 0
+    number: Number  # The first piece has the number 0.
     is_last: bool
     data: bytes
 
@@ -256,7 +268,8 @@ class HardState(NamedTuple):
     """The state that a node must never lose."""
 
     term: int = 0
-    vote: str = ""  # the node that it voted for in this term
+    # The node has voted for this candidate in this term. The string is empty if it has not voted.
+    vote: str = ""
 
 
 class StoredState(NamedTuple):
@@ -267,7 +280,8 @@ class StoredState(NamedTuple):
 
     hard_state: HardState = HardState()
     point: SnapshotPoint = LOG_START
-    first: int = 1  # the index of the first entry
+    # The first entry of ``batches`` has this index.
+    first: int = 1
     batches: tuple[EntryBatch, ...] = ()
 
 
@@ -284,7 +298,8 @@ class Send(Struct, frozen=True):
 
     to: str
     message: RaftMessage
-    is_ordered: bool = False  # if it overtook an earlier ordered message, that one would be taken for lost
+    # An ordered message must not overtake an earlier ordered one, which the receiver would then consider lost.
+    is_ordered: bool = False
 
 
 class Persist(NamedTuple):
@@ -292,8 +307,10 @@ class Persist(NamedTuple):
 
     token: int
     hard_state: HardState | None
-    truncate_from: int  # first delete the entries from here on; 0: there are none
-    first: int  # the index of the first new entry
+    # The entries from this index on are deleted first. 0 means that none are.
+    truncate_from: int
+    # The first new entry has this index.
+    first: int
     batches: tuple[EntryBatch, ...]
 
 
@@ -330,7 +347,7 @@ class Apply(Struct, frozen=True):
 
 
 class ReadPiece(NamedTuple):
-    """Read a piece of the snapshot at ``point`` for a follower, without hurry, and call ``Raft.piece_read``."""
+    """Read a piece of the snapshot at ``point`` for a follower in the background, and call ``Raft.piece_read``."""
 
     to: str
     point: SnapshotPoint
@@ -338,7 +355,7 @@ class ReadPiece(NamedTuple):
 
 
 class Compact(Struct, frozen=True):
-    """The entries up to ``index`` may be deleted, without hurry."""
+    """The entries up to ``index`` may be deleted in the background."""
 
     index: int
 
@@ -369,7 +386,7 @@ class RoleChanged(NamedTuple):
 
     role: Role
     term: int
-    leader: str  # "" for none
+    leader: str  # The string is empty if no leader is known.
 
 
 RaftEffect = (
@@ -391,34 +408,44 @@ RaftEffect = (
 
 
 class RaftSettings(Struct, frozen=True):
-    """Each node has its own. The times should be similar within a group, but only speed depends on that."""
+    """The timeouts and limits of one node. Different timeouts within a group affect only speed, never safety."""
 
-    # without a leader, before an election; chosen at random each time
+    # A node starts an election after a time without a leader, which it draws at random from this range.
     election_timeout_s: tuple[float, float] = (1.0, 2.0)
-    # the same after the leader's process has ended; doubled each time
+    # This range applies instead once the leader's process has ended. It doubles with each attempt.
     urgent_timeout_s: tuple[float, float] = (0.01, 0.05)
     heartbeat_s: float = 0.2
-    # until followers that a majority does not need get new entries, and all hear of a commit unless entries report it
+    # After this delay, the leader sends new entries to the followers that a majority does not need, and the commit
+    # index to all followers that lack it.
     catch_up_s: float = 0.003
-    max_catch_up_s: float = 0.01  # each commit postpones that, but only up to this time
-    disk_retry_s: float = 0.1  # after a failed write
-    append_bytes: int = 63 * KIB  # of entries in one message, with their headers: one frame of the data plane
-    window_messages: int = 64  # with entries, sent to one follower and unanswered
-    window_bytes: int = 2 * KIB * KIB  # in those messages; well below what the channel queues for one node
-    max_uncommitted_bytes: int = 64 * KIB * KIB  # beyond this the leader accepts no proposals
-    snapshot_entries: int = 10_000  # applied since the last snapshot, before the next one
+    # Each commit restarts that delay, but only up to this total.
+    max_catch_up_s: float = 0.01
+    # A failed write is retried after this delay.
+    disk_retry_s: float = 0.1
+    # The entries of one message have at most this size with their headers, so they fit into one frame.
+    append_bytes: int = 63 * KIB
+    # At most this many messages with entries may be unanswered by one follower.
+    window_messages: int = 64
+    # Those messages have at most this total size, which is well below what the channel queues for one node.
+    window_bytes: int = 2 * KIB * KIB
+    # The leader accepts no proposals while more than this is uncommitted.
+    max_uncommitted_bytes: int = 64 * KIB * KIB
+    # A snapshot is due after this many applied entries, or this many bytes of log.
+    snapshot_entries: int = 10_000
     snapshot_bytes: int = 64 * KIB * KIB
-    kept_entries: int = 2_000  # before a snapshot, for followers that are slightly behind
+    # This much of the log before a snapshot is kept, for followers that lag slightly.
+    kept_entries: int = 2_000
     kept_bytes: int = 8 * KIB * KIB
-    behind_entries: int = 1_000  # a learner that lacks more cannot become a voter
+    # A learner that lacks more entries than this cannot become a voter.
+    behind_entries: int = 1_000
 
 
 class PeerStatus(NamedTuple):
     """A follower or learner, from its leader's view."""
 
     name: str
-    match: int  # its disk has the log up to this index
-    silent_s: float  # since the leader last heard from it
+    match: int  # The peer's disk has the log up to this index.
+    silent_s: float  # The leader has not heard from the peer for this long.
     is_ready_to_vote: bool
 
 
@@ -427,8 +454,8 @@ class RaftStatus(NamedTuple):
 
     role: Role
     term: int
-    leader: str  # "" if unknown
-    first_index: int  # of the log in memory
+    leader: str  # The string is empty if no leader is known.
+    first_index: int  # The log in memory begins at this index.
     last_index: int
     commit: int
     snapshot_index: int
