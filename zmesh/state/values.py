@@ -44,7 +44,12 @@ logger = logging.getLogger("zmesh.state")
 
 
 class LocalCrdt:
-    """The ``CrdtBackend`` that reads and writes this node's copy of a key."""
+    """The ``CrdtBackend`` that reads and writes this node's copy of a key.
+
+    Each operation waits until the key's shard is available here, and then works in memory. The store commits and
+    replicates writes in the background. A *part* is one element of a set or one field of a map, and is identified by
+    its ``name``.
+    """
 
     def __init__(self, store: WeakStore, key: str, kind: ItemKind) -> None:
         self._store = store
@@ -73,8 +78,9 @@ class LocalCrdt:
         return self._build([self._decode(*part) for part in self._parts(items, now_ms).items()])
 
     def watch(self, timeout: WatchTimeout) -> AsyncGenerator[Any]:
-        has_parts = self._kind in (ItemKind.SET, ItemKind.MAP)
-        return limit_waits(self._watch_parts() if has_parts else watch_key(self._store, self._key, self.read), timeout)
+        if self._kind in (ItemKind.SET, ItemKind.MAP):
+            return limit_waits(self._watch_parts(), timeout)
+        return limit_waits(watch_key(self._store, self._key, self.read), timeout)
 
     async def _watch_parts(self) -> AsyncGenerator[Any]:
         """Watch a set or a map, and decode only the parts that change."""
@@ -138,7 +144,10 @@ class LocalCrdt:
         return {name: item.value for name, item in crdt.fields(items, now_ms).items()}
 
     def _decode(self, name: bytes, data: bytes | int) -> Any:
-        return decode_value(data) if self._kind is ItemKind.SET else (name.decode(), decode_value(data))
+        """Decode an element of a set, or a ``(field, value)`` pair of a map."""
+        if self._kind is ItemKind.SET:
+            return decode_value(data)
+        return name.decode(), decode_value(data)
 
     def _build(self, parts: list[Any]) -> Any:
         return parts if self._kind is ItemKind.SET else dict(parts)
@@ -163,7 +172,7 @@ async def watch_key(store: WeakStore, key: str, read: Callable[[], Awaitable[Any
 
 
 class PartsView:
-    """The parts of a watched set or map, decoded and sorted."""
+    """Caches the decoded and sorted parts of a watched set or map, so that a change decodes only its own part."""
 
     def __init__(
         self,
@@ -181,9 +190,12 @@ class PartsView:
         self._shard: Shard | None = None
         self._changes = PartChanges(kind)
         self._names: list[bytes] = []
-        self._decoded: list[Any] = []  # the decoded parts, in the order of ``_names``
-        self._nested: dict[bytes, bytes | int] = {}  # lists and dicts, which are decoded again for each reader
-        self._ends: list[tuple[int, bytes]] = []  # a heap of expiry times in ms, with the names of the parts
+        # The decoded parts are in the order of ``_names``.
+        self._decoded: list[Any] = []
+        # Lists and dicts are decoded again for each read, because a reader could modify them.
+        self._nested: dict[bytes, bytes | int] = {}
+        # This is a heap of (expiry time in ms, name).
+        self._expiries: list[tuple[int, bytes]] = []
 
     def read(self, shard: Shard) -> list[Any]:
         """The present parts, decoded."""
@@ -193,12 +205,16 @@ class PartsView:
             self._changes = shard.follow(self._key, self._kind)
         now_ms = self._wall_ms()
         changed = self._changes.take()
-        if changed is None or len(self._ends) > 2 * len(shard.items(self._key)) + crdt.FEW:
+        if changed is None or len(self._expiries) > 2 * len(shard.items(self._key)) + crdt.FEW:
             self._read_all(shard.items(self._key), now_ms)
         else:
             ended = []
-            while self._ends and self._ends[0][0] <= now_ms:
-                ended.append(heappop(self._ends)[1])
+            while self._expiries:
+                expires_ms, name = self._expiries[0]
+                if expires_ms > now_ms:
+                    break
+                heappop(self._expiries)
+                ended.append(name)
             for name in (*changed, *ended):
                 self._read_one(name, shard.part(self._key, self._kind, name), now_ms)
         found = self._decoded.copy()
@@ -211,26 +227,27 @@ class PartsView:
         self._decoded = [self._decode(*part) for part in parts.items()]
         self._names = list(parts)
         self._nested = {name: data for name, data in parts.items() if is_nested(data)}
-        self._ends = [(item.expires_ms, item.name) for item in items.values() if item.expires_ms]
-        heapify(self._ends)
+        self._expiries = [(item.expires_ms, item.name) for item in items.values() if item.expires_ms]
+        heapify(self._expiries)
 
     def _read_one(self, name: bytes, items: Items, now_ms: int) -> None:
-        at = bisect_left(self._names, name)
+        start = bisect_left(self._names, name)
         data = self._parts_of(items, now_ms).get(name)
-        is_present = at < len(self._names) and self._names[at] == name
-        end = at + 1 if is_present else at  # the slice ``at:end`` is the part, or the gap where it belongs
+        is_present = start < len(self._names) and self._names[start] == name
+        # The slice ``start:end`` is the part, or the gap where it belongs.
+        end = start + 1 if is_present else start
         self._nested.pop(name, None)
         if data is None:
-            del self._names[at:end]
-            del self._decoded[at:end]
+            del self._names[start:end]
+            del self._decoded[start:end]
             return
-        self._decoded[at:end] = [self._decode(name, data)]
-        self._names[at:end] = [name]
+        self._decoded[start:end] = [self._decode(name, data)]
+        self._names[start:end] = [name]
         if is_nested(data):
             self._nested[name] = data
         for item in items.values():
             if item.expires_ms > now_ms:
-                heappush(self._ends, (item.expires_ms, name))
+                heappush(self._expiries, (item.expires_ms, name))
 
     def close(self) -> None:
         """Stop watching."""
@@ -241,15 +258,17 @@ class PartsView:
 
 def is_nested(data: bytes | int) -> bool:
     """Whether an encoded value is a list or a dict, which its reader could modify."""
+    # MessagePack begins short maps and arrays with 0x80 to 0x9F, and longer ones with 0xDC to 0xDF.
     return isinstance(data, bytes) and (0x80 <= data[0] <= 0x9F or 0xDC <= data[0] <= 0xDF)
 
 
 # -- versioned bytes ---------------------------------------------------------------------------------------------------
 
-# the agent that wrote the value, its consistency level, and the size of its causal history
+# A stored value begins with the id of the writing agent, its consistency level, and the size of its causal history.
 HEAD: Final = struct.Struct(">QBH")
 LEVELS: Final = tuple(ConsistencyLevel)
-MAX_SIBLINGS: Final = 64  # concurrent values of a key; further writes are refused until an agent has read them
+# A key may have this many concurrent values. Further writes are refused until an agent has read them.
+MAX_SIBLINGS: Final = 64
 
 Merge = Callable[[Sequence[DistributedState]], bytes]
 
@@ -276,7 +295,8 @@ class ReadClock(dict[str, int]):
 
     def __init__(self, *counters: Any) -> None:
         super().__init__(*counters)
-        self.written: dict[tuple[str, int], Dot] = {}  # by node and agent
+        # This has the last write on this basis for each (node, agent id).
+        self.written: dict[tuple[str, int], Dot] = {}
 
     def __reduce__(self) -> tuple[Any, ...]:
         return dict, (dict(self),)
@@ -299,7 +319,9 @@ class Versioned:
 
     def _policy_of(self, key: str) -> Policy:
         fitting = [prefix for prefix in self._policies if key.startswith(prefix)]
-        return self._policies[max(fitting, key=len)] if fitting else Resolution.LAST_WRITER
+        if not fitting:
+            return Resolution.LAST_WRITER
+        return self._policies[max(fitting, key=len)]
 
     def put(
         self,
@@ -324,7 +346,8 @@ class Versioned:
         present = crdt.siblings(shard.items(key), self._store.ttls.now_ms())
         clock = joined_clocks(seen) if seen is not None else None
         if clock is None and self._policy_of(key) is Resolution.KEEP_ALL and len(present) > 1:
-            clock = {}  # the writer has not read the values, so it must not replace them
+            # The writer has not read the values, so it must not replace them.
+            clock = {}
         node = writer_of(shard.replica_id)
         own = []
         if clock is not None:
@@ -367,18 +390,21 @@ class Versioned:
     def get(self, shard: Shard, key: str) -> DistributedState | None:
         """Read a value by the key's policy, and store it if it was merged. Raises ``ConcurrentWrites``."""
         found = self.siblings(shard, key)
-        if len(found) < 2:
-            return found[0] if found else None
+        if not found:
+            return None
+        latest = found[-1]
+        if len(found) == 1:
+            return latest
         policy = self._policy_of(key)
         if policy is Resolution.LAST_WRITER:
-            return found[-1]
+            return latest
         if isinstance(policy, Resolution):
             raise ConcurrentWrites(key, tuple(found))
         data = policy(found)
         if not isinstance(data, bytes):
             raise UsageError(f"the merge function of {key!r} must return bytes, not {type(data).__name__}")
         merged = DistributedState(
-            state_id=key, agent_id=found[-1].agent_id, data=data, consistency_level=found[-1].consistency_level
+            state_id=key, agent_id=latest.agent_id, data=data, consistency_level=latest.consistency_level
         )
         return self.put(shard, key, merged, ttl_s=None, seen=found)
 
@@ -387,7 +413,7 @@ class Versioned:
         found = []
         for item in crdt.siblings(shard.items(key), self._store.ttls.now_ms()):
             if isinstance(item.value, bytes) and len(item.value) >= HEAD.size:
-                size = HEAD.unpack_from(item.value)[2]
+                _, _, size = HEAD.unpack_from(item.value)
                 found.append(item.value[HEAD.size : HEAD.size + size])
         return [causes for causes in found if causes]
 
@@ -431,8 +457,9 @@ def joined_clocks(states: Iterable[DistributedState]) -> dict[str, int]:
 
 # -- documents ---------------------------------------------------------------------------------------------------------
 
-MANY: Final = 32  # updates of a document, before they are merged into one
-# the largest merged update, so that a small change does not send a large document again
+# Once a document has this many updates, they are merged into one.
+MERGE_AFTER_UPDATES: Final = 32
+# A merged update has at most this size, so that a small change does not send a large document again.
 MERGED_BYTES: Final = 256 * 1024
 
 
@@ -455,19 +482,22 @@ class Document:
         self._doc: pycrdt.Doc[Any] | None = None
         self._subscription: Any = None
         self._following: asyncio.Task[None] | None = None
-        self._refusal: NetworkError | None = None  # what has ended that task
+        # If an error has ended that task, it is raised at the end of the block.
+        self._refusal: NetworkError | None = None
         self._seen: dict[Dot, None] = {}
         self._is_applying = False
-        self._unshared = b""  # changes that were too large to share, merged with all later ones, which depend on them
+        # This holds a change that was too large to share, merged with all later ones, which depend on it.
+        self._unshared = b""
 
     async def __aenter__(self) -> pycrdt.Doc[Any]:
-        """Raises ``ConfigurationError`` if pycrdt is missing, and ``UsageError`` if this object is open already."""
+        """Open the document. Raises ``ConfigurationError`` without pycrdt, and ``UsageError`` if it is open already."""
         if self._doc is not None:
             raise UsageError(
                 f"this object already has the document {self.key!r} open: create another object with state.document()"
             )
         try:
-            import pycrdt  # an extra: only programs with documents need it
+            # The package is optional, so each method imports it when it is needed.
+            import pycrdt
         except ImportError:
             raise ConfigurationError(f"documents need pycrdt; {install_advice('documents')}") from None
         self._store.access_check.check(Act.WRITE, self.key)
@@ -478,7 +508,7 @@ class Document:
         try:
             self._apply(await self._store.readable(self._use, self.key), doc)
         except BaseException:
-            self._doc = None  # it can be opened again
+            self._doc = None  # The document can be opened again.
             raise
         self._subscription = doc.observe(self._changed)
         self._following = self._store.tasks.supervise(f"document {self.key}", partial(self._follow, doc))
@@ -504,7 +534,8 @@ class Document:
         self._use.watchers += 1
         try:
             while True:
-                with suppress(MinorityPartition):  # a client that no node answers; it has waited for one
+                # This is raised if no node answers a client. The call has already waited, so it is retried at once.
+                with suppress(MinorityPartition):
                     self._apply(await self._store.readable(self._use, self.key), doc)
                     if not await self._store.watchers.changed_and_readable(event, self.key):
                         return
@@ -524,7 +555,7 @@ class Document:
                 if dot not in self._seen:
                     try:
                         doc.apply_update(update)
-                    except ExceptionGroup:  # of the program's observers; the update is applied
+                    except ExceptionGroup:  # The program's observers have failed, but the update is applied.
                         logger.exception("an observer of the document %r raised an exception", self.key)
         finally:
             self._is_applying = False
@@ -536,11 +567,12 @@ class Document:
             return
         update = bytes(event.update)
         if self._unshared:
-            import pycrdt  # as above
+            import pycrdt
 
             update = pycrdt.merge_updates(self._unshared, update)
         if len(update) > VALUE_BYTES:
-            self._unshared = update  # a later change cannot be applied without this one
+            # No later change can be applied without this one.
+            self._unshared = update
             raise MessageTooLarge(
                 f"a change of {len(update)} bytes exceeds the limit of {VALUE_BYTES}, so neither it nor later changes "
                 "are replicated: reopen the document, and make the change in smaller parts"
@@ -552,8 +584,8 @@ class Document:
             if size + len(earlier) <= MERGED_BYTES:
                 merged[dot] = earlier
                 size += len(earlier)
-        if len(merged) >= MANY:
-            import pycrdt  # as above
+        if len(merged) >= MERGE_AFTER_UPDATES:
+            import pycrdt
 
             update = pycrdt.merge_updates(*merged.values(), update)
         else:
@@ -565,7 +597,7 @@ class Document:
     def encoded(self, shard: Shard) -> bytes | None:
         """The whole document as one Yjs update, or None if pycrdt is missing."""
         try:
-            import pycrdt  # as above
+            import pycrdt
         except ImportError:
             return None
         return pycrdt.merge_updates(*self._updates(shard).values())

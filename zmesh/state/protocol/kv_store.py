@@ -30,11 +30,15 @@ from zmesh.errors import check
 
 KIB: Final = 1024
 KEY_CHARACTERS: Final = 512
-VALUE_BYTES: Final = 512 * KIB  # a follower's answers have to wait while it is sent
-MAX_OPERATIONS: Final = 128  # in a branch, and as many comparisons: under a millisecond of every replica's loop
-RANGE_LIMIT: Final = 1000  # keys in one answer
+# A value is limited, because a follower's answers have to wait while it is sent.
+VALUE_BYTES: Final = 512 * KIB
+# A branch has at most this many operations, and a transaction as many comparisons. That takes under a millisecond.
+MAX_OPERATIONS: Final = 128
+# One answer has at most this many keys.
+RANGE_LIMIT: Final = 1000
 MAX_TTL_MS: Final = (1 << 32) - 1  # 49 days
-MAX_EXPIRED: Final = 1024  # leases in one entry
+# One entry expires at most this many leases.
+MAX_EXPIRED: Final = 1024
 
 Number = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 Counted = Annotated[int, Meta(ge=1, le=(1 << 63) - 1)]
@@ -46,7 +50,7 @@ _Value = Annotated[bytes, Meta(max_length=VALUE_BYTES)]
 class CompareTarget(enum.IntEnum):
     """The part of a key that is compared. An absent key has version, revisions and lease 0."""
 
-    VALUE = 0  # compared with bytes; no comparison with the value of an absent key is true
+    VALUE = 0  # The operand is bytes. No comparison with the value of an absent key is true.
     VERSION = 1
     CREATE_REVISION = 2
     MOD_REVISION = 3
@@ -193,8 +197,8 @@ class ReadResult(Struct, array_like=True, frozen=True, gc=False):
 class TxnDone(Struct, array_like=True, frozen=True, gc=False, tag=0):
     """A transaction was carried out: ``answers`` has one answer for each operation of the chosen branch."""
 
-    succeeded: bool  # whether all comparisons held
-    revision: Number  # of the store, after the transaction
+    succeeded: bool  # This is true if all comparisons held.
+    revision: Number  # The store had this revision after the transaction.
     answers: tuple[int | ReadResult, ...]
 
 
@@ -213,10 +217,10 @@ class LeasesEnded(Struct, array_like=True, frozen=True, gc=False, tag=2):
 class CommandRefusalReason(enum.IntEnum):
     """Why a command had no effect."""
 
-    NO_LEASE = 0  # a put names a lease that has ended or never existed
-    SESSION_ENDED = 1  # the lease has ended; whether the command took effect before that is unknown
-    ANSWERED = 2  # the client has confirmed the answer
-    TOO_MANY_UNANSWERED = 3  # the number is ``WINDOW`` or more above the first unanswered one
+    NO_LEASE = 0  # A put names a lease that has ended or never existed.
+    SESSION_ENDED = 1  # The session's lease has ended. The command may have taken effect before that.
+    ANSWERED = 2  # The client has already confirmed the answer.
+    TOO_MANY_UNANSWERED = 3  # The command's number is ``WINDOW`` or more above the first unanswered one.
 
 
 class CommandRefused(Struct, array_like=True, frozen=True, gc=False, tag=3):
@@ -230,9 +234,11 @@ Result = TxnDone | LeaseGranted | LeasesEnded | CommandRefused
 
 # -- the store ---------------------------------------------------------------------------------------------------------
 
-WINDOW: Final = 1024  # unconfirmed commands under one lease: a client that never confirms must not fill the memory
-ITEM_BYTES: Final = 64  # upper limit for what a key needs in an answer beside its name and value
-# For all reads of one transaction together. The largest value fits in with its key, so every key can be read.
+# A session may have this many unconfirmed commands, so that a client that never confirms cannot fill the memory.
+WINDOW: Final = 1024
+# A key needs at most this much in an answer, beside its name and value.
+ITEM_BYTES: Final = 64
+# All reads of one transaction share this limit. The largest value fits in with its key, so every key can be read.
 ANSWER_BYTES: Final = 640 * KIB
 
 
@@ -251,7 +257,8 @@ class KeyValueStore:
     __slots__ = ("_items", "_leases", "applied", "last_lease")
 
     def __init__(self, applied: int = 0, revision: int = 0, last_lease: int = 0) -> None:
-        self.applied = applied  # the index of the last entry
+        # The log has been applied up to this index.
+        self.applied = applied
         self.last_lease = last_lease
         self._items = Items(revision)
         self._leases: dict[int, Lease] = {}
@@ -303,7 +310,7 @@ class KeyValueStore:
         return self._leases[lease].ttl_ms
 
     def __len__(self) -> int:
-        return len(self._items.now)
+        return len(self._items.current)
 
     @property
     def used_bytes(self) -> int:
@@ -323,7 +330,7 @@ class KeyValueStore:
             for number, lease in self._leases.items()
             for sequence, answer in lease.answers.items()
         )
-        items = list(self._items.now.values())
+        items = list(self._items.current.values())
         return StoreSnapshot(self.applied, self.revision, self.last_lease, leases, answers, items)
 
     def restore(
@@ -342,10 +349,10 @@ class KeyValueStore:
             lease = self._leases.get(answer.lease)
             if lease is not None and answer.sequence in lease.answers:
                 lease.answers[answer.sequence] = answer.result
-        now = self._items.now
+        current = self._items.current
         for item in piece.items:
-            if item.key in now and now[item.key].mod_revision == item.mod_revision:
-                now[item.key] = item
+            if item.key in current and current[item.key].mod_revision == item.mod_revision:
+                current[item.key] = item
 
     # -- commands ------------------------------------------------------------------------------------------------------
 
@@ -362,7 +369,7 @@ class KeyValueStore:
         items = self._items
         succeeded = True
         for compare in txn.compares:
-            if not holds(compare, items.now.get(compare.key)):
+            if not holds(compare, items.current.get(compare.key)):
                 succeeded = False
                 break
         operations = txn.then if succeeded else txn.else_
@@ -432,7 +439,8 @@ class Lease:
 
     def __init__(self, ttl_ms: int, answered: int = 1) -> None:
         self.ttl_ms = ttl_ms
-        self.answered = answered  # the client has the answers to all numbers below this
+        # The client has the answers to all commands below this number.
+        self.answered = answered
         self.answers: dict[int, Result] = {}
 
     def answer_to(self, call: SessionCommand) -> Result | None:
@@ -457,25 +465,26 @@ class Lease:
 
 
 class Items:
-    """The present state of each key. Entries are immutable, so a copy of ``now`` is a snapshot."""
+    """The present state of each key. Entries are immutable, so a copy of ``current`` is a snapshot."""
 
     __slots__ = (
         "_ages",
         "_order",
         "attached",
+        "current",
         "history",
         "key_leases",
-        "now",
         "revision",
         "unused_leases",
         "used_bytes",
     )
 
     def __init__(self, revision: int = 0) -> None:
-        self.revision = revision  # of the last change
-        self.now: dict[str, KeyValue] = {}
+        self.revision = revision
+        self.current: dict[str, KeyValue] = {}
         self.used_bytes = 0
-        self.attached: dict[int, dict[str, None]] = {}  # by lease: its keys; leases without keys have no entry
+        # This maps each lease to its keys. A lease without keys has no entry.
+        self.attached: dict[int, dict[str, None]] = {}
         self.key_leases: set[int] = set()
         self.unused_leases: set[int] = set()
         self.history = EventHistory(revision)
@@ -485,7 +494,7 @@ class Items:
     def restore(self, items: Iterable[KeyValue]) -> None:
         """Add a part of a snapshot."""
         for item in items:
-            self.now[item.key] = item
+            self.current[item.key] = item
             self.used_bytes += len(item.key) + len(item.value)
             self._order.add(item.key)
             self._ages.add(item.key, item.create_revision)
@@ -496,7 +505,7 @@ class Items:
         key = put.key
         value = put.value
         lease = put.lease
-        before = self.now.get(key)
+        before = self.current.get(key)
         if before is None:
             self._order.add(key)
             self._ages.add(key, revision)
@@ -510,7 +519,7 @@ class Items:
             version = before.version + 1
             held_by = before.lease
         item = KeyValue(key, value, created, revision, version, lease)
-        self.now[key] = item
+        self.current[key] = item
         self.history.add(item)
         self.revision = revision
         if lease != held_by:
@@ -519,7 +528,7 @@ class Items:
 
     def delete(self, key: str, revision: int) -> int:
         """Delete a key under a new revision. Returns its last version, or 0 if it was absent."""
-        before = self.now.pop(key, None)
+        before = self.current.pop(key, None)
         if before is None:
             return 0
         self._order.remove(key)
@@ -549,16 +558,20 @@ class Items:
         """Carry out a read, with ``room`` bytes for its answer. Returns the answer and the remaining room."""
         if isinstance(read, Range):
             return self._find_all(read, room)
-        item = self.now.get(read.key)
+        item = self.current.get(read.key)
         if item is None:
             return ReadResult((), False), room
         left = room - _item_size(item)
-        return (ReadResult((item,), False), left) if left >= 0 else (ReadResult((), True), room)
+        if left < 0:
+            return ReadResult((), more=True), room
+        return ReadResult((item,), more=False), left
 
     def _find_all(self, read: Range, room: int) -> tuple[ReadResult, int]:
         found: list[KeyValue] = []
-        items = map(self.now.__getitem__, self._order.under(read.prefix, read.after))
-        for item in self._select_by_age(read, items) if isinstance(read, AgeRange) and read.count else items:
+        items: Iterable[KeyValue] = map(self.current.__getitem__, self._order.under(read.prefix, read.after))
+        if isinstance(read, AgeRange) and read.count:
+            items = self._select_by_age(read, items)
+        for item in items:
             size = _item_size(item)
             if size > room or len(found) >= read.limit:
                 return ReadResult(tuple(found), True), room
@@ -569,7 +582,7 @@ class Items:
     def _select_by_age(self, read: AgeRange, items: Iterable[KeyValue]) -> list[KeyValue]:
         if read.after:
             return read.select(items)
-        return read.select(self.now[key] for key in self._ages.candidates(read, items))
+        return read.select(self.current[key] for key in self._ages.candidates(read, items))
 
 
 def _item_size(item: KeyValue) -> int:
@@ -598,7 +611,8 @@ def holds(compare: Compare, item: KeyValue | None) -> bool:
     return compare.target is not CompareTarget.VALUE and _RELATIONS[compare.relation](0, compare.operand)
 
 
-BLOCK_KEYS: Final = 1024  # a block of this size is split in half
+# A block that reaches this size is split in half.
+BLOCK_KEYS: Final = 1024
 
 
 class OrderedKeys:
@@ -611,8 +625,9 @@ class OrderedKeys:
     __slots__ = ("_blocks", "_firsts")
 
     def __init__(self) -> None:
-        self._blocks: list[list[str]] = []  # none is empty
-        self._firsts: list[str] = []  # the first key of each block
+        # No block is empty. ``_firsts`` has the first key of each block, for the binary search.
+        self._blocks: list[list[str]] = []
+        self._firsts: list[str] = []
 
     def add(self, key: str) -> None:
         """Add a key that is not here yet."""
@@ -642,7 +657,11 @@ class OrderedKeys:
 
     def under(self, prefix: str, after: str = "") -> Iterator[str]:
         """The keys with this prefix, in order; with ``after``, only those greater than it."""
-        start, find = (after, bisect_right) if after >= prefix and after else (prefix, bisect_left)
+        start = prefix
+        find = bisect_left
+        if after and after >= prefix:
+            start = after
+            find = bisect_right
         number = max(0, bisect_right(self._firsts, start) - 1)
         for block in self._blocks[number : number + 1]:
             for key in block[find(block, start) :]:
@@ -704,15 +723,18 @@ class AgeIndex:
         return [key for _, key in queue[start:end]]
 
 
-HISTORY_EVENTS: Final = 10_000  # seconds of a busy store: a lost connection is back by then
-HISTORY_BYTES: Final = 64 * KIB * KIB  # of values: 128 of the largest
-SEARCHED_EVENTS: Final = 5 * HISTORY_EVENTS  # to look at so many, one by one, takes as long as to sort the history
+# The history covers some seconds of a busy store, after which a lost connection is normally back.
+HISTORY_EVENTS: Final = 10_000
+# The values in the history have at most this total size, which is 128 of the largest.
+HISTORY_BYTES: Final = 64 * KIB * KIB
+# Scanning this many events takes as long as sorting the history.
+SEARCHED_EVENTS: Final = 5 * HISTORY_EVENTS
 
 
 class Compacted(Struct, frozen=True, gc=False):
     """Events before revision ``oldest`` are gone. Read the keys, and continue with the events after that read."""
 
-    oldest: int  # all events from this revision on are available
+    oldest: int  # All events from this revision on are available.
 
 
 class EventHistory:
@@ -729,10 +751,12 @@ class EventHistory:
         self.oldest = revision + 1
         self._events: deque[KeyValue] = deque()
         self._size = 0
-        # Thousands of watches move at once when a member is lost, and each asks for its changes. For these:
-        self._by_key: list[tuple[str, int, KeyValue]] = []  # events with their keys and positions, sorted,
-        self._sorted_to = 0  # up to this revision
-        self._searched = 0  # events that were looked at in vain since then
+        # Thousands of watches move at once when a member is lost, and each asks for its changes. An index serves them:
+        # a sorted list of (key, position, event), for the events up to the revision ``_sorted_to``.
+        self._by_key: list[tuple[str, int, KeyValue]] = []
+        self._sorted_to = 0
+        # Searches have scanned this many events in vain since the index was built.
+        self._searched = 0
 
     def __len__(self) -> int:
         return len(self._events)
@@ -760,7 +784,8 @@ class EventHistory:
         found = []
         first = max(revision, self._sorted_to + 1)
         searched = 0
-        covers_all = isinstance(watched, Range) and not watched.prefix  # a replica asks for this after each commit
+        # A replica asks for all keys after each commit, so that case has a shortcut.
+        covers_all = isinstance(watched, Range) and not watched.prefix
         for event in reversed(self._events):
             if event.mod_revision < first:
                 break
@@ -770,12 +795,16 @@ class EventHistory:
                 searched += 1
         self._searched += searched
         found.reverse()
-        return tuple(found if revision == first else self._sorted_since(revision, watched) + found)
+        if revision < first:
+            found = self._sorted_since(revision, watched) + found
+        return tuple(found)
 
     def _sorted_since(self, revision: int, watched: Read) -> list[KeyValue]:
         found = []
-        start = bisect_left(self._by_key, (watched.key if isinstance(watched, Get) else watched.prefix,))
-        for key, position, event in map(self._by_key.__getitem__, range(start, len(self._by_key))):
+        first_key = watched.key if isinstance(watched, Get) else watched.prefix
+        start = bisect_left(self._by_key, (first_key,))
+        for index in range(start, len(self._by_key)):
+            key, position, event = self._by_key[index]
             if not _covers(watched, key):
                 break
             if event.mod_revision >= revision:
@@ -789,9 +818,12 @@ def _covers(watched: Read, key: str) -> bool:
 
 # -- snapshots ---------------------------------------------------------------------------------------------------------
 
-PIECE_BYTES: Final = 256 * KIB  # a piece ends with the entry that reaches this, so the largest is below 1 MiB
-PIECE_ENTRIES: Final = 4096  # some milliseconds of work
-ENTRY_BYTES: Final = 64  # upper limit for what an entry needs beside strings and values
+# A piece ends with the entry that reaches this size, so the largest piece is below 1 MiB.
+PIECE_BYTES: Final = 256 * KIB
+# A piece with this many entries takes some milliseconds of work.
+PIECE_ENTRIES: Final = 4096
+# An entry needs at most this much beside its strings and values.
+ENTRY_BYTES: Final = 64
 
 
 class LeaseState(Struct, array_like=True, frozen=True, gc=False):
@@ -844,7 +876,7 @@ class StoreSnapshot(Struct, frozen=True):
                     yield self._piece(number, False, parts)
                     size = 0
                     count = 0
-                    number = number + 1
+                    number += 1
                 part.append(entry)
                 size += _size(entry)
                 count += 1
@@ -893,7 +925,7 @@ class SnapshotLoader:
         check(self._is_whole, "the Raft snapshot is incomplete")
         store = self._store
         if store is None:
-            raise LookupError  # never: a whole snapshot has a piece
+            raise LookupError  # This cannot happen, because a whole snapshot has at least one piece.
         return store
 
 
@@ -907,11 +939,16 @@ def load_snapshot(pieces: Iterable[Piece]) -> KeyValueStore:
 
 # -- clocks for leases -------------------------------------------------------------------------------------------------
 
-MAX_CLOCK_DRIFT: Final = 0.01  # how wrong a monotonic clock's rate may be; NTP slews by 0.0005 at most
-GRACE: Final = (1 + MAX_CLOCK_DRIFT) / (1 - MAX_CLOCK_DRIFT)  # covers a fast clock here and a slow one at the holder
-AGAIN_S: Final = 1.0  # an ``ExpireLeases`` that is not applied by then is proposed again
-DUE_AT_ONCE: Final = 256  # leases in one ``ExpireLeases``
-RENEWALS: Final = 3  # within a lease's ttl, so that two may be lost
+# The rate of a monotonic clock may be wrong by this fraction. NTP slews it by at most 0.0005.
+MAX_CLOCK_DRIFT: Final = 0.01
+# The leader stretches each ttl by this factor, which covers a fast clock here and a slow one at the holder.
+GRACE: Final = (1 + MAX_CLOCK_DRIFT) / (1 - MAX_CLOCK_DRIFT)
+# An ``ExpireLeases`` that is not applied within this time is proposed again.
+AGAIN_S: Final = 1.0
+# One ``ExpireLeases`` names at most this many leases.
+DUE_AT_ONCE: Final = 256
+# A holder renews this often within a lease's ttl, so that two renewals may be lost.
+RENEWALS: Final = 3
 
 
 class LeaseTimers:
@@ -967,14 +1004,18 @@ class LeaseTimers:
         """Renew a lease for its holder. Returns False if it has ended, or its end is proposed already."""
         if lease not in self._due_at or lease in self._ending:
             return False
-        self._due_at[lease] = now + self._ttl_s[lease] * GRACE  # ``due`` corrects the heap when the old time is reached
+        # The heap keeps the old time. ``due`` corrects it when that time is reached.
+        self._due_at[lease] = now + self._ttl_s[lease] * GRACE
         return True
 
     def due(self, now: float) -> tuple[int, ...]:
         """The leases for which to propose an ``ExpireLeases``. They cannot be renewed from now on."""
         due: list[int] = []
-        while self._heap and self._heap[0][0] <= now and len(due) < DUE_AT_ONCE:
-            _, lease = heappop(self._heap)
+        while self._heap and len(due) < DUE_AT_ONCE:
+            check_at, lease = self._heap[0]
+            if check_at > now:
+                break
+            heappop(self._heap)
             due_at = self._due_at.get(lease)
             if due_at is None:
                 continue
@@ -987,7 +1028,10 @@ class LeaseTimers:
 
     def next_deadline(self) -> float | None:
         """The earliest time at which ``due`` may return leases."""
-        return self._heap[0][0] if self._heap else None
+        if not self._heap:
+            return None
+        check_at, _ = self._heap[0]
+        return check_at
 
 
 class HeldLease:
@@ -1052,7 +1096,7 @@ class Watchers:
         self._watched: dict[int, Read] = {}
         self._keys: dict[str, dict[int, None]] = {}
         self._prefixes: dict[str, dict[int, None]] = {}
-        # lengths of the watched prefixes, with the number of prefixes of each length
+        # This counts the watched prefixes by their length, so a key is looked up only once for each length.
         self._lengths: dict[int, int] = {}
 
     def __len__(self) -> int:
@@ -1075,7 +1119,12 @@ class Watchers:
         watched = self._watched.pop(watcher, None)
         if watched is None:
             return
-        table, name = (self._keys, watched.key) if isinstance(watched, Get) else (self._prefixes, watched.prefix)
+        if isinstance(watched, Get):
+            table = self._keys
+            name = watched.key
+        else:
+            table = self._prefixes
+            name = watched.prefix
         del table[name][watcher]
         if table[name]:
             return

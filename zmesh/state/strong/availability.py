@@ -19,13 +19,20 @@ from zmesh.state.storage import VoterMemory
 from zmesh.state.strong.placement import PlacementCache
 from zmesh.state.strong.voters import SHORTLIST
 
-GONE_S: Final = 1.0  # how long a voter must be gone before requests fail because of it
-KNOWN_S: Final = 3600.0  # errors no longer name a member that has been gone for so long, if others are up
-MEETING_S: Final = 3.0  # how long a new node may need to meet the others; until then it reports none as missing
-CHECK_S: Final = 1.0  # between two checks of a store that is in doubt
-OPENING_S: Final = 10.0  # how long voters may be up before they have opened their files
-INFORMANTS: Final = 3  # the nodes that are asked whether there is a store, if no member is up
-USUAL_VOTERS: Final = 3  # the maximum that a leader of an earlier version chooses
+# A voter must be gone for this long before requests fail because of it.
+GONE_S: Final = 1.0
+# Errors no longer name a member that has been gone for this long, provided that others are up.
+KNOWN_S: Final = 3600.0
+# A new node may need this long to meet the others. Until then, it reports none as missing.
+MEETING_S: Final = 3.0
+# A store that is in doubt is checked at this interval.
+CHECK_S: Final = 1.0
+# Voters may be up for this long without having opened their files, before the store counts as absent.
+OPENING_S: Final = 10.0
+# If no member is up, this many nodes are asked whether there is a store.
+INFORMANTS: Final = 3
+# A leader of an earlier version chooses at most this many voters.
+USUAL_VOTERS: Final = 3
 NO_REPLICA: Final = (
     "no node with a replica of the Raft store was found. If this node has just joined, or a slow disk is still "
     "creating the store, try again. Otherwise, start a node that had a replica or, in a new mesh, a node on the "
@@ -71,8 +78,10 @@ class QuorumMonitor:
     ) -> None:
         """``check`` sends an empty read. ``is_leaderless`` returns whether requests have found no leader for long."""
         self.voters: Sequence[str] = ()
-        self.lock_holders: Mapping[str, str] = {}  # by member that this node cannot take over: who has its lock
-        self._last_hosts: dict[str, str] = {}  # by known member: the node that runs it, or ran it last
+        # Each member that this node cannot take over maps to the process that holds its lock.
+        self.lock_holders: Mapping[str, str] = {}
+        # Each known member maps to the node that runs it, or ran it last.
+        self._last_hosts: dict[str, str] = {}
         self._own = own
         self._registry = registry
         self._placement = placement
@@ -83,20 +92,26 @@ class QuorumMonitor:
         self._check = check
         self._is_leaderless = is_leaderless
         self._began_at = clock()
-        self._is_hearsay = True  # ``voters`` is from an earlier process, or from a node that is no member
+        # This is true while ``voters`` comes from an earlier process, or from a node that is no member.
+        self._are_voters_unconfirmed = True
         self._saved: Sequence[str] = ()
         self._saving: asyncio.Task[None] | None = None
-        self._seen_at: dict[str, float] = {}  # the members that this node knows, and when each was last up
-        self._members_before: list[str] = []  # the members that were up at the last ``reconcile``
-        self._changed_at = self._began_at  # when the members or the voters last changed
-        self._has_failed = False  # the last check
-        self._was_led = False  # whether this process has ever known of a leader
+        # Each member that this node knows maps to the time when it was last up.
+        self._seen_at: dict[str, float] = {}
+        # These members were up at the last ``reconcile``.
+        self._members_before: list[str] = []
+        # The members or the voters last changed at this time.
+        self._changed_at = self._began_at
+        self._has_check_failed = False
+        self._has_seen_leader = False
         self._check_at = 0.0
         self._is_checking = False
-        self._memberless_since = inf  # since when the voters are up, and too few of them hold the store
+        # Since this time, the voters have been up, but too few of them have opened their replicas.
+        self._unopened_since = inf
 
     def start(self) -> None:
-        with suppress(KeystoreError):  # then errors name fewer machines, until a member is met
+        # Without the saved list, errors only name fewer machines until this node meets a member.
+        with suppress(KeystoreError):
             self.voters = tuple(self._memory.load())
             self._saved = self.voters
 
@@ -143,7 +158,10 @@ class QuorumMonitor:
         placement = self._placement.current
         moving = [name for name in self.known if name not in placement.hosts and placement.has_heir(name)]
         running = len(set(self.known).intersection(self.members_up()))
-        return moving if running <= len(self.known) // 2 < running + len(moving) else []
+        majority = len(self.known) // 2 + 1
+        if running < majority <= running + len(moving):
+            return moving
+        return []
 
     def _is_unopened(self) -> bool:
         return not self.members_up() or bool(self._awaited_voters())
@@ -159,22 +177,29 @@ class QuorumMonitor:
 
     def informants(self) -> list[str]:
         """The nodes that may remember a store of which this one knows nothing, the oldest first."""
-        others = [each for each in self._registry.records_up() if not each.client and each.node_id != self._own]
-        return [each.node_id for each in sorted(others, key=lambda each: each.incarnation)[:INFORMANTS]]
+        others = [record for record in self._registry.records_up() if not record.client and record.node_id != self._own]
+        return [record.node_id for record in sorted(others, key=lambda record: record.incarnation)[:INFORMANTS]]
 
     def missing(self, voters: Sequence[str]) -> list[str]:
-        """The voters that have been gone for a while, if the others are no majority.
+        """Return the voters that have been gone for a while, but only if the others are no majority.
 
-        Without ``voters``: the same for those that this node knows, or all known members if all have been gone. A node
-        that has just started reports none as missing before it has met the others.
+        If ``voters`` is empty, the voters that this node knows are used. If it knows none either, the result has all
+        known members, provided that all are gone. A new node reports none as missing before it has met the others.
         """
-        if not voters and self._is_hearsay and self.voters:
-            gone = [name for name in self.voters if not self._may_be_up(name)] if self._has_met_all() else []
+        if not voters and self._are_voters_unconfirmed and self.voters:
+            if not self._has_met_all():
+                return []
+            gone = [name for name in self.voters if not self._may_be_up(name)]
             return gone if 2 * len(gone) >= len(self.voters) else []
         voters = voters or self.voters
         names = voters or list(self._seen_at)
-        gone = [name for name in names if not self._was_up_lately(name)] if self._peers.are_met() else []
-        return gone if len(names) - len(gone) < len(voters) // 2 + 1 else []
+        if not self._peers.are_met():
+            return []
+        gone = [name for name in names if not self._was_up_lately(name)]
+        majority = len(voters) // 2 + 1
+        if len(names) - len(gone) < majority:
+            return gone
+        return []
 
     def _was_up_lately(self, node_id: str) -> bool:
         was_seen = self._clock() - self._seen_at.get(node_id, self._began_at) <= GONE_S
@@ -188,9 +213,7 @@ class QuorumMonitor:
         return self._peers.relay_setup_s()
 
     def _has_met_all(self) -> bool:
-        """Whether this node, or one on its machine that it has synchronised with, has had time to find the other
-        machines.
-        """
+        """Whether this node, or an older one on its machine, has had time to find the other machines."""
         if not self._peers.is_complete():
             return False
         placement = self._placement.current
@@ -202,16 +225,17 @@ class QuorumMonitor:
     @property
     def absence(self) -> str:
         """See ``StrongStore.absence``. It is over as soon as enough voters are up again."""
-        missing = self.missing(()) if self._has_failed else []
-        if missing:
+        if self._has_check_failed and (missing := self.missing(())):
             return explain_missing(missing)
         if self._is_leaderless():
             return self.explain()
-        if self._clock() - self._memberless_since > OPENING_S and self._is_unopened():
-            awaited = self._awaited_voters()
-            if awaited and awaited[0] in self.lock_holders:
-                return f"the Raft store is unavailable: {explain_locked(awaited[0], self.lock_holders[awaited[0]])}"
-            last_host = self._name_last_host(awaited[0]) if awaited else ""
+        if self._clock() - self._unopened_since > OPENING_S and self._is_unopened():
+            last_host = ""
+            if awaited := self._awaited_voters():
+                member = awaited[0]
+                if member in self.lock_holders:
+                    return f"the Raft store is unavailable: {explain_locked(member, self.lock_holders[member])}"
+                last_host = self._name_last_host(member)
             return (
                 f"the Raft store is unavailable: its voters ({', '.join(self.known)}) are running, but none can open "
                 f"its replica{last_host}. A store of gigabytes may still be opening. Run 'zmesh doctor' on their "
@@ -241,7 +265,7 @@ class QuorumMonitor:
             return ""
         if set(own).isdisjoint(self.members_up()):
             return f"no process has opened the Raft replica {own[0]}: if this lasts, run 'zmesh doctor'"
-        is_first_up = not self._was_led and self._has_met_all() and not all(map(self.is_up, self.voters))
+        is_first_up = not self._has_seen_leader and self._has_met_all() and not all(map(self.is_up, self.voters))
         return "" if is_first_up else self.explain()
 
     @property
@@ -249,7 +273,7 @@ class QuorumMonitor:
         """Whether a majority of the voters is up. None if there is no store, or this node does not know."""
         if self.absence:
             return False
-        if self.voters and not self._is_hearsay:
+        if self.voters and not self._are_voters_unconfirmed:
             return not self.missing(()) if self._peers.are_met() else None
         known = len(self._seen_at)
         if not known:
@@ -257,7 +281,9 @@ class QuorumMonitor:
         # One of two members may have no vote. Of more than two, some may have replaced others that are gone.
         up = sum(map(self._was_up_lately, self._seen_at))
         needed = min(known, USUAL_VOTERS) // 2 + 1
-        return None if known == 2 and up == 1 else up >= needed
+        if known == 2 and up == 1:
+            return None
+        return up >= needed
 
     # -- updates -------------------------------------------------------------------------------------------------------
 
@@ -268,16 +294,16 @@ class QuorumMonitor:
         if node_id not in self.members_up():
             if not self.known:
                 self.voters = tuple(voters)
-        elif self._is_hearsay or not self.voters or node_id in self.voters:
+        elif self._are_voters_unconfirmed or not self.voters or node_id in self.voters:
             self.voters = tuple(voters)
-            self._is_hearsay = False
+            self._are_voters_unconfirmed = False
 
     def answered(self) -> None:
         """Record that the leader has answered a request."""
-        self._has_failed = False
+        self._has_check_failed = False
 
     def reconcile(self, now: float, status: RaftStatus | None, member: str, *, is_opening: bool) -> bool:
-        """Call this after changes, with the status and name of the member that this node runs, if any.
+        """Update what is known after a change. ``status`` and ``member`` describe this node's replica, if it has one.
 
         Returns whether the store is in doubt. Then time alone may change what is known, so call this every 250 ms.
         """
@@ -285,13 +311,14 @@ class QuorumMonitor:
         members = [record.node_id for record in records]
         before = self._members_before
         self._members_before = members
-        self._seen_at |= dict.fromkeys(before, now)  # the last call may be long ago
+        # The last call may be long ago, and the members that were up then have been up until now.
+        self._seen_at |= dict.fromkeys(before, now)
         if members:
             lately = {name: at for name, at in self._seen_at.items() if now - at < KNOWN_S}
             self._seen_at = lately | dict.fromkeys(members, now)
         voters = self.voters
         is_led = self._update_voters(records, status, member)
-        self._was_led = self._was_led or is_led
+        self._has_seen_leader = self._has_seen_leader or is_led
         if members != before or voters != self.voters:
             self._changed_at = now
         self._save_voters_soon()
@@ -302,17 +329,20 @@ class QuorumMonitor:
         is_missed = bool(self.missing(()))
         is_memberless = self._is_unopened() and not is_missed and bool(self.known) and self._peers.is_complete()
         # Checking or converting a large file takes longer than ``OPENING_S``.
-        self._memberless_since = min(self._memberless_since, now) if is_memberless and not is_opening else inf
-        if not members:  # a check would ask a node to create the store
-            self._has_failed = is_missed
+        self._unopened_since = min(self._unopened_since, now) if is_memberless and not is_opening else inf
+        # Without members there is no check, because that would ask a node to create the store.
+        if not members:
+            self._has_check_failed = is_missed
             return bool(self.known)
-        self._has_failed = self._has_failed and is_missed
+        self._has_check_failed = self._has_check_failed and is_missed
         # Unless the leader names the voters, only the other members know whether a lost one has voted.
         has_lost_one = status is None and not set(before).issubset(members) and not self._placement.current.has_leader
         # A node without a replica may just not have the leader's record yet.
         lacks_leader = not is_led and (status is not None or self._peers.has_all_records())
         # In a large mesh, all nodes would connect to the voters during each election, and might cause the next one.
-        is_bystander = status is None and not self._is_hearsay and len(self._placement.current.up) > SHORTLIST
+        is_bystander = (
+            status is None and not self._are_voters_unconfirmed and len(self._placement.current.up) > SHORTLIST
+        )
         is_doubted = has_lost_one or (lacks_leader and now >= self._check_at)
         if (is_doubted and not is_bystander) or (is_missed and now >= self._check_at):
             self._start_check()
@@ -324,20 +354,20 @@ class QuorumMonitor:
         return is_missed or self._is_checking or self._is_leaderless() or not (is_led and is_settled)
 
     def _update_voters(self, members: Sequence[NodeRecord], status: RaftStatus | None, member: str) -> bool:
-        """Returns whether the store seems to have a leader."""
+        """Take the voters from the best available source. Returns whether the store seems to have a leader."""
         if status is not None and status.leader and status.configuration.voters:
             self.voters = status.configuration.electorate
-            self._is_hearsay = False
+            self._are_voters_unconfirmed = False
             return True
         leaders = [record for record in members if record.voters]
         if leaders:
             self.voters = leaders[0].voters
-            self._is_hearsay = False
+            self._are_voters_unconfirmed = False
         elif status is not None:
             self.hear(member, status.configuration.electorate)
         if status is not None and member in self.voters:
             return False
-        # a leader of an earlier version names no voters
+        # A leader of an earlier version does not name the voters.
         return bool(leaders) or any(record.voter_preference == VoterPreference.UNKNOWN for record in members)
 
     def _start_check(self) -> None:
@@ -348,9 +378,10 @@ class QuorumMonitor:
     def _checked(self, answer: asyncio.Future[bytes]) -> None:
         self._is_checking = False
         self._check_at = self._clock() + CHECK_S
-        self._has_failed = isinstance(answer.exception(), MinorityPartition)
-        if not self._has_failed and not self._placement.current.has_leader:
-            self.voters = ()  # the leader is of an earlier version, and may have changed them
+        self._has_check_failed = isinstance(answer.exception(), MinorityPartition)
+        if not self._has_check_failed and not self._placement.current.has_leader:
+            # The leader is of an earlier version, and may have changed the voters without announcing that.
+            self.voters = ()
 
     def _save_voters_soon(self) -> None:
         known = tuple(sorted(self.known))
@@ -359,7 +390,8 @@ class QuorumMonitor:
             self._saving = self._tasks.spawn(self._save(known), "saving the list of voters")
 
     async def _save(self, voters: Sequence[str]) -> None:
-        with suppress(KeystoreError):  # a full disk is reported by those who lose more by it
+        # Components that lose more by a full disk report it.
+        with suppress(KeystoreError):
             await self._memory.save(voters)
 
     async def close(self) -> None:

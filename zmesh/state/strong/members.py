@@ -58,16 +58,24 @@ from zmesh.state.strong.voters import (
 logger = logging.getLogger("zmesh.strong")
 
 SHORTLIST_S: Final = 2.0  # A large mesh changes all the time, so changes of nodes without a replica wait this long.
-BOOTSTRAP_TICKET: Final = 0  # the ticket of a request to create the store
-SEEK_S: Final = 0.5  # between two requests to create the store
-GIVE_UP_VOTE_S: Final = 3.0  # how long a leaving voter tries to give up its vote, if the others need that
+# Every request to create the store has this ticket.
+BOOTSTRAP_TICKET: Final = 0
+# Requests to create the store are sent at this interval.
+SEEK_S: Final = 0.5
+# If the others need that, a leaving voter tries for this long to give up its vote. It polls in the steps below.
+GIVE_UP_VOTE_S: Final = 3.0
 GIVE_UP_STEP_S: Final = 0.02
-HESITATION_S: Final = 0.5  # before that: two heartbeats, in which nodes that are stopped with it decline the vote
-ERASE_S: Final = 1.0  # between two questions whether the group still needs a node that may not hold the store
-ERASE_LATE_S: Final = 30.0  # then it is reported
-STRONG_STORE: Final = "Raft store"  # the source of that incident
-LEAVING_PREFIX: Final = "~leaving-store/"  # then comes the name of a voter that leaves; the value is its incarnation
-LEAVING_S: Final = 10.0  # by then the other nodes have noticed that it is gone
+# A leaving voter first waits for two heartbeats, in which nodes that are stopped together with it decline the vote.
+HESITATION_S: Final = 0.5
+# A node that may not hold the store asks at this interval whether the group still needs it.
+ERASE_S: Final = 1.0
+# After this time it reports an incident, whose source is ``STRONG_STORE``.
+ERASE_LATE_S: Final = 30.0
+STRONG_STORE: Final = "Raft store"
+# A voter announces its shutdown in a key with this prefix and its name. The value is its incarnation.
+LEAVING_PREFIX: Final = "~leaving-store/"
+# That key expires after this time, by which the other nodes have noticed that the voter is gone.
+LEAVING_S: Final = 10.0
 
 
 class Announce(Protocol):
@@ -105,9 +113,10 @@ class GroupFounder:
         self._tasks = tasks
         self._began_at = clock()
         self._seek_at = 0.0
-        self._sought = 0
+        self._requests_sent = 0
         self._founding: asyncio.Task[None] | None = None
-        self._absent_founder = ""  # while that is reported
+        # This has the founder's name while its absence is reported.
+        self._absent_founder = ""
 
     def seek(self) -> None:
         """Ask the node that is likeliest to stay to create the store. If it does not, ask the next one.
@@ -119,20 +128,23 @@ class GroupFounder:
         if now < self._seek_at or not self._has_met():
             return
         self._seek_at = now + SEEK_S
-        others = [each for each in self._registry.records_up() if not (each.client or _is_worker(each))]
-        able = [each for each in others if each.strong is StrongPart.FOUNDER]
+        others = [record for record in self._registry.records_up() if not (record.client or _is_worker(record))]
+        founders = [record for record in others if record.strong is StrongPart.FOUNDER]
         own = self._settings.own
-        asked = able or [each for each in others if each.node_id != own and not self._quorum_monitor.known]
+        asked = founders or [record for record in others if record.node_id != own and not self._quorum_monitor.known]
         if asked:
             asked.sort(key=lambda record: (AvailableNode.of(record).rank, record.incarnation))
-            self._send(asked[self._sought % len(asked)].node_id, ManageGroup(BOOTSTRAP_TICKET, GroupAction.FOUND))
-            self._sought += 1
+            self._send(
+                asked[self._requests_sent % len(asked)].node_id, ManageGroup(BOOTSTRAP_TICKET, GroupAction.FOUND)
+            )
+            self._requests_sent += 1
 
     def bootstrap(self, node_id: str) -> None:
         """Create the group if this node can. Otherwise answer with the known members, if there are any."""
         if self._settings.founder is not None:
             is_busy = self._founding is not None and not self._founding.done()
-            if self._has_met() and not is_busy and not self._host.is_leaving:  # the others may have the store
+            # This node must meet the others first, because they may already have the store.
+            if self._has_met() and not is_busy and not self._host.is_leaving:
                 founding = self._bootstrap_group(self._settings.founder, node_id)
                 self._founding = self._tasks.spawn(founding, "creating the Raft store")
         elif known := self._quorum_monitor.known:
@@ -150,7 +162,8 @@ class GroupFounder:
         if hosted is not None:
             hosted.lifecycle.begin(self._bootstrap_member(hosted, group_id, asked_by))
         elif not self._may_return(name) and self._clock() - self._began_at > MEETING_S:
-            if not self._quorum_monitor.known:  # else the store's absence is reported, with the present voters
+            # If voters are known, the store's absence is reported with their names instead.
+            if not self._quorum_monitor.known:
                 reason = f"no node with a replica of the Raft store is reachable: start {name}, which created the store"
                 reason = f"{reason}, or another node that has a replica"
                 self._incidents.begin(IncidentKind.STRONG_FOUNDER_ABSENT, source=name, reason=reason)
@@ -197,9 +210,11 @@ class MemberSelector:
         self._access = access
         self._clock = clock
         self._incidents = incidents
-        self._voter_plan = VoterPlan()  # as this node has last read it
+        # This is the plan that this node has last read from the store.
+        self._voter_plan = VoterPlan()
         self._available_nodes: list[AvailableNode] = []
-        self._available_inputs: object = None  # from which those were computed
+        # The list above is a cache, which was computed from these inputs and this version of the placement.
+        self._available_inputs: object = None
         self._available_version = -1
         self._shortlisted_at = -inf
 
@@ -246,10 +261,12 @@ class MemberSelector:
         return [node.name for node in self.available() if self._host.host_of(node.name) != self._own]
 
     def trusted_successors(self, replica: RaftReplica, voters: Sequence[str]) -> list[str]:
+        """Return the nodes to which this one may leave its vote at shutdown."""
         available = self.available()
         successors = self.successors()
-        own = AvailableNode.of(self._placement.current.up[self._own])
-        own = next((node for node in available if node.name == self._host.member), own._replace(name=self._host.member))
+        own = next((node for node in available if node.name == self._host.member), None)
+        if own is None:
+            own = AvailableNode.of(self._placement.current.up[self._own])._replace(name=self._host.member)
         others = [node for node in available if node.name in successors]
         return self._planner.trusted_successors(self._clock(), own, others, voters, _voter_plan_in(replica))
 
@@ -308,6 +325,7 @@ class ReplicaAnnouncer:
         self._host = host
         self._selector = selector
         self._announce = announce
+        # These three values were announced last.
         self._replicas: tuple[tuple[str, ...], StrongPart, bytes] = (), part, b""
         self._voters: tuple[str, ...] = ()
         self._relayed: tuple[str, ...] = ()
@@ -321,9 +339,12 @@ class ReplicaAnnouncer:
             self._announce(replicas=replicas, strong=part, strong_group=group_id)
 
     def announce_voters(self, led: Configuration | None) -> None:
-        """The leader names the voters in its record, so that all nodes know whom to miss."""
-        voters = (led.outgoing or led.voters) if led is not None else ()
-        if self._host.placement.has_earlier_versions:  # they would miss a voter that has no node of its name
+        """Announce the voters of the group that this node leads, so that all nodes can tell when one is missing."""
+        voters: tuple[str, ...] = ()
+        if led is not None:
+            voters = led.outgoing or led.voters
+        # Earlier versions would consider a voter missing if no node has its name.
+        if self._host.placement.has_earlier_versions:
             voters = tuple(map(self._host.host_of, voters))
         if voters != self._voters and not self._host.is_leaving:
             self._voters = voters
@@ -385,14 +406,17 @@ class GroupDeparture:
                     if not await self._has_heir(member):
                         await self._give_up_vote(replica, member, wait_s)
         elif replica is not None or self._host.has_siblings:
-            self._announcer.decline_vote()  # a vote that it gets now would be lost with it
+            # A vote that this node got now would be lost with it.
+            self._announcer.decline_vote()
         is_sole_voter = replica is not None and replica.status().configuration.voters == (member,)
         await self._host.leave()
         return not is_sole_voter
 
     async def _has_heir(self, member: str) -> bool:
+        """Whether another node of this machine will take over the member's replica."""
         if self._host.has_heir(member) and self._selector.successors():
-            await asyncio.sleep(HESITATION_S)  # the whole machine may be shutting down
+            # Wait briefly, because the whole machine may be shutting down.
+            await asyncio.sleep(HESITATION_S)
         return self._host.has_heir(member)
 
     async def _give_up_vote(self, replica: RaftReplica, member: str, wait_s: float) -> None:
@@ -412,11 +436,13 @@ class GroupDeparture:
             if not set(staying).issubset(voters) and self._clock() < hesitates_until:
                 await asyncio.sleep(hesitates_until - self._clock())
             elif replica.is_leader:
-                self._host.damaged.update(dict.fromkeys(leaving))  # they are removed as soon as the others can vote
+                # The planner removes "damaged" members as soon as the others can vote, which suits leaving ones too.
+                self._host.damaged.update(dict.fromkeys(leaving))
                 self._selector.change_members(self._clock(), replica, staying)
             elif leader := replica.status().leader:
-                notice = MemberDamaged(self._host.group_id)  # the leader removes such a member at once
-                self._host.send(member, leader, Service.STRONG, encode_strong(notice))
+                # The protocol has no request to leave, but the leader removes a damaged member at once.
+                removal_request = MemberDamaged(self._host.group_id)
+                self._host.send(member, leader, Service.STRONG, encode_strong(removal_request))
             await asyncio.sleep(GIVE_UP_STEP_S)
             voters = [voter.node_id for voter in (await self._client.status(wait_s)).voters]
 
@@ -425,7 +451,8 @@ class GroupDeparture:
         items, _ = await self._client.items(LEAVING_PREFIX, wait_s)
         announced = {item.key.removeprefix(LEAVING_PREFIX): item.value for item in items}
         for record in self._host.placement.member_records():
-            incarnation = announced.get(record.node_id) or b""  # earlier versions announce none
+            # Earlier versions announce no incarnation.
+            incarnation = announced.get(record.node_id) or b""
             if incarnation.isdigit() and int(incarnation) < record.incarnation:
                 del announced[record.node_id]
         return list(announced)
@@ -443,19 +470,23 @@ class GroupDeparture:
     async def _erase_when_removed(self, hosted: HostedReplica) -> None:
         """Delete this node's copy, which the policy forbids, once another leader has committed a group without it."""
         late_at = self._clock() + ERASE_LATE_S
-        removed_at = None
+        # The removal was first seen in this term, when the log ended at this index. It is final once that is committed.
+        removal_term = None
+        removal_index = 0
         while hosted.name in self._host.names and not self._access.may_replicate_state(self._own):
             with suppress(NetworkError):
                 status = await self._client.status(max(TIMEOUT_S, self._least_wait_s))
-                members = [each.node_id for each in (*status.voters, *status.learners)]
+                members = [member.node_id for member in (*status.voters, *status.learners)]
                 if status.role != "leader" or hosted.name in (status.leader, *members):
-                    removed_at = None
+                    removal_term = None
                 else:
-                    if removed_at is None or removed_at[0] != status.term:
-                        removed_at = status.term, status.last_index
-                    if status.commit_index >= removed_at[1] and not self._access.may_replicate_state(self._own):
+                    if removal_term != status.term:
+                        removal_term = status.term
+                        removal_index = status.last_index
+                    if status.commit_index >= removal_index and not self._access.may_replicate_state(self._own):
                         await hosted.lifecycle.erase()
-                        late_at = self._clock() + ERASE_S  # if that has failed
+                        # If erasing has failed, the next iteration reports that.
+                        late_at = self._clock() + ERASE_S
             if self._clock() >= late_at:
                 reason = (
                     "the policy does not allow this node to hold a replica of the Raft store, but the store cannot "

@@ -52,10 +52,14 @@ from zmesh.state.strong.replica import RaftReplica, StrongServer
 
 logger = logging.getLogger("zmesh.strong")
 
-CHECK_S: Final = 1.5  # how long a member that starts waits for those that are up to say what they remember of it
-ASK_S: Final = 1.0  # between two requests to be admitted again
-MISSED_S: Final = 10.0  # a node without a log counts as a voter that is missing for so long after it was last asked
-NO_VOTE: Final = RaftLogEnd(UNKNOWN, UNKNOWN)  # a floor that no candidate's log reaches
+# A starting member waits this long for the running members to say what they remember of its disk.
+CHECK_S: Final = 1.5
+# A damaged member repeats its request for readmission at this interval.
+ASK_S: Final = 1.0
+# A node without a log reports itself as a missing voter for this long after the group last asked for it.
+MISSED_S: Final = 10.0
+# No candidate's log reaches this floor, so a node with it grants no vote.
+NO_VOTE: Final = RaftLogEnd(UNKNOWN, UNKNOWN)
 REMEDY: Final = (
     "The node catches up automatically once a majority of the other voters is running. If they are permanently lost, "
     "run 'zmesh raft recover'"
@@ -65,12 +69,15 @@ REMEDY: Final = (
 class ReplicaSettings(Struct, frozen=True):
     """The settings of a node that can be a member of the group."""
 
-    own: str  # the member's name: that of the node whose directory has ``storage``
-    storage: ReplicaStorage | None  # None if the node can store no file: it never becomes a member then
-    # returns the group's id and its founder's name, and blocks; None on a machine without the mesh's authority
+    # The member has the name of the node whose directory contains ``storage``.
+    own: str
+    # A node that cannot store files has None here, and never becomes a member.
+    storage: ReplicaStorage | None
+    # This blocking function returns the group's id and its founder's name. It is None without the mesh's authority.
     founder: Callable[[], tuple[bytes, str]] | None
     raft: RaftSettings
-    rng: random.Random  # draws the election timeouts
+    # The election timeouts are drawn from this generator.
+    rng: random.Random
     incarnation: int
     memory: VoterMemory
 
@@ -107,7 +114,7 @@ class ReplicaLifecycle:
         members_up: Callable[[], Sequence[str]],
         changed: Callable[[], None],
     ) -> None:
-        """``changed`` is called when ``replica`` has changed. ``source`` is that of this member's incidents."""
+        """Create a member without a replica. ``changed`` reports each change of it, and incidents name ``source``."""
         self.replica: RaftReplica | None = None
         self._settings = settings
         self._own = settings.own
@@ -126,13 +133,17 @@ class ReplicaLifecycle:
         self._file: ReplicaDisk | None = None
         self._file_task: asyncio.Task[None] | None = None
         self._is_leaving = False
-        self._damage = ""  # why the file must not be used
-        self._superseded_by = b""  # the recovered group for which the last file was set aside
+        # If the file must not be used, this has the reason.
+        self._damage = ""
+        # The last file was set aside for the recovered group with this id.
+        self._superseded_by = b""
         self._histories = HistoryExchange(self._own, settings.incarnation, storage, clock, self._tasks)
         self._check: _StartCheck | None = None
-        self._is_readmitted = False  # the log was emptied, and has not reached its floor yet
-        self._ask_at = 0.0  # when to ask for readmission again
-        self._missed_until = 0.0  # see ``MISSED_S``
+        # The log was emptied, and has not reached its floor yet.
+        self._is_readmitted = False
+        self._ask_readmission_at = 0.0
+        # The node reports itself as a missing voter until this time.
+        self._missed_until = 0.0
 
     @property
     def group_id(self) -> bytes:
@@ -203,7 +214,8 @@ class ReplicaLifecycle:
     async def _resume(self) -> None:
         file = await self._open()
         if self._settings.founder is not None and (file.group_id or self._damage):
-            with suppress(KeystoreError):  # the next start tries again
+            # If this fails, the next start tries again.
+            with suppress(KeystoreError):
                 await in_thread(self._write_founder_marker, self._settings.founder)
         if file.group_id and not self._damage:
             stored = await in_thread(self._histories.read, file.group_id)
@@ -218,7 +230,8 @@ class ReplicaLifecycle:
 
     def _write_founder_marker(self, founder: Callable[[], tuple[bytes, str]]) -> None:
         if not self._storage.read_founder_marker():
-            self._storage.write_founder_marker(founder()[0])
+            group_id, _ = founder()
+            self._storage.write_founder_marker(group_id)
 
     def _start_replica(self, file: ReplicaDisk, table: Mapping[str, History], floor: RaftLogEnd) -> None:
         if self._is_leaving:
@@ -275,14 +288,16 @@ class ReplicaLifecycle:
             self.begin(self._reset(self._file, group_id, term, leader))
 
     async def _reset(self, file: ReplicaDisk, group_id: bytes, term: int, leader: str) -> None:
-        floor = RaftLogEnd(term, UNKNOWN)  # until the leader has said how long its log is
+        # The floor stays unknown until the leader has said how long its log is.
+        floor = RaftLogEnd(term, UNKNOWN)
         await self._histories.write(StoredHistories(group_id=group_id, floor=floor))
         await file.reset(group_id, self._own, term, leader)
         self._damage = ""
         self._is_readmitted = True
         self._missed_until = self._clock() + MISSED_S
         self._start_replica(file, {}, floor)
-        self._histories.record_start()  # at once: it is later than all that others remember
+        # This start is recorded at once, because it is later than all that others remember.
+        self._histories.record_start()
 
     def _mark_invalid(self, reason: str) -> None:
         """Stop voting at once, and mark the file, so that it does not vote after a restart either."""
@@ -295,7 +310,8 @@ class ReplicaLifecycle:
         if replica is not None:
             await replica.close()
         await _wait_for(before, self._histories.saving)
-        await (await self._open()).mark_invalid(self._damage)
+        file = await self._open()
+        await file.mark_invalid(self._damage)
 
     # -- removal -------------------------------------------------------------------------------------------------------
 
@@ -373,9 +389,10 @@ class ReplicaLifecycle:
             )
 
     async def _recreate(self, replica: RaftReplica | None, group_id: bytes, now_ms: int) -> None:
-        """The id changes first. After a crash between the two writes, the replica has no leader, and can recover again.
+        """Rewrite the file as a snapshot of a new group, in which this member is the only voter.
 
-        In the other order it would be a sole voter that the members of the old group take for one of their own.
+        The id changes first. After a crash between the two writes, the replica has no leader, and can recover again. In
+        the other order it would be a sole voter that the members of the old group take for one of their own.
         """
         if replica is not None:
             await replica.close()
@@ -385,7 +402,8 @@ class ReplicaLifecycle:
             file = await self._open()
             stored = file.take_stored()
             await in_thread(replay, file.contents.store, stored.first, stored.batches, stored.point.index)
-            end = stored.first + count_entries(stored.batches)  # beyond the log, so that the snapshot replaces it
+            # The snapshot lies beyond the end of the log, so that it replaces the whole log.
+            end = stored.first + count_entries(stored.batches)
             term = stored.batches[-1].term if stored.batches else stored.point.term
             await file.change_group(group_id)
             point = SnapshotPoint(end, term, *Configuration((self._own,)))
@@ -441,8 +459,9 @@ class ReplicaLifecycle:
             return True
         if table is not None:
             self._histories.detector.merge(node_id, table)
-        if isinstance(message, VoteRequest) and not message.term:
-            self._send(node_id, encode_raft(VoteAnswer(message.group_id, 0, False, True)), is_election=True)
+        is_history_request = isinstance(message, VoteRequest) and not message.term
+        if is_history_request:
+            self._send(node_id, _encode_history_answer(group_id), is_election=True)
         elif self._check is not None:
             self._check.heard[node_id] = message
             self._continue_start_check(self._clock(), self._check, self.replica)
@@ -467,7 +486,8 @@ class ReplicaLifecycle:
 
     def _receive_without_replica(self, node_id: str, message: RaftMessage, table: Mapping[str, History]) -> None:
         """Handle a message while no replica runs."""
-        if self._is_leaving:  # a member that has stopped has not lost its log
+        # A member that has only stopped must not conclude that it has lost its log.
+        if self._is_leaving:
             return
         if self._damage:
             if isinstance(message, Append | SnapshotPiece):
@@ -475,7 +495,8 @@ class ReplicaLifecycle:
         elif isinstance(message, Append | SnapshotPiece):
             self.begin(self._join(node_id, message, table))
         elif self._file is None and self._storage.exists():
-            self.begin(self._resume())  # it could not be opened before
+            # The file could not be opened before, so this is another attempt.
+            self.begin(self._resume())
         elif isinstance(message, VoteRequest | TimeoutNow) and not self._is_busy:
             self._missed_until = self._clock() + MISSED_S
 
@@ -499,7 +520,7 @@ class ReplicaLifecycle:
         return [name for name in names if name != self._own]
 
     def _continue_start_check(self, now: float, check: _StartCheck, replica: RaftReplica) -> None:
-        """Ask the members that are up what they remember. A request for a vote in term 0 is refused by all versions."""
+        """Ask the running members what they remember of this disk, and end the check once enough have answered."""
         configuration = replica.status().configuration
         unheard = [name for name in self._others(replica) if name not in check.heard and self._is_up(name)]
         is_only_voter = configuration.electorate == (self._own,)
@@ -514,12 +535,12 @@ class ReplicaLifecycle:
         for name in unheard:
             if now >= check.ask_at.get(name, 0.0):
                 check.ask_at[name] = now + SEND_TABLE_S
-                self._send(name, encode_raft(VoteRequest(self.group_id, 0, 0, 0, True, False)), is_election=True)
+                self._send(name, _encode_history_request(self.group_id), is_election=True)
 
     # -- time ----------------------------------------------------------------------------------------------------------
 
     def reconcile(self, now: float) -> None:
-        """Call this about every 250 ms."""
+        """Advance the current state, and update the incidents. Call this about every 250 ms."""
         if self.replica is not None and self.replica.damage:
             self._mark_invalid(self.replica.damage)
         replica = self.replica
@@ -527,8 +548,9 @@ class ReplicaLifecycle:
             self._continue_start_check(now, self._check, replica)
         elif replica is not None and self._histories.detector.has_begun:
             self._histories.save_if_due(now, replica)
-        elif self._damage and now >= self._ask_at:  # the group may have removed this node, and write to it no more
-            self._ask_at = now + ASK_S
+        elif self._damage and now >= self._ask_readmission_at:
+            # The node must ask on its own, because the group may have removed it, and no longer write to it.
+            self._ask_readmission_at = now + ASK_S
             for name in self._members_up():
                 self._ask_for_readmission(name, self.group_id)
         if replica is not None and self._is_readmitted and replica.machine.has_reached(self._histories.floor):
@@ -592,9 +614,23 @@ class _StartCheck:
     """A member that has started, and neither votes nor follows until others have said what they remember of it."""
 
     def __init__(self) -> None:
-        self.heard: dict[str, RaftMessage] = {}  # by member: its last message, which waits
+        # Each member's last message waits here until the check has ended.
+        self.heard: dict[str, RaftMessage] = {}
         self.ask_at: dict[str, float] = {}
         self.until = float("inf")
+
+
+def _encode_history_request(group_id: bytes) -> bytes:
+    """Encode the question what a member remembers of this disk.
+
+    On the wire it is a pre-vote for term 0. All versions refuse that, and a member attaches its histories to each vote.
+    """
+    return encode_raft(VoteRequest(group_id, term=0, last_index=0, last_term=0, is_pre_vote=True, is_transfer=False))
+
+
+def _encode_history_answer(group_id: bytes) -> bytes:
+    """Encode the refusal that answers ``_encode_history_request``. The histories are attached when it is sent."""
+    return encode_raft(VoteAnswer(group_id, term=0, is_granted=False, is_pre_vote=True))
 
 
 def _floor_of(message: Append | SnapshotPiece) -> RaftLogEnd:

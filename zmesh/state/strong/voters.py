@@ -14,21 +14,26 @@ from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.state.protocol.kv_store import KeyValue
 from zmesh.state.protocol.raft.messages import Configuration
 
-VOTERS_PREFIX: Final = "~voters/"  # the keys of ``VoterPlan``
+# The store keeps its ``VoterPlan`` in keys with this prefix.
+VOTERS_PREFIX: Final = "~voters/"
 PAST_VOTERS_KEY: Final = f"{VOTERS_PREFIX}seniors"
-CHOICE_PREFIX: Final = f"{VOTERS_PREFIX}choice/"  # then comes a node's name
-# the values of those keys
+# An operator's choice is stored under this prefix and the node's name, with one of the two values below.
+CHOICE_PREFIX: Final = f"{VOTERS_PREFIX}choice/"
 ADDED = b"add"
 REMOVED = b"remove"
 
-SPREAD_VOTERS: Final = 5  # unless a setting says otherwise: any two machines may fail
-MIN_VOTERS: Final = 3  # voters that outlast a failure; and so many nodes have a copy, even if only one of them votes
-MAX_MEMBERS: Final = 16  # above this, former voters lose their copies: the leader sends each write to all
+# By default, this many machines vote, so that any two may fail.
+SPREAD_VOTERS: Final = 5
+# This many voters are needed to survive a failure. As many nodes have a replica, even if only one of them votes.
+MIN_VOTERS: Final = 3
+# Above this many members, former voters lose their replicas, because the leader sends each write to all members.
+MAX_MEMBERS: Final = 16
 MAX_PAST_VOTERS: Final = 64
 SHORTLIST: Final = 32  # The planner runs several times per second, so it considers only about so many machines.
-PROBATION_DIVISOR: Final = 5  # a former voter proves itself for this part of the time that it was away
+# The probation of a former voter is the time that it was away, divided by this number.
+PROBATION_DIVISOR: Final = 5
 
-# The lower, the likelier that a node stays.
+# A node with a lower rank is more likely to stay.
 RANKS: Final[Mapping[int, int]] = {
     VoterPreference.STAYS: 0,
     VoterPreference.NAMED: 0,
@@ -41,13 +46,20 @@ NEVER_RANK: Final = 3
 class VoterSettings(Struct, frozen=True):
     """The times of ``VoterPlanner``."""
 
-    settle_s: float = 2.0  # how long a node must be up before it is added
-    stay_s: float = 60.0  # and, at most, before it gets a vote, since it may be a short program
-    replace_after_s: float = 10.0  # how long a member must be gone before a spare node replaces it,
-    drop_after_s: float = 60.0  # and before it is removed without a replacement, if there is no spare node
-    await_spare_s: float = 300.0  # how long a reduction to one voter can be postponed; scripts may come and go forever
-    together_s: float = 5.0  # a voter that leaves trusts a node that has started no later than this after it
-    relayed_s: float = 20.0  # how long a voter keeps its vote with relays: those outlast a short fault by some seconds
+    # A node must be up for this long before it is added as a learner.
+    settle_s: float = 2.0
+    # Its probation before it gets a vote lasts at most this long. It may be a short-lived program.
+    stay_s: float = 60.0
+    # A spare node replaces a member that has been gone for this long.
+    replace_after_s: float = 10.0
+    # Without a spare node, a member is removed once it has been gone for this long.
+    drop_after_s: float = 60.0
+    # A reduction to one voter is postponed at most this long, because scripts may come and go forever.
+    await_spare_s: float = 300.0
+    # A leaving voter trusts a node that has started at most this much later than itself.
+    together_s: float = 5.0
+    # A voter that needs relays keeps its vote for this long, because relays outlast a short fault by some seconds.
+    relayed_s: float = 20.0
 
 
 class AvailableNode(NamedTuple):
@@ -55,16 +67,21 @@ class AvailableNode(NamedTuple):
 
     name: str
     zone: str
-    incarnation: int  # the oldest nodes are likely to stay
-    machine: str  # nodes on the same machine fail together
+    # The oldest nodes, which have the lowest incarnations, are the most likely to stay.
+    incarnation: int
+    # Nodes on the same machine fail together.
+    machine: str
     voter_preference: int = VoterPreference.NAMED
-    voter_count: int = 0  # the number that it asks for; 0 for none
-    is_relayed: bool = False  # the voters cannot dial it: it may be a laptop, and it depends on its relays
+    # The node asks for this many voters. 0 means that it has no such setting.
+    voter_count: int = 0
+    # The voters cannot dial this node. It may be a laptop, and it depends on its relays.
+    is_relayed: bool = False
 
     @classmethod
     def of(cls, record: NodeRecord) -> AvailableNode:
         voter_preference = record.voter_preference
-        if voter_preference not in RANKS and voter_preference != VoterPreference.NO_VOTE:  # it is of another version
+        # A node of another version may announce an unknown preference. Its name then decides.
+        if voter_preference not in RANKS and voter_preference != VoterPreference.NO_VOTE:
             voter_preference = VoterPreference.UNNAMED if "/" in record.node_id else VoterPreference.NAMED
         name = record.node_id
         is_relayed = bool(record.via)
@@ -80,7 +97,7 @@ class AvailableNode(NamedTuple):
 def available_nodes(
     records: Sequence[NodeRecord], voters: Container[str], is_direct: Callable[[str], bool]
 ) -> list[AvailableNode]:
-    """The nodes that may hold the store, of those that are up. ``is_direct``: this node reaches one without a relay.
+    """Select the running nodes that may hold the store. ``is_direct`` tells whether a node is reached without a relay.
 
     A node takes a relay as soon as any member cannot dial it, even a passing laptop. So having a relay is not enough to
     count as relayed: the voters must need it.
@@ -105,23 +122,23 @@ def _is_hidden(voter: NodeRecord, voting: Sequence[NodeRecord], records: Sequenc
     If two voters cannot dial each other, the network between them is cut, and neither is the worse voter. While one
     machine has all votes, it counts as hidden if none of the members that could vote instead can dial it.
     """
-    others = [each for each in voting if each.machine != voter.machine]
+    others = [other for other in voting if other.machine != voter.machine]
     if others:
         return any(
-            voter.node_id in each.relayed_members and each.node_id not in voter.relayed_members for each in others
+            voter.node_id in other.relayed_members and other.node_id not in voter.relayed_members for other in others
         )
     learners = [
-        each
-        for each in records
-        if each.machine != voter.machine
-        and each.strong is StrongPart.MEMBER
-        and each.voter_preference != VoterPreference.NO_VOTE
+        other
+        for other in records
+        if other.machine != voter.machine
+        and other.strong is StrongPart.MEMBER
+        and other.voter_preference != VoterPreference.NO_VOTE
     ]
-    return bool(learners) and all(voter.node_id in each.relayed_members for each in learners)
+    return bool(learners) and all(voter.node_id in other.relayed_members for other in learners)
 
 
 def relayed_members(records: Sequence[NodeRecord], is_relayed: Callable[[str], bool]) -> tuple[str, ...]:
-    """The value of ``NodeRecord.relayed_members``. ``is_relayed``: this node reaches a node through a relay."""
+    """Return the members that this node reaches only through a relay, for ``NodeRecord.relayed_members``."""
     members = [record.node_id for record in records if record.strong is StrongPart.MEMBER]
     return tuple(sorted(filter(is_relayed, members)))[:MAX_VOTERS]
 
@@ -136,8 +153,10 @@ class PlannedMembers(NamedTuple):
 class VoterPlan(NamedTuple):
     """What the store itself holds about its voters, so that every leader plans the same."""
 
-    past_voters: tuple[str, ...] = ()  # the nodes that have had a vote, in the order in which they first got it
-    choices: Mapping[str, bool] = {}  # the nodes that an operator has added or removed
+    # These nodes have had a vote, in the order in which they first got it.
+    past_voters: tuple[str, ...] = ()
+    # An operator has added (True) or removed (False) these nodes.
+    choices: Mapping[str, bool] = {}
 
     @classmethod
     def of(cls, items: Iterable[KeyValue]) -> VoterPlan:
@@ -148,14 +167,18 @@ class VoterPlan(NamedTuple):
             for key, value in values.items()
             if key.startswith(CHOICE_PREFIX)
         }
-        return cls(tuple(bytes(values.get(PAST_VOTERS_KEY, b"")).decode(errors="replace").split()), choices)
+        past_voters = bytes(values.get(PAST_VOTERS_KEY, b"")).decode(errors="replace").split()
+        return cls(tuple(past_voters), choices)
 
     def is_added(self, name: str) -> bool:
         return self.choices.get(name, False)
 
     def is_removed(self, name: str) -> bool:
-        """Removing a machine's name also removes the numbered nodes below it."""
-        return not self.choices.get(name, self.choices.get(name.partition("/")[0], True))
+        """Whether an operator has removed the node. Without a choice for the node, that for its machine applies."""
+        if name in self.choices:
+            return not self.choices[name]
+        machine, _, _ = name.partition("/")
+        return not self.choices.get(machine, True)
 
     def may_vote(self, node: AvailableNode) -> bool:
         return node.voter_preference != VoterPreference.NO_VOTE and not self.is_removed(node.name)
@@ -173,11 +196,11 @@ class VoterPlan(NamedTuple):
         )
 
     def seniority(self, name: str) -> int:
-        """The lower, the earlier the node has had a vote."""
+        """A sort key that is lower for a node that got its first vote earlier."""
         return self.past_voters.index(name) if name in self.past_voters else MAX_PAST_VOTERS
 
     def seniority_of_machine(self, name: str) -> int:
-        """The same for the machine, whose nodes may get each other's numbers when they restart."""
+        """Like ``seniority``, but for the node's machine, whose nodes may swap their numbers when they restart."""
         machines = [past_voter.partition("/")[0] for past_voter in self.past_voters]
         machine = name.partition("/")[0]
         return machines.index(machine) if machine in machines else MAX_PAST_VOTERS
@@ -188,30 +211,35 @@ class _RelayedNodes:
 
     def __init__(self, settings: VoterSettings) -> None:
         self._settings = settings
-        self._from: dict[str, float] = {}  # when each begins to count
-        self._direct_since: dict[str, float] = {}  # of those that still count
+        # Each of these nodes counts as relayed from the given time.
+        self._relayed_from: dict[str, float] = {}
+        # These nodes still count as relayed, but have been directly reachable since the given time.
+        self._direct_since: dict[str, float] = {}
 
     def see(self, now: float, available: Sequence[AvailableNode], voters: Container[str]) -> None:
-        before = self._from
+        before = self._relayed_from
         direct_since = self._direct_since
-        self._from = {}
+        self._relayed_from = {}
         self._direct_since = {}
         for node in available:
             name = node.name
             if node.is_relayed:
                 delay_s = self._settings.relayed_s if name in voters else 0.0
-                self._from[name] = before.get(name, now + delay_s)
+                self._relayed_from[name] = before.get(name, now + delay_s)
             elif name in before and name not in voters:
                 since = direct_since.get(name, now)
                 if now - since < min(self._settings.stay_s, since - before[name]):
-                    self._from[name] = before[name]
+                    self._relayed_from[name] = before[name]
                     self._direct_since[name] = since
 
     def marked(self, now: float, nodes: Sequence[AvailableNode], voters: Container[str]) -> list[AvailableNode]:
-        """Voters begin to count together, or the last of them would get all votes for a moment."""
-        is_due = all(at <= now for at in self._from.values())
+        """Return the nodes with ``is_relayed`` set as it counts now.
+
+        Voters begin to count together, or the last of them would get all votes for a moment.
+        """
+        is_due = all(at <= now for at in self._relayed_from.values())
         return [
-            node._replace(is_relayed=is_due or node.name not in voters) if node.name in self._from else node
+            node._replace(is_relayed=is_due or node.name not in voters) if node.name in self._relayed_from else node
             for node in nodes
         ]
 
@@ -230,7 +258,8 @@ class _SpareNodes:
         self._last_waited_at = -inf
 
     def see(self, now: float, available: Sequence[AvailableNode], voters: Collection[str]) -> None:
-        if len(voters) >= MIN_VOTERS:  # otherwise there is no reduction to postpone
+        # With fewer voters, there is no reduction to postpone.
+        if len(voters) >= MIN_VOTERS:
             self._last_seen |= {node.name: (node, now) for node in available if not node.is_relayed}
         self._last_seen = {
             name: (node, seen_at)
@@ -244,10 +273,18 @@ class _SpareNodes:
 
     def keep_waiting(self, now: float) -> bool:
         """Record that the leader is waiting for a spare node. Returns False once that wait has timed out."""
-        if now - self._last_waited_at > self._settings.replace_after_s:  # the previous wait has ended
+        # After such a long gap, the previous wait has ended, and a new one begins.
+        if now - self._last_waited_at > self._settings.replace_after_s:
             self._waiting_since = now
         self._last_waited_at = now
         return now - self._waiting_since < self._settings.await_spare_s
+
+
+class _CountRequest(Struct, frozen=True):
+    """The number of voters that a node asks for, and when that node was last up."""
+
+    count: int
+    seen_at: float
 
 
 class VoterPlanner:
@@ -262,14 +299,16 @@ class VoterPlanner:
     def __init__(self, settings: VoterSettings) -> None:
         self._settings = settings
         self._began_at: float | None = None
-        self._grown_at = -inf  # when a single voter became three, on the way to more
+        # A single voter last became three at this time, on the way to more.
+        self._grown_at = -inf
         self._up_since: dict[str, float] = {}
-        self._gone_since: dict[str, float] = {}  # of the members
-        self._voted: dict[str, float] = {}  # the voters that this node has seen, in order, and when each was last up
-        self._away_s: dict[str, float] = {}  # how long each of them was away before it came back
-        self._requested_counts: dict[
-            str, tuple[int, float]
-        ] = {}  # by node: the number that it asks for, and when it last did
+        # Only members are tracked while they are gone.
+        self._gone_since: dict[str, float] = {}
+        # These are the voters that this node has seen, in order. Each maps to the time when it was last up.
+        self._voted: dict[str, float] = {}
+        # Each of them was away for this long before it came back.
+        self._away_s: dict[str, float] = {}
+        self._requested_counts: dict[str, _CountRequest] = {}
         self._relayed = _RelayedNodes(settings)
         self._spares = _SpareNodes(settings)
 
@@ -287,8 +326,8 @@ class VoterPlanner:
         # The last call may be long ago, and the nodes that were up then have been up until now.
         self._voted |= {name: now for name in self._voted if name in self._up_since}
         self._requested_counts |= {
-            name: (requested_count[0], now)
-            for name, requested_count in self._requested_counts.items()
+            name: _CountRequest(request.count, now)
+            for name, request in self._requested_counts.items()
             if name in self._up_since
         }
         for node in available:
@@ -304,22 +343,24 @@ class VoterPlanner:
         names = self._up_since
         # A member may return while another node leads. Its next outage must not count from the previous one.
         self._gone_since = {name: since for name, since in self._gone_since.items() if name not in names}
-        lately = now - self._settings.drop_after_s
+        cutoff = now - self._settings.drop_after_s
         self._requested_counts = {
-            name: requested_count
-            for name, requested_count in self._requested_counts.items()
-            if requested_count[1] > lately and name not in names
+            name: request
+            for name, request in self._requested_counts.items()
+            if request.seen_at > cutoff and name not in names
         }
-        self._requested_counts |= {node.name: (node.voter_count, now) for node in available if node.voter_count}
+        self._requested_counts |= {
+            node.name: _CountRequest(node.voter_count, now) for node in available if node.voter_count
+        }
 
     @property
     def requested_count(self) -> tuple[int, str]:
         """The largest number of voters that a node asks for, and that node; (0, "") if none has the setting."""
-        return max(((count, name) for name, (count, _) in self._requested_counts.items()), default=(0, ""))
+        return max(((request.count, name) for name, request in self._requested_counts.items()), default=(0, ""))
 
     def _max_voters(self, voters: Sequence[str]) -> int:
         """The ``count`` for ``choose_voters``. Only the setting of a voter can reduce the number of voters."""
-        count = self.requested_count[0]
+        count, _ = self.requested_count
         if not count or any(name in self._requested_counts for name in voters):
             return count
         return max(count, len(voters))
@@ -329,10 +370,10 @@ class VoterPlanner:
     def past_voters(self, stored: Sequence[str]) -> tuple[str, ...]:
         """The stored past voters, and then the other voters that this node has seen."""
         past_voters = list(dict.fromkeys((*stored, *self._voted)))
-        gone = (
-            [name for name in past_voters if name not in self._up_since] if len(past_voters) > MAX_PAST_VOTERS else []
-        )
-        forgotten = gone[: len(past_voters) - MAX_PAST_VOTERS]
+        excess = len(past_voters) - MAX_PAST_VOTERS
+        if excess <= 0:
+            return tuple(past_voters)
+        forgotten = [name for name in past_voters if name not in self._up_since][:excess]
         return tuple(name for name in past_voters if name not in forgotten)[:MAX_PAST_VOTERS]
 
     def plan_next(
@@ -354,6 +395,8 @@ class VoterPlanner:
         voter_plan = voter_plan._replace(past_voters=self.past_voters(voter_plan.past_voters))
         gone = [name for name in present.members if name not in self._up_since]
         self._gone_since = {name: self._gone_since.get(name, now) for name in gone}
+        # The candidates narrow in steps. A *fit* node is undamaged, a *settled* one may become a learner, a *proven*
+        # one has passed its probation, and an *able* one also has the log.
         fit = [node for node in self._relayed.marked(now, available, present.voters) if node.name not in damaged]
         if successors is None:
             settled = [node for node in fit if node.name in present.voters or self._has_settled(now, node, voter_plan)]
@@ -362,10 +405,12 @@ class VoterPlanner:
             settled = [node for node in fit if node.name in successors]
             proven = settled
         count = self._max_voters(present.voters)
+        # These nodes will be the voters once they have the log.
         soon = choose_voters(proven, voter_plan, count)
         desired = list(dict.fromkeys((*soon, *choose_voters(settled, voter_plan, count))))
         members = self._members(now, present, desired, settled, damaged, voter_plan)
-        if missing := [name for name in members if name not in present.members]:  # they get the log before they vote
+        # New members get the log as learners before they vote.
+        if missing := [name for name in members if name not in present.members]:
             return PlannedMembers(present.voters, (*present.learners, *missing))
         ready = [node.name for node in proven if is_ready.get(node.name) and (node.name in soon or not node.is_relayed)]
         able = [node for node in proven if node.name in present.voters or node.name in ready]
@@ -413,7 +458,9 @@ class VoterPlanner:
         gone_s = now - max(self._gone_since[name] for name in gone)
         # Three voters that are all up outlast a failure, and three of five do not.
         is_safer = len(voters) >= MIN_VOTERS and 2 * (len(gone) + 1) > len(present.voters)
-        return gone_s < (self._settings.drop_after_s if is_fewer and not is_safer else self._settings.replace_after_s)
+        if is_fewer and not is_safer:
+            return gone_s < self._settings.drop_after_s
+        return gone_s < self._settings.replace_after_s
 
     def _awaits_spare(
         self,
@@ -459,7 +506,9 @@ class VoterPlanner:
             used = [node.machine for node in settled if node.name in members]
             best = min(others, key=lambda node: (node.machine in used, node.is_relayed, node.rank, node.incarnation))
             members.append(best.name)
-        return members + [name for name in remaining if name not in members][: max(0, MIN_VOTERS - len(members))]
+        # Members that are down keep the places for which there is no running node.
+        vacancies = max(0, MIN_VOTERS - len(members))
+        return members + [name for name in remaining if name not in members][:vacancies]
 
     def _has_settled(self, now: float, node: AvailableNode, voter_plan: VoterPlan) -> bool:
         return voter_plan.is_added(node.name) or now - self._up_since[node.name] >= self._settings.settle_s
@@ -472,7 +521,7 @@ class VoterPlanner:
         available: Sequence[AvailableNode],
         voter_plan: VoterPlan,
     ) -> bool:
-        """Whether a node is no short program. Two of those with a vote each would be a majority, lost with them."""
+        """Whether a node has passed its probation. Two short-lived voters would take the majority with them."""
         if node.name in present.voters or voter_plan.is_added(node.name):
             return True
         if node.voter_preference == VoterPreference.STAYS and not any(
@@ -482,7 +531,10 @@ class VoterPlanner:
         return self._unproven_s(now, node.name, voter_plan) <= 0
 
     def _unproven_s(self, now: float, name: str, voter_plan: VoterPlan) -> float:
-        """How much longer a node must stay: in all, as long as this one had been up before it came, or ``stay_s``."""
+        """Return the rest of a node's probation.
+
+        The probation is as long as this node had been up before the other one came, but at most ``stay_s``.
+        """
         since = self._up_since[name]
         needed_s = since - (self._began_at or 0.0)
         if name in voter_plan.past_voters:
@@ -506,7 +558,7 @@ class VoterPlanner:
 
         def is_trusted(node: AvailableNode) -> bool:
             if node.is_relayed and not (own.is_relayed or voter_plan.is_added(node.name)):
-                return False  # it may be asleep when this one returns
+                return False  # It may be a laptop that is asleep when this node returns.
             if (
                 node.name in voter_plan.past_voters
                 or voter_plan.is_added(node.name)
@@ -522,7 +574,7 @@ class VoterPlanner:
 
 
 def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: int) -> list[str]:
-    """An odd number of these nodes: with one more, each decision would need another vote, and outlast no more failures.
+    """Choose an odd number of voters. An even number would need a larger majority, and tolerate no more failures.
 
     ``count`` is the maximum, or 0 for the default. Each machine has one vote. Votes on two machines would outlast the
     loss of only one of them, as votes on one do; so with fewer than three machines, all votes are on the first. Relayed
@@ -532,7 +584,8 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: 
     if not allowed:
         return []
     added = [node for node in allowed if voter_plan.is_added(node.name)]
-    rank = allowed[0].rank  # nodes that are less likely to stay get no vote beside this one
+    # Nodes that are less likely to stay than the best one get no vote beside it.
+    rank = allowed[0].rank
     has_direct = not all(node.is_relayed for node in allowed)
     usable = [node for node in allowed if node in added or not (node.is_relayed and has_direct)]
     candidates = [
@@ -540,18 +593,19 @@ def choose_voters(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, count: 
         for node in usable
         if node in added
         or node.rank <= max(rank, RANKS[VoterPreference.UNNAMED])
-        or voter_plan.seniority_of_machine(node.name)
-        < MAX_PAST_VOTERS  # a server with only workers loses no vote to a laptop
+        # A server that has voted before does not lose its vote to a laptop, even if it runs only workers.
+        or voter_plan.seniority_of_machine(node.name) < MAX_PAST_VOTERS
     ]
     chosen = _one_of_each_machine(candidates, voter_plan, count or SPREAD_VOTERS)
     if len(chosen) < MIN_VOTERS:
         first = chosen[0]
         chosen = [node for node in candidates if node.machine == first.machine and node.rank <= first.rank]
         chosen = chosen[: count or MIN_VOTERS]
-    size = max(_odd(len(chosen)), _odd(len(added) + 1))  # the number of added nodes is rounded up
+    # The number of nodes that the operator has added is rounded up to an odd number.
+    size = max(_round_down_to_odd(len(chosen)), _round_down_to_odd(len(added) + 1))
     spare = _one_of_each_machine(candidates, voter_plan, size) if len(added) > 1 else []
     names = list(dict.fromkeys(node.name for node in (*added, *chosen, *spare, *allowed)))
-    return names[: _odd(min(size, len(names)))]
+    return names[: _round_down_to_odd(min(size, len(names)))]
 
 
 def shortlist(
@@ -598,7 +652,7 @@ def _one_of_each_machine(nodes: Sequence[AvailableNode], voter_plan: VoterPlan, 
     return chosen
 
 
-def _odd(number: int) -> int:
+def _round_down_to_odd(number: int) -> int:
     return number if number % 2 else number - 1
 
 
