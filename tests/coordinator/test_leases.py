@@ -6,7 +6,8 @@ import pytest
 
 from tests.support.directed import directed
 from zmesh.coordinator.leases import LeaseValidityTable
-from zmesh.state.protocol.kv_store import GRACE, KeyValue
+from zmesh.state.protocol.kv_store import KeyValue
+from zmesh.state.protocol.lease_clocks import GRACE
 
 pytestmark = pytest.mark.computes
 

@@ -23,7 +23,7 @@ from zmesh.state.protocol.kv_store import Get, KeyValue, KeyValueStore, Put, Txn
 from zmesh.state.strong.client import requests as module
 from zmesh.state.strong.client.requests import GroupRequests, MemberRequest
 from zmesh.state.strong.client.watches import WatchClient
-from zmesh.state.strong.replica import WatchServer
+from zmesh.state.strong.server import WatchServer
 from zmesh.state.strong.store import ChangesGone
 
 

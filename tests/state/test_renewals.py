@@ -9,9 +9,9 @@ from zmesh.base.incidents import IncidentLog
 from zmesh.errors import MinorityPartition, NotJoined
 from zmesh.node.network import node_of
 from zmesh.state.protocol.kv_codec import RenewLeases
-from zmesh.state.protocol.kv_store import HeldLease
+from zmesh.state.protocol.lease_clocks import HeldLease
+from zmesh.state.strong.client.held_leases import HeldLeases
 from zmesh.state.strong.client.requests import GroupRequests
-from zmesh.state.strong.store import HeldLeases
 
 pytestmark = pytest.mark.computes
 

@@ -22,9 +22,8 @@ from zmesh.state.protocol.kv_codec import (
 )
 from zmesh.state.protocol.kv_store import KeyValueStore, Put, Txn, TxnDone
 from zmesh.state.strong import store as module
-from zmesh.state.strong.client import StrongClient
 from zmesh.state.strong.client.requests import GroupRequests, MemberRequest
-from zmesh.state.strong.client.store import IN_FLIGHT
+from zmesh.state.strong.client.store import IN_FLIGHT, StrongClient
 from zmesh.state.strong.client.watches import WatchClient
 
 

@@ -12,7 +12,8 @@ import pytest
 
 from tests.state.protocol.crdt.reference import state
 from tests.support.former_writers import COUNTER, NUMBER, add_former_writers, former_writer
-from zmesh.state.protocol.crdt import CausalContext, Dot, KeyDelta, Shard
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import KeyDelta, Shard
 from zmesh.state.weak.disk import FileDisk, changes_of
 from zmesh.state.weak.redaction import UnreadableValues
 

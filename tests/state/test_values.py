@@ -12,7 +12,7 @@ import pytest
 from tests.state.protocol.crdt.reference import join
 from tests.support.census import blocks_kept_by
 from zmesh.state.api.codec import decode_value, encode_value
-from zmesh.state.protocol import crdt
+from zmesh.state.protocol import crdt, crdt_values
 from zmesh.state.protocol.crdt import ItemKind, Items, Shard
 from zmesh.state.values import PartsView
 
@@ -30,7 +30,7 @@ class Watched:
         self.view = PartsView(KEY, ItemKind.MAP, self.parts, self.decode, lambda: self.now_ms)
 
     def parts(self, items: Items, now_ms: int) -> dict[bytes, bytes | int]:
-        return {name: item.value for name, item in crdt.fields(items, now_ms).items()}
+        return {name: item.value for name, item in crdt_values.fields(items, now_ms).items()}
 
     def decode(self, name: bytes, data: bytes | int) -> tuple[bytes, Any]:
         return name, decode_value(data)

@@ -20,7 +20,8 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ShardDigest,
     ShardPage,
 )
-from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Dot, ItemKind, KeyDelta, Shard
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import CrdtItem, ItemKind, KeyDelta, Shard
 from zmesh.state.weak.access_check import HAND_OVER_S, WeakAccessCheck
 
 POLICY = read_policy(

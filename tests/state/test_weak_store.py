@@ -9,7 +9,8 @@ import pytest
 import zmesh
 from tests.support.directed import directed
 from zmesh.state.protocol.anti_entropy_messages import Digest, Push, ReadRequest, ShardDigest
-from zmesh.state.protocol.crdt import CausalContext, shard_of
+from zmesh.state.protocol.causal_context import CausalContext
+from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.placement import Placement, PlacementCandidate
 from zmesh.state.weak.rollback_detection import IncompleteShards
 

@@ -30,17 +30,9 @@ from zmesh.state.protocol.anti_entropy_codec import (
     encode_anti_entropy,
 )
 from zmesh.state.protocol.anti_entropy_messages import ReadRequest
-from zmesh.state.protocol.crdt import (
-    SHARDS,
-    Commit,
-    CrdtItem,
-    Dot,
-    HybridClock,
-    ItemKind,
-    Shard,
-    put_versioned,
-    shard_of,
-)
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import SHARDS, Commit, CrdtItem, ItemKind, Shard, shard_of
+from zmesh.state.protocol.crdt_values import HybridClock, put_versioned
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.placement import Placement, PlacementCandidate
 from zmesh.state.weak.disk import MemoryDisk, changes_of, restore

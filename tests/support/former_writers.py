@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from hashlib import blake2b
 
-from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, KeyDelta, Shard, shard_of
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import CrdtItem, ItemKind, KeyDelta, Shard, shard_of
 from zmesh.state.values import HEAD
 
 COUNTER = "starts"

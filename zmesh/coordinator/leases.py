@@ -20,18 +20,8 @@ from zmesh.base.incidents import IncidentKind, IncidentLog
 from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.errors import NetworkError
 from zmesh.state.api.locks import Lock
-from zmesh.state.protocol.kv_store import (
-    GRACE,
-    RENEWALS,
-    Compare,
-    CompareTarget,
-    Delete,
-    KeyValue,
-    Operation,
-    Put,
-    Relation,
-    Txn,
-)
+from zmesh.state.protocol.kv_store import Compare, CompareTarget, Delete, KeyValue, Operation, Put, Relation, Txn
+from zmesh.state.protocol.lease_clocks import GRACE, RENEWALS
 from zmesh.state.strong.access_check import WORK
 from zmesh.state.strong.store import ANSWER_S, StrongStore, change, lease_of
 

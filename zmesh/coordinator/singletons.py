@@ -35,7 +35,8 @@ from zmesh.coordinator.leases import AdaptiveLease
 from zmesh.coordinator.retry import STEADY_BACKOFF, retry_until_available
 from zmesh.errors import LockLost, MinorityPartition, NetworkError, Refused, UsageError
 from zmesh.state.api.locks import Lock, checked_lock_name, checked_lock_ttl
-from zmesh.state.protocol.kv_store import GRACE, Delete, KeyValue, Put, Txn
+from zmesh.state.protocol.kv_store import Delete, KeyValue, Put, Txn
+from zmesh.state.protocol.lease_clocks import GRACE
 from zmesh.state.strong.access_check import WORK
 from zmesh.state.strong.store import ANSWER_S, RELEASE_S, StrongStore, change
 

@@ -29,7 +29,8 @@ from zmesh.state.lost_writes import LostWrites, missing_writes, skip_lost_dots
 from zmesh.state.protocol.anti_entropy.copies import LOST_AFTER_S
 from zmesh.state.protocol.anti_entropy.effects import QuorumRefused, ReadAnswered
 from zmesh.state.protocol.anti_entropy_messages import ReadAnswer, ReadRequest
-from zmesh.state.protocol.crdt import SHARDS, Dot, ItemKind, Shard
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import SHARDS, ItemKind, Shard
 from zmesh.state.protocol.interests import Need
 from zmesh.state.protocol.kv_store import Delete, Get, Put, ReadResult, Txn
 from zmesh.state.protocol.placement import QuorumTally

@@ -19,7 +19,8 @@ from zmesh.messaging.runtime import NodeRuntime
 from zmesh.registry.registry import Registry
 from zmesh.security.crypto.certificates import is_ephemeral
 from zmesh.state.causal_history import CausalAnnouncer, CausalPast
-from zmesh.state.protocol.crdt import MAX_SUM, CausalContext, Count, Dot, ItemKind, Shard, shard_of
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import MAX_SUM, Count, ItemKind, Shard, shard_of
 from zmesh.state.protocol.placement import PlacementCandidate, replicas_in
 from zmesh.state.weak.disk import is_id_of_disk, writer_of
 from zmesh.state.weak.store import WeakStore

@@ -29,8 +29,9 @@ from zmesh.errors import (
 from zmesh.security.policy.rules import Act
 from zmesh.state.api.codec import VALUE_BYTES, decode_value
 from zmesh.state.api.timeouts import WatchTimeout
-from zmesh.state.protocol import crdt
-from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, Items, PartChanges, Shard
+from zmesh.state.protocol import crdt, crdt_values
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import CrdtItem, ItemKind, Items, PartChanges, Shard
 from zmesh.state.strong.store import limit_waits
 from zmesh.state.weak.disk import writer_of
 from zmesh.state.weak.store import WeakStore
@@ -69,12 +70,12 @@ class LocalCrdt:
             case ItemKind.COUNTER:
                 return shard.total(self._key)
             case ItemKind.FLAG:
-                return crdt.is_enabled(items, now_ms)
+                return crdt_values.is_enabled(items, now_ms)
             case ItemKind.REGISTER:
-                item = crdt.latest(items, now_ms)
+                item = crdt_values.latest(items, now_ms)
                 return None if item is None else decode_value(item.value)
             case ItemKind.MULTI_REGISTER:
-                return [decode_value(item.value) for item in crdt.concurrent(items, now_ms)]
+                return [decode_value(item.value) for item in crdt_values.concurrent(items, now_ms)]
         return self._build([self._decode(*part) for part in self._parts(items, now_ms).items()])
 
     def watch(self, timeout: WatchTimeout) -> AsyncGenerator[Any]:
@@ -140,8 +141,8 @@ class LocalCrdt:
     def _parts(self, items: Items, now_ms: int) -> dict[bytes, bytes | int]:
         """The encoded elements of a set or values of a map, sorted by name."""
         if self._kind is ItemKind.SET:
-            return {name: name for name in crdt.elements(items, now_ms)}
-        return {name: item.value for name, item in crdt.fields(items, now_ms).items()}
+            return {name: name for name in crdt_values.elements(items, now_ms)}
+        return {name: item.value for name, item in crdt_values.fields(items, now_ms).items()}
 
     def _decode(self, name: bytes, data: bytes | int) -> Any:
         """Decode an element of a set, or a ``(field, value)`` pair of a map."""
@@ -343,7 +344,7 @@ class Versioned:
         """
         if len(state.data) > VALUE_BYTES:
             raise MessageTooLarge(f"a value of {len(state.data)} bytes exceeds the limit of {VALUE_BYTES}")
-        present = crdt.siblings(shard.items(key), self._store.ttls.now_ms())
+        present = crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())
         clock = joined_clocks(seen) if seen is not None else None
         if clock is None and self._policy_of(key) is Resolution.KEEP_ALL and len(present) > 1:
             # The writer has not read the values, so it must not replace them.
@@ -354,12 +355,14 @@ class Versioned:
             if shard.replica_id in clock:  # A counter that the program has raised would hide this write itself.
                 clock[shard.replica_id] = min(clock[shard.replica_id], shard.last_counter)
             own = self._earlier_writes(node, state, present)
-            if sum(not (crdt.covers(clock, item.dot) or item.dot in own) for item in present) >= MAX_SIBLINGS:
+            if sum(not (crdt_values.covers(clock, item.dot) or item.dot in own) for item in present) >= MAX_SIBLINGS:
                 raise ConcurrentWrites(key, tuple(self.siblings(shard, key)))
         blob = HEAD.pack(state.agent_id, LEVELS.index(state.consistency_level), len(causes)) + causes + state.data
         stamp = self._store.stamp()
         expires_ms = self._store.expiry(ttl_s)
-        item = crdt.put_versioned(shard, key, blob, stamp, seen=clock, own=own, expires_ms=expires_ms, name=archive)
+        item = crdt_values.put_versioned(
+            shard, key, blob, stamp, seen=clock, own=own, expires_ms=expires_ms, name=archive
+        )
         if expires_ms:
             self._store.ttls.start(crdt.shard_of(key), key, item, expires_ms)
         if isinstance(state.vector_clock, ReadClock):
@@ -380,12 +383,15 @@ class Versioned:
             and (state.agent_id or _is_counted_up(basis, item))
             and self._state_of(state.state_id, item).agent_id == state.agent_id
             # A merged value bears the id of one agent, but may contain writes that this state has not seen.
-            and (not basis or all(crdt.covers(basis, dot) or writer_of(dot.replica_id) == node for dot in item.clock))
+            and (
+                not basis
+                or all(crdt_values.covers(basis, dot) or writer_of(dot.replica_id) == node for dot in item.clock)
+            )
         ]
 
     def siblings(self, shard: Shard, key: str) -> list[DistributedState]:
         """All concurrent values, the latest last."""
-        return [self._state_of(key, item) for item in crdt.siblings(shard.items(key), self._store.ttls.now_ms())]
+        return [self._state_of(key, item) for item in crdt_values.siblings(shard.items(key), self._store.ttls.now_ms())]
 
     def get(self, shard: Shard, key: str) -> DistributedState | None:
         """Read a value by the key's policy, and store it if it was merged. Raises ``ConcurrentWrites``."""
@@ -411,7 +417,7 @@ class Versioned:
     def causes_of(self, shard: Shard, key: str) -> list[bytes]:
         """The encoded causal histories of a key's values."""
         found = []
-        for item in crdt.siblings(shard.items(key), self._store.ttls.now_ms()):
+        for item in crdt_values.siblings(shard.items(key), self._store.ttls.now_ms()):
             if isinstance(item.value, bytes) and len(item.value) >= HEAD.size:
                 _, _, size = HEAD.unpack_from(item.value)
                 found.append(item.value[HEAD.size : HEAD.size + size])
@@ -419,7 +425,7 @@ class Versioned:
 
     def archives_of(self, shard: Shard, key: str) -> list[bytes]:
         """The older parts of those histories that are too long for a value's head."""
-        return [item.name for item in crdt.siblings(shard.items(key), self._store.ttls.now_ms()) if item.name]
+        return [item.name for item in crdt_values.siblings(shard.items(key), self._store.ttls.now_ms()) if item.name]
 
     def _state_of(self, key: str, item: CrdtItem) -> DistributedState:
         blob = item.value if isinstance(item.value, bytes) else b""
@@ -428,7 +434,7 @@ class Versioned:
             state_id=key,
             agent_id=agent_id,
             version=item.version,
-            vector_clock=ReadClock(crdt.clock_of([item])),
+            vector_clock=ReadClock(crdt_values.clock_of([item])),
             data=blob[HEAD.size + causes_bytes :],
             replicas=list(self._store.shard_map.replicas_of(key)),
             consistency_level=LEVELS[level] if level < len(LEVELS) else ConsistencyLevel.EVENTUAL,

@@ -20,7 +20,8 @@ from zmesh.errors import JournalError, KeystoreError, check
 from zmesh.messaging.durable.tables import MESSAGES_FILE
 from zmesh.security.policy.enforcer import machine_of
 from zmesh.state.protocol.anti_entropy_codec import encode_context
-from zmesh.state.protocol.crdt import CausalContext, Commit, Shard
+from zmesh.state.protocol.causal_context import CausalContext
+from zmesh.state.protocol.crdt import Commit, Shard
 from zmesh.state.protocol.kv_store import KeyValueStore
 from zmesh.state.protocol.raft.messages import (
     LOG_START,

@@ -26,7 +26,7 @@ from zmesh.coordinator.partitions import Partitions
 from zmesh.coordinator.singletons import VALIDITY_S, Singleton
 from zmesh.state.api.locks import Lock
 from zmesh.state.api.strong_keys import StrongValue
-from zmesh.state.protocol.kv_store import HeldLease
+from zmesh.state.protocol.lease_clocks import HeldLease
 from zmesh.state.strong.access_check import StrongAccessCheck
 from zmesh.testing import LivenessFailure, Place, Simulation, between, direct, draw_scenario, run_trial
 from zmesh.testing.conditions import Conditions, Delay

@@ -9,7 +9,7 @@ import zmesh
 from tests.subjects.jobs import JobsSubject
 from tests.support.directed import directed, nodes_of, serve, spawn
 from zmesh import JobState
-from zmesh.state.strong.client import StrongClient
+from zmesh.state.strong.client.store import StrongClient
 from zmesh.testing import Rule, draw_scenario, run_trial
 from zmesh.tools.commands.jobs import result as result_command
 from zmesh.tools.framework.context import CommandContext

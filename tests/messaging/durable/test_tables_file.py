@@ -86,7 +86,7 @@ def test_a_message_keeps_its_trace_also_as_a_dead_letter(tmp_path: Path) -> None
         assert [[span.trace for span in spans] for spans in again.values] == [[trace]]
 
 
-@pytest.mark.parametrize("count", [1, STATEMENT_SIZES[0] - 1, ROWS_A_STATEMENT[0], 2 * ROWS_A_STATEMENT[0] + 5])
+@pytest.mark.parametrize("count", [1, STATEMENT_SIZES[0] - 1, STATEMENT_SIZES[0], 2 * STATEMENT_SIZES[0] + 5])
 def test_any_count_of_rows_is_stored(tmp_path: Path, count: int) -> None:
     with opened(tmp_path / "j") as journal:
         OutboxTable(journal).append([outgoing(number) for number in range(1, count + 1)])

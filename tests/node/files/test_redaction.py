@@ -12,7 +12,8 @@ from zmesh.base.sqlite.journal import Journal, wait_for
 from zmesh.node.files.redaction import StoppedFiles
 from zmesh.security import Keystore
 from zmesh.state.protocol.anti_entropy_codec import encode_context, encode_items
-from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Dot, ItemKind, ItemRow
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import CrdtItem, ItemKind, ItemRow
 from zmesh.state.weak.disk import FileDisk
 from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 

@@ -10,7 +10,7 @@ import pytest
 from tests.support.real_meshes import Mesh, in_loop, node_of
 from zmesh import ConsistencyLevel
 from zmesh.state.consistency import Quorum
-from zmesh.state.protocol.crdt import Dot
+from zmesh.state.protocol.causal_context import Dot
 from zmesh.state.weak.usage import ShardUse
 
 QUORUM = ConsistencyLevel.QUORUM

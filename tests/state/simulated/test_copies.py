@@ -17,7 +17,7 @@ from zmesh.state.protocol.anti_entropy.quorums import QuorumExchange
 from zmesh.state.protocol.crdt import SHARDS, shard_of
 from zmesh.state.protocol.kv_store import Get, Put
 from zmesh.state.protocol.placement import Epoch, Placement, PlacementCandidate
-from zmesh.state.strong.client import StrongClient
+from zmesh.state.strong.client.store import StrongClient
 from zmesh.state.weak.placement_epochs import EPOCH_KEY, READY_PREFIX, EpochTracker
 from zmesh.state.weak.replicator import QuorumAnswer
 from zmesh.state.weak.shard_map import ShardMap

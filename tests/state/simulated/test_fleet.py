@@ -22,8 +22,8 @@ from zmesh.state.protocol.crdt import shard_of
 from zmesh.state.protocol.kv_codec import SubmitCommands, SubmitReads, decode_strong
 from zmesh.state.protocol.kv_store import Get
 from zmesh.state.protocol.placement import Placement
-from zmesh.state.strong.client import StrongClient
 from zmesh.state.strong.client.requests import GroupRequests
+from zmesh.state.strong.client.store import StrongClient
 from zmesh.state.weak.store import WeakStore
 from zmesh.testing.environment import ControlProcess
 

@@ -11,7 +11,8 @@ from tests.support.meshes import SimulatedMesh, simulated
 from tests.support.real_meshes import node_of
 from zmesh import AgentNetwork, ConsistencyLevel
 from zmesh.state.causal_history import CAUSES_BYTES, CausalPast, encode_causes
-from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, KeyDelta
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import CrdtItem, ItemKind, KeyDelta
 from zmesh.state.values import HEAD
 
 QUORUM = ConsistencyLevel.QUORUM

@@ -11,7 +11,8 @@ from tests.support.directed import DirectedMesh, DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh.state.channel import MAX_QUEUED_BYTES
 from zmesh.state.protocol.anti_entropy.copies import ShardCopy
-from zmesh.state.protocol.crdt import Dot, ItemKind, shard_of
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import ItemKind, shard_of
 from zmesh.testing import Rule
 
 KEY = "parcels"

@@ -11,7 +11,8 @@ from tests.support.directed import directed
 from zmesh.base.records import MemberEvent, MemberEventKind, StrongPart, VoterPreference
 from zmesh.coordinator.processes import MAX_REVOKERS
 from zmesh.node.network import node_of
-from zmesh.state.strong.store import LONG_WAIT_S, HeldLeases, lease_in
+from zmesh.state.strong.client.held_leases import HeldLeases
+from zmesh.state.strong.store import LONG_WAIT_S, lease_in
 
 
 async def settled_pair(mesh):

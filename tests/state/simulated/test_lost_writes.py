@@ -12,7 +12,8 @@ import zmesh
 from tests.support.directed import DirectedMesh, DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh.state.lost_writes import LossRecord, key_of_losses, missing_writes, skip_lost_dots
-from zmesh.state.protocol.crdt import CausalContext, ItemKind, Shard, shard_of
+from zmesh.state.protocol.causal_context import CausalContext
+from zmesh.state.protocol.crdt import ItemKind, Shard, shard_of
 from zmesh.state.weak.committer import COMMIT_S
 
 CAUSAL = zmesh.ConsistencyLevel.CAUSAL

@@ -18,11 +18,12 @@ from zmesh.state.api.locks import Lock
 from zmesh.state.channel import Channel
 from zmesh.state.consistency import Quorum
 from zmesh.state.protocol.kv_codec import CommandResults
-from zmesh.state.protocol.kv_store import HeldLease, Lease, LeaseTimers
-from zmesh.state.strong import replica as member
+from zmesh.state.protocol.kv_store import Lease
+from zmesh.state.protocol.lease_clocks import HeldLease, LeaseTimers
+from zmesh.state.strong import server as member
 from zmesh.state.strong import store
-from zmesh.state.strong.client import StrongClient
 from zmesh.state.strong.client.requests import GroupRequests
+from zmesh.state.strong.client.store import StrongClient
 from zmesh.state.strong.replica import PendingRequests
 from zmesh.testing import Fault, Place, Simulation, direct, draw_scenario
 from zmesh.testing.conditions import LAN, Conditions, Delay, between

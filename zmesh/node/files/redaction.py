@@ -28,7 +28,8 @@ from zmesh.security.policy.enforcer import AccessControl, machine_of
 from zmesh.security.policy.rules import ANYTHING, Act, Policy
 from zmesh.state.protocol.anti_entropy_codec import decode_items, encode_items
 from zmesh.state.protocol.anti_entropy_messages import Digest
-from zmesh.state.protocol.crdt import SHARDS, CausalContext, Commit, Dot, key_of_row
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import SHARDS, Commit, key_of_row
 from zmesh.state.state import StateHost
 from zmesh.state.strong.disk import ReplicaFileStorage
 from zmesh.state.strong.service import StrongService

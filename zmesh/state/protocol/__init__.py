@@ -7,6 +7,8 @@ The drivers are in ``state/weak`` and ``state/strong``, and docs/spec/09 to 12 s
 For the weak store:
 
 - ``crdt``: a shard, the delta CRDT that all value types are built on
+- ``causal_context``: the ids of writes, and the set of those that a copy has seen
+- ``crdt_values``: how the items of a key are read as a value, and the clock that orders writes
 - ``anti_entropy/``: how the copies of a shard become equal
 - ``anti_entropy_messages``: its messages
 - ``anti_entropy_codec``: the encoding of its messages, and of stored rows
@@ -17,6 +19,8 @@ For the Raft store:
 
 - ``raft/``: the replicated log
 - ``kv_store``: the key-value store that the log's commands build, with leases and watches
+- ``kv_watchers``: finds the watchers of a changed key
+- ``lease_clocks``: how the leader and the holder time a lease
 - ``key_expiry``: how keys with a ttl expire on time although leaders change
 - ``kv_codec``: the encoding of Raft's messages, of commands, and of client requests
 - ``chunks``: the keys and the reference of a value that is stored in chunks

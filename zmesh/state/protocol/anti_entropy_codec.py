@@ -15,7 +15,8 @@ from msgspec import Meta, Struct
 from zmesh.base.decoders import LateDecoder
 from zmesh.errors import ProtocolViolation
 from zmesh.state.protocol.anti_entropy_messages import Message
-from zmesh.state.protocol.crdt import MAX_REPLICA_ID_CHARS, MAX_SUM, MAX_VALUE_BYTES, CausalContext, CrdtItem, Dot
+from zmesh.state.protocol.causal_context import MAX_REPLICA_ID_CHARS, CausalContext, Dot
+from zmesh.state.protocol.crdt import MAX_SUM, MAX_VALUE_BYTES, CrdtItem
 
 _Count = Annotated[int, Meta(ge=0, le=MAX_SUM)]
 _Counter = Annotated[int, Meta(ge=1, le=MAX_SUM)]

@@ -6,16 +6,8 @@ from typing import Annotated, Final
 
 from msgspec import Meta, Struct
 
-from zmesh.state.protocol.crdt import (
-    BUCKETS,
-    SHARDS,
-    CausalContext,
-    Count,
-    CrdtItem,
-    Delta,
-    Dot,
-    Key,
-)
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import BUCKETS, SHARDS, Count, CrdtItem, Delta, Key
 from zmesh.state.protocol.interests import (
     ShardScope,
 )

@@ -7,7 +7,8 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from zmesh.state.protocol.kv_codec import decode_lease_ages, encode_lease_ages
-from zmesh.state.protocol.kv_store import GRACE, Delete, Get, KeyValueStore, LeaseTimers, Put, ReadResult, Txn
+from zmesh.state.protocol.kv_store import Delete, Get, KeyValueStore, Put, ReadResult, Txn
+from zmesh.state.protocol.lease_clocks import GRACE, LeaseTimers
 
 # A checkpoint stores the ages of the leases under this key.
 AGES_KEY: Final = "~lease ages"

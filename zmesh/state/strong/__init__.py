@@ -11,7 +11,8 @@ can replace the group. Raft and the key-value state machine are in ``state/proto
 - ``availability``: whether a majority of the voters is up, and which machines to start if not
 - ``placement``: which node runs which replica, and which should
 - ``hosting``: takes and releases the replicas of this home directory, and routes their messages
-- ``replica``: drives Raft, applies its log, and answers clients
+- ``replica``: drives Raft, and applies its log
+- ``server``: answers clients on behalf of a replica
 - ``replica_lifecycle``: starts and removes the replica, and keeps a damaged or rolled-back one from voting
 - ``histories``: saves and exchanges the data that reveals a rolled-back disk
 - ``members``: founds the group, changes and announces its members, and leaves it

@@ -7,7 +7,8 @@ from contextlib import aclosing
 
 from zmesh.errors import NetworkError
 from zmesh.security.policy.enforcer import AccessControl
-from zmesh.state.protocol.kv_store import HeldLease, KeyValue, Read, Txn, TxnDone
+from zmesh.state.protocol.kv_store import KeyValue, Read, Txn, TxnDone
+from zmesh.state.protocol.lease_clocks import HeldLease
 from zmesh.state.strong.access_check import StrongAccessCheck
 from zmesh.state.strong.store import StrongStore
 

@@ -56,13 +56,11 @@ from zmesh.state.channel import Channel, Service
 from zmesh.state.protocol.chunks import owner_of
 from zmesh.state.protocol.kv_codec import DescribeGroup, NotLeader, decode_strong, encode_strong
 from zmesh.state.protocol.kv_store import (
-    GRACE,
     AgeRange,
     Compare,
     CompareTarget,
     Delete,
     Get,
-    HeldLease,
     KeyValue,
     Operation,
     Put,
@@ -73,6 +71,7 @@ from zmesh.state.protocol.kv_store import (
     Txn,
     TxnDone,
 )
+from zmesh.state.protocol.lease_clocks import GRACE, HeldLease
 from zmesh.state.strong.store import ChangesGone, StrongStore
 
 logger = logging.getLogger("zmesh.strong")

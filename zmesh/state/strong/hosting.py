@@ -35,8 +35,9 @@ from zmesh.state.protocol.kv_codec import (
 from zmesh.state.strong.availability import QuorumMonitor, explain_locked
 from zmesh.state.strong.disk import ReplicaStorage
 from zmesh.state.strong.placement import PlacementCache, ReplicaPlacement, may_take_over
-from zmesh.state.strong.replica import RaftReplica, StrongServer
+from zmesh.state.strong.replica import RaftReplica
 from zmesh.state.strong.replica_lifecycle import ReplicaLifecycle, ReplicaSettings
+from zmesh.state.strong.server import StrongServer
 
 logger = logging.getLogger("zmesh.strong")
 

@@ -38,7 +38,7 @@ from zmesh.state.protocol.kv_store import Put, Range, ReadResult, Txn
 from zmesh.state.protocol.raft.leader import ChangeResult
 from zmesh.state.protocol.raft.messages import Configuration, RaftStatus
 from zmesh.state.strong.availability import MEETING_S, QuorumMonitor
-from zmesh.state.strong.client import StrongClient
+from zmesh.state.strong.client.store import StrongClient
 from zmesh.state.strong.hosting import HostedReplica, ReplicaHost
 from zmesh.state.strong.placement import PlacementCache
 from zmesh.state.strong.replica import RaftReplica

@@ -48,7 +48,8 @@ from zmesh.state.protocol.recovery import leaped, recovered_id, replay, supersed
 from zmesh.state.storage import VoterMemory
 from zmesh.state.strong.disk import ReplicaDisk, ReplicaStorage
 from zmesh.state.strong.histories import SEND_TABLE_S, UNKNOWN, HistoryExchange, StoredHistories
-from zmesh.state.strong.replica import RaftReplica, StrongServer
+from zmesh.state.strong.replica import RaftReplica
+from zmesh.state.strong.server import StrongServer
 
 logger = logging.getLogger("zmesh.strong")
 

@@ -33,7 +33,8 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ShardPage,
     Unobserve,
 )
-from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Delta, Dot, KeyDelta
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import CrdtItem, Delta, KeyDelta
 
 # After a policy change, the previous replicas have this long to hand their copies over to the new replicas.
 HAND_OVER_S: Final = 30.0

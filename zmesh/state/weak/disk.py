@@ -22,7 +22,8 @@ from zmesh.state.protocol.anti_entropy_codec import (
     encode_entry,
     encode_items,
 )
-from zmesh.state.protocol.crdt import SHARDS, CausalContext, Commit, ItemKind, ItemRow, Shard, key_of_row
+from zmesh.state.protocol.causal_context import CausalContext
+from zmesh.state.protocol.crdt import SHARDS, Commit, ItemKind, ItemRow, Shard, key_of_row
 from zmesh.state.weak.rollback_detection import MarkerDisk, OnDone
 from zmesh.state.weak.tables import SHARDS_FILE, ShardChange, Shards
 

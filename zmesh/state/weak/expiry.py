@@ -11,7 +11,9 @@ from msgspec.structs import replace
 from zmesh.base.clock_steps import ClockSteps
 from zmesh.state.protocol.anti_entropy.copies import ShardCopy
 from zmesh.state.protocol.anti_entropy_messages import MAX_LEFT_MS, ItemMessage, Push, ShardPage
-from zmesh.state.protocol.crdt import MAX_SKEW_MS, CrdtItem, Dot
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import CrdtItem
+from zmesh.state.protocol.crdt_values import MAX_SKEW_MS
 from zmesh.state.weak.committer import Committer
 
 # A removed item may still be in a message that waits for a commit, so its ttl is kept for at least this long.

@@ -6,7 +6,8 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from zmesh.base.incidents import IncidentKind, IncidentLog
-from zmesh.state.protocol.crdt import SHARDS, Commit, Dot, Shard
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import SHARDS, Commit, Shard
 from zmesh.state.protocol.placement import PlacementCandidate
 from zmesh.state.weak.disk import MemoryDisk, ShardsDisk, fresh_replica_id, is_id_of_disk
 from zmesh.state.weak.rollback_detection import DiskHistory, IncompleteShards

@@ -19,7 +19,8 @@ from zmesh.security.policy.enforcer import AccessControl
 from zmesh.security.policy.rules import Actor
 from zmesh.state.protocol.anti_entropy.copies import ShardCopy
 from zmesh.state.protocol.anti_entropy_messages import Digest
-from zmesh.state.protocol.crdt import CausalContext, Commit, Dot, ItemKind, ItemRow, Shard
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import Commit, ItemKind, ItemRow, Shard
 from zmesh.state.weak.access_check import HAND_OVER_S, WeakAccessCheck
 from zmesh.state.weak.disk import ShardsDisk
 

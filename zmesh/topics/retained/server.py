@@ -18,7 +18,9 @@ from zmesh.errors import NetworkError
 from zmesh.messaging.groups.retention import NEARLY_FULL
 from zmesh.node_interface import NodeParts
 from zmesh.security.policy.rules import Act
-from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, Shard, milliseconds_of, shard_of
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import CrdtItem, ItemKind, Shard, shard_of
+from zmesh.state.protocol.crdt_values import milliseconds_of
 from zmesh.topics.retained.channel import RetainedChannel
 from zmesh.topics.retained.clock import SharedClock
 from zmesh.topics.retained.messages import (

@@ -9,7 +9,7 @@ import zmesh
 from tests.subjects.scheduling import SchedulingSubject
 from tests.support.jobs import serving
 from tests.support.meshes import simulated
-from zmesh.state.strong.client import StrongClient
+from zmesh.state.strong.client.store import StrongClient
 from zmesh.testing import draw_scenario, run_trial
 from zmesh.tools.commands import doctor
 

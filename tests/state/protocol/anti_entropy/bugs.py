@@ -16,7 +16,8 @@ from zmesh.state.protocol.anti_entropy.copies import Download, PeerCopy, ShardCo
 from zmesh.state.protocol.anti_entropy.effects import Effect, SendShardMessage
 from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_messages import Ack, Message, Push, ShardDigest, ShardPage
-from zmesh.state.protocol.crdt import CausalContext, Delta, Dot, Shard
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import Delta, Shard
 
 Patch = pytest.MonkeyPatch
 

@@ -11,7 +11,9 @@ from zmesh.state.protocol.anti_entropy.copies import AntiEntropySettings
 from zmesh.state.protocol.anti_entropy.effects import Synchronised
 from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_messages import ReplicaIdTransfer
-from zmesh.state.protocol.crdt import CausalContext, Dot, put_versioned, shard_of, siblings
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import shard_of
+from zmesh.state.protocol.crdt_values import put_versioned, siblings
 
 KEY = "jobs"
 NUMBER = shard_of(KEY)

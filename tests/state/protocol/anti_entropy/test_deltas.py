@@ -15,7 +15,9 @@ from tests.support.former_writers import COUNTER, KEY, NUMBER, add_former_writer
 from zmesh.state.protocol.anti_entropy.deltas import with_patches, without_patches
 from zmesh.state.protocol.anti_entropy.effects import Acked, SendShardMessage
 from zmesh.state.protocol.anti_entropy_messages import PageRequest, PatchedPush, ReadRequest, ResendRequest, Unobserve
-from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, KeyDelta, Shard, put_versioned
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import CrdtItem, ItemKind, KeyDelta, Shard
+from zmesh.state.protocol.crdt_values import put_versioned
 
 
 def aged(writers: int) -> Mesh:

@@ -9,7 +9,7 @@ import pytest
 from tests.state.protocol.anti_entropy import bugs
 from tests.state.protocol.anti_entropy.large import compare
 from tests.state.protocol.anti_entropy.mesh import Mesh, everywhere, only
-from zmesh.state.protocol import crdt
+from zmesh.state.protocol import crdt_values
 from zmesh.state.protocol.anti_entropy.copies import AntiEntropySettings, ShardCopy
 from zmesh.state.protocol.anti_entropy.effects import (
     Acked,
@@ -22,7 +22,8 @@ from zmesh.state.protocol.anti_entropy.effects import (
 )
 from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_messages import PageRequest, Push, ReadRequest, ShardPage
-from zmesh.state.protocol.crdt import Dot, ItemKind, shard_of
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import ItemKind, shard_of
 
 KEY = "color"
 NUMBER = shard_of(KEY)
@@ -30,7 +31,7 @@ NAMES = ("a", "b", "c", "d")
 
 
 def read(mesh: Mesh, name: str) -> object:
-    item = crdt.latest(mesh.shard(name, NUMBER).items(KEY), 0)
+    item = crdt_values.latest(mesh.shard(name, NUMBER).items(KEY), 0)
     return None if item is None else item.value
 
 

@@ -8,11 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from tests.state.protocol.anti_entropy.mesh import Mesh, only
-from zmesh.state.protocol import crdt
+from zmesh.state.protocol import crdt, crdt_values
 from zmesh.state.protocol.anti_entropy.effects import SendShardMessage, Synchronised
 from zmesh.state.protocol.anti_entropy.machine import AntiEntropy
 from zmesh.state.protocol.anti_entropy_messages import Digest, PageRequest, ShardPage
-from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, KeyDelta, Shard, shard_of
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import CrdtItem, ItemKind, KeyDelta, Shard, shard_of
 from zmesh.state.protocol.interests import Need
 
 KEY = "parcels"
@@ -81,7 +82,7 @@ def test_a_writer_gets_the_items_that_it_replaces() -> None:
     assert synchronised(mesh) == [Synchronised(NUMBER, "a", 1, is_projected=True)]
     shard.discard(KEY, ItemKind.SET, b"7")
     mesh.run_for(0.01)
-    assert b"7" not in crdt.elements(mesh.shard("a", NUMBER).items(KEY), 0)
+    assert b"7" not in crdt_values.elements(mesh.shard("a", NUMBER).items(KEY), 0)
 
 
 def test_a_home_with_many_writers_sends_a_new_observer_no_needless_change() -> None:

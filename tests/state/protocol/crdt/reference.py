@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 
-from zmesh.state.protocol import crdt
-from zmesh.state.protocol.crdt import CausalContext, CrdtItem, Delta, Dot, ItemKind, Shard, put_versioned, siblings
+from zmesh.state.protocol import crdt_values
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import CrdtItem, Delta, ItemKind, Shard
+from zmesh.state.protocol.crdt_values import put_versioned, siblings
 
 KEYS = {kind: kind.name.lower() for kind in ItemKind if kind != ItemKind.DOCUMENT}
 NAMED = (ItemKind.SET, ItemKind.MAP)
@@ -81,11 +83,13 @@ def state(shard: Shard) -> tuple[dict[str, dict[Dot, CrdtItem]], CausalContext]:
 
 VIEWS: dict[ItemKind, Callable[[Shard, str], Value]] = {
     ItemKind.COUNTER: lambda shard, key: shard.total(key),
-    ItemKind.FLAG: lambda shard, key: crdt.is_enabled(shard.items(key), 0),
-    ItemKind.REGISTER: lambda shard, key: getattr(crdt.latest(shard.items(key), 0), "value", None),
-    ItemKind.MULTI_REGISTER: lambda shard, key: [item.value for item in crdt.concurrent(shard.items(key), 0)],
-    ItemKind.SET: lambda shard, key: crdt.elements(shard.items(key), 0),
-    ItemKind.MAP: lambda shard, key: {name: item.value for name, item in crdt.fields(shard.items(key), 0).items()},
+    ItemKind.FLAG: lambda shard, key: crdt_values.is_enabled(shard.items(key), 0),
+    ItemKind.REGISTER: lambda shard, key: getattr(crdt_values.latest(shard.items(key), 0), "value", None),
+    ItemKind.MULTI_REGISTER: lambda shard, key: [item.value for item in crdt_values.concurrent(shard.items(key), 0)],
+    ItemKind.SET: lambda shard, key: crdt_values.elements(shard.items(key), 0),
+    ItemKind.MAP: lambda shard, key: {
+        name: item.value for name, item in crdt_values.fields(shard.items(key), 0).items()
+    },
     ItemKind.VERSIONED: lambda shard, key: [item.value for item in siblings(shard.items(key), 0)],
 }
 

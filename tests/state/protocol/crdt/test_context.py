@@ -7,7 +7,8 @@ from itertools import pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zmesh.state.protocol.crdt import MAX_SKEW_MS, CausalContext, Dot, HybridClock, milliseconds_of
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt_values import MAX_SKEW_MS, HybridClock, milliseconds_of
 
 DOTS = st.builds(Dot, st.sampled_from("ab"), st.integers(1, 12))
 SETS = st.lists(DOTS, max_size=24)

@@ -2,7 +2,8 @@
 
 import random
 
-from zmesh.state.protocol.crdt import CrdtItem, Dot, ItemKind, KeyItems
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import CrdtItem, ItemKind, KeyItems
 
 
 def test_the_index_finds_the_same_items_as_a_search():

@@ -8,22 +8,10 @@ import pytest
 
 from tests.state.protocol.crdt.reference import join, state
 from zmesh.errors import InternalError
-from zmesh.state.protocol import crdt
-from zmesh.state.protocol.crdt import (
-    CausalContext,
-    CrdtItem,
-    Dot,
-    ItemKind,
-    ItemRow,
-    KeyChanges,
-    KeyDelta,
-    Shard,
-    clock_of,
-    key_of_row,
-    put_versioned,
-    siblings,
-    with_siblings,
-)
+from zmesh.state.protocol import crdt, crdt_values
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import CrdtItem, ItemKind, ItemRow, KeyChanges, KeyDelta, Shard, key_of_row
+from zmesh.state.protocol.crdt_values import clock_of, put_versioned, siblings, with_siblings
 
 
 def register(value: bytes, stamp: int = 1, expires_ms: int = 0) -> tuple[ItemKind, bytes, bytes, int, int]:
@@ -62,7 +50,7 @@ def test_what_is_not_committed_is_seen_here_and_by_nobody_else() -> None:
     shard = Shard("a")
     other = Shard("b")
     written = shard.put("x", *register(b"1"))
-    assert crdt.latest(shard.items("x"), 0) == written
+    assert crdt_values.latest(shard.items("x"), 0) == written
     join(other, shard)
     assert (other.items("x"), shard.committed_context, shard.hashes.total()) == ({}, CausalContext(), 0)
     shard.begin_commit()
@@ -175,8 +163,8 @@ def test_an_expired_item_is_not_seen_and_then_removed_by_every_copy() -> None:
     shard.put("x", *register(b"2", expires_ms=2000))
     commit(shard)
     join(other, shard)
-    assert crdt.latest(shard.items("x"), 1999) is not None
-    assert crdt.latest(shard.items("x"), 2000) is None
+    assert crdt_values.latest(shard.items("x"), 1999) is not None
+    assert crdt_values.latest(shard.items("x"), 2000) is None
     assert (shard.expire(1999), other.expire(2000)) == ([], ["x"])
     commit(other)
     assert other.hashes.total() == 0
@@ -211,7 +199,7 @@ def test_a_large_set_behaves_as_a_small_one() -> None:
         shard.put("seen", ItemKind.SET, b"%03d" % number, b"")
     for number in range(0, 100, 2):
         shard.discard("seen", ItemKind.SET, b"%03d" % number)
-    assert crdt.elements(shard.items("seen"), 0) == [b"%03d" % number for number in range(1, 100, 2)]
+    assert crdt_values.elements(shard.items("seen"), 0) == [b"%03d" % number for number in range(1, 100, 2)]
     assert len(shard.items("seen")) == 50
 
 
@@ -254,9 +242,9 @@ def test_of_registers_and_fields_with_one_stamp_the_same_counts_in_any_order() -
         reader = Shard("reader")
         for delta in order:
             reader.join(delta)
-        register = crdt.latest(reader.items("r"), 0)
+        register = crdt_values.latest(reader.items("r"), 0)
         assert register is not None
-        assert (register.value, crdt.fields(reader.items("m"), 0)[b"field"].value) == (b"b", b"b")
+        assert (register.value, crdt_values.fields(reader.items("m"), 0)[b"field"].value) == (b"b", b"b")
 
 
 def test_a_commit_ends_once() -> None:

@@ -5,17 +5,8 @@ import random
 import pytest
 
 from zmesh.state.protocol.key_expiry import AGES_KEY, KeyExpiry
-from zmesh.state.protocol.kv_store import (
-    GRACE,
-    ExpireLeases,
-    Get,
-    GrantLease,
-    KeyValueStore,
-    LeaseTimers,
-    Put,
-    Txn,
-    load_snapshot,
-)
+from zmesh.state.protocol.kv_store import ExpireLeases, Get, GrantLease, KeyValueStore, Put, Txn, load_snapshot
+from zmesh.state.protocol.lease_clocks import GRACE, LeaseTimers
 from zmesh.state.value_references import MAX_INLINE_BYTES
 
 DAY_S = 86_400

@@ -10,19 +10,8 @@ from random import Random
 
 import pytest
 
-from zmesh.state.protocol.kv_store import (
-    AGAIN_S,
-    DUE_AT_ONCE,
-    GRACE,
-    MAX_CLOCK_DRIFT,
-    Command,
-    ExpireLeases,
-    GrantLease,
-    HeldLease,
-    KeyValueStore,
-    LeasesEnded,
-    LeaseTimers,
-)
+from zmesh.state.protocol.kv_store import Command, ExpireLeases, GrantLease, KeyValueStore, LeasesEnded
+from zmesh.state.protocol.lease_clocks import AGAIN_S, DUE_AT_ONCE, GRACE, MAX_CLOCK_DRIFT, HeldLease, LeaseTimers
 
 TTL_S = 3.0
 
@@ -165,7 +154,7 @@ def test_each_duty_is_needed(rules: Rules) -> None:
 
 @pytest.mark.ablation
 def test_without_grace_a_fast_clock_ends_leases_early(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("zmesh.state.protocol.kv_store.GRACE", 1.0)
+    monkeypatch.setattr("zmesh.state.protocol.lease_clocks.GRACE", 1.0)
     assert ends_early(Rules())
 
 

@@ -21,8 +21,8 @@ from zmesh.state.protocol.kv_store import (
     Range,
     Read,
     Txn,
-    Watchers,
 )
+from zmesh.state.protocol.kv_watchers import Watchers
 
 TEXTS = st.text("ab\u00e9", max_size=4)
 

@@ -43,16 +43,8 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ShardPage,
     Unobserve,
 )
-from zmesh.state.protocol.crdt import (
-    BucketHashes,
-    CausalContext,
-    CrdtItem,
-    Dot,
-    ItemKind,
-    KeyDelta,
-    bucket_of,
-    shard_of,
-)
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import BucketHashes, CrdtItem, ItemKind, KeyDelta, bucket_of, shard_of
 
 HASHES = re.compile(r"^\| `(\w+)` \| (\d+) \| (\d+) \| ([0-9a-f]{16}) \|$", re.MULTILINE)
 LIMIT_BYTES = 256 * 1024

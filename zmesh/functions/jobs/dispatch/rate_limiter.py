@@ -12,7 +12,8 @@ from msgspec import Struct
 from zmesh.functions.jobs.records import decode_or_none
 from zmesh.functions.jobs.settings import StartRate
 from zmesh.functions.jobs.store import JobStore
-from zmesh.state.protocol.kv_store import MAX_CLOCK_DRIFT, KeyValue
+from zmesh.state.protocol.kv_store import KeyValue
+from zmesh.state.protocol.lease_clocks import MAX_CLOCK_DRIFT
 
 # Each job start makes a rate-limit permit unavailable for a cooldown period. A new dispatcher computes the remaining
 # cooldown from the permit's timestamp, which could come from a wrong clock. To be safe, it waits at least this long, or

@@ -30,7 +30,8 @@ from zmesh.functions.jobs.store import EARLIER_ATTEMPT
 from zmesh.functions.jobs.workers.claim_request import ClaimRequest
 from zmesh.functions.jobs.workers.held_limits import HeldLimits
 from zmesh.functions.jobs.workers.watchdog import QueueWatchdog, WorkerActivity
-from zmesh.state.protocol.kv_store import RENEWALS, Get, KeyValue, Put, Txn
+from zmesh.state.protocol.kv_store import Get, KeyValue, Put, Txn
+from zmesh.state.protocol.lease_clocks import RENEWALS
 
 # This is the shortest lease. It can be long, because other workers revoke a dead worker's lease at once.
 LEASE_S: Final = 60.0

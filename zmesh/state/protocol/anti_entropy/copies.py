@@ -12,14 +12,8 @@ from zmesh.state.protocol.anti_entropy_messages import (
     Cursor,
     ShardDigest,
 )
-from zmesh.state.protocol.crdt import (
-    MANY_WRITERS,
-    SHARDS,
-    CausalContext,
-    Dot,
-    KeyDelta,
-    Shard,
-)
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import MANY_WRITERS, SHARDS, KeyDelta, Shard
 from zmesh.state.protocol.interests import (
     Interests,
     Need,

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from zmesh.state.protocol.anti_entropy_codec import Edit, decode_edits, decode_history, encode_edits, encode_history
 from zmesh.state.protocol.anti_entropy_messages import Digest
-from zmesh.state.protocol.crdt import MAX_VALUE_BYTES, CausalContext, CrdtItem, ItemKind, KeyDelta, Shard
+from zmesh.state.protocol.causal_context import CausalContext
+from zmesh.state.protocol.crdt import MAX_VALUE_BYTES, CrdtItem, ItemKind, KeyDelta, Shard
 from zmesh.state.protocol.interests import short_hash
 
 

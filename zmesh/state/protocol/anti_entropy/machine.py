@@ -43,15 +43,9 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ShardPage,
     Unobserve,
 )
-from zmesh.state.protocol.crdt import (
-    SHARDS,
-    CausalContext,
-    Commit,
-    Delta,
-    Dot,
-    Shard,
-    with_siblings,
-)
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import SHARDS, Commit, Delta, Shard
+from zmesh.state.protocol.crdt_values import with_siblings
 from zmesh.state.protocol.interests import (
     Interests,
     Need,

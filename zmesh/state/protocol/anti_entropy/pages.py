@@ -15,15 +15,8 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ShardDigest,
     ShardPage,
 )
-from zmesh.state.protocol.crdt import (
-    CausalContext,
-    CrdtItem,
-    Delta,
-    Dot,
-    KeyDelta,
-    Shard,
-    total_of,
-)
+from zmesh.state.protocol.causal_context import CausalContext, Dot
+from zmesh.state.protocol.crdt import CrdtItem, Delta, KeyDelta, Shard, total_of
 
 # A message carries at most this many spans of a context's cloud. A longer cloud is left out.
 MAX_SPANS: Final = 1000

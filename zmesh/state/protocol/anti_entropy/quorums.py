@@ -30,10 +30,8 @@ from zmesh.state.protocol.anti_entropy_messages import (
     ReadAnswer,
     ReadRequest,
 )
-from zmesh.state.protocol.crdt import (
-    Dot,
-    KeyDelta,
-)
+from zmesh.state.protocol.causal_context import Dot
+from zmesh.state.protocol.crdt import KeyDelta
 
 # This many requests may wait until the epoch is known. Further ones are refused.
 MAX_EARLY: Final = 1000

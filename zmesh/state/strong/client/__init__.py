@@ -3,8 +3,5 @@
 - ``store``: ``StrongClient``, the entry point
 - ``requests``: finds the leader, and retries
 - ``watches``: moves watches between members
+- ``held_leases``: renews the leases of this node, also in etcd
 """
-
-from zmesh.state.strong.client.store import StrongClient
-
-__all__ = ["StrongClient"]

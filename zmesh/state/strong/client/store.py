@@ -37,7 +37,6 @@ from zmesh.state.protocol.kv_store import (
     CommandRefused,
     Delete,
     GrantLease,
-    HeldLease,
     KeyValue,
     LeaseGranted,
     Put,
@@ -49,6 +48,7 @@ from zmesh.state.protocol.kv_store import (
     Txn,
     TxnDone,
 )
+from zmesh.state.protocol.lease_clocks import HeldLease
 from zmesh.state.strong.availability import QuorumMonitor
 from zmesh.state.strong.client.requests import (
     ELECTION_S,

@@ -1,0 +1,417 @@
+"""Answers the requests of clients on behalf of a Raft replica, and sends changes to their watches."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import count
+from typing import Any, ClassVar, Final
+
+from msgspec import Raw
+
+from zmesh.errors import ProtocolViolation
+from zmesh.state.flow_control import WINDOW_BYTES, Reply
+from zmesh.state.protocol.key_expiry import KeyExpiry
+from zmesh.state.protocol.kv_codec import (
+    DEFERRED,
+    MAY_DEFER,
+    CancelWatch,
+    CommandResults,
+    DescribeGroup,
+    GroupAction,
+    GroupDescription,
+    KeyEvents,
+    LeasesRenewed,
+    ManageGroup,
+    MemberDescription,
+    NotLeader,
+    RenewLeases,
+    StrongMessage,
+    SubmitCommands,
+    SubmitReads,
+    WatchBroken,
+    WatchKeys,
+    decode_reads,
+    encode_command,
+    encode_result,
+)
+from zmesh.state.protocol.kv_store import (
+    Command,
+    Compacted,
+    ExpireLeases,
+    Get,
+    GrantLease,
+    KeyValue,
+    KeyValueStore,
+    LeaseGranted,
+    LeasesEnded,
+    Range,
+    Read,
+    Result,
+    SessionCommand,
+    TxnDone,
+)
+from zmesh.state.protocol.kv_watchers import Watchers
+from zmesh.state.protocol.lease_clocks import LeaseTimers
+from zmesh.state.protocol.raft.messages import (
+    Role,
+    RoleChanged,
+)
+from zmesh.state.strong.replica import (
+    RaftReplica,
+)
+from zmesh.state.value_references import references_in
+
+# One node may have this many watches at one member, which take about 50 MB.
+MAX_WATCHES: Final = 50_000
+# After this long without a leader, watches are moved to other members. Most elections are shorter.
+ALONE_S: Final = 2.0
+# A watcher is notified with this revision when its watch has ended.
+WATCH_ENDED: Final = -1
+
+
+class StrongServer:
+    """Answers the requests that nodes send to a member: commands, reads, leases and watches.
+
+    Only the leader answers commands, reads and renewals; other members redirect the client with ``NotLeader``. The
+    leader also times the leases, and proposes their expiry. Any member serves watches, from its own store.
+    """
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock = clock
+        self._replica: RaftReplica | None = None
+        self._watches: WatchServer | None = None
+        # For each node, this maps the numbers that the node has given its watches to their numbers in ``_watches``.
+        self._numbers: dict[str, dict[int, int]] = {}
+        # These two exist while this node leads, once it has applied an entry of its own term.
+        self._leases: LeaseTimers | None = None
+        self._key_expiry: KeyExpiry | None = None
+        # This node leads in this term. It is 0 while the node does not lead.
+        self._led_term = 0
+        self._stopped_leading = asyncio.Event()
+        # There has been no leader since this time. It is None while there is one.
+        self._leaderless_since: float | None = clock()
+
+    def serve(self, replica: RaftReplica) -> None:
+        """Start to answer for a member, which reports every change to this object."""
+        self._replica = replica
+        self._watches = WatchServer(replica.store)
+
+    def stop(self) -> None:
+        """End all watches and leases, because the member's store must not be used any more."""
+        self._leases = None
+        self._leaderless_since = self._clock()
+        self.restored()
+
+    @property
+    def watchers(self) -> list[str]:
+        """The nodes that watch keys here."""
+        return [node_id for node_id, numbers in self._numbers.items() if numbers]
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    def receive(self, node_id: str, message: StrongMessage, reply: Reply) -> None:
+        """Answer a request, at once or later. Its commands must be valid. Raises ``ProtocolViolation``."""
+        serve = self._handlers.get(type(message))
+        if serve is None or self._replica is None:
+            raise ProtocolViolation("malformed_strong", "the Raft replica received a reply to an unknown request")
+        serve(self, node_id, message, reply)
+
+    def _submit(self, _node_id: str, message: SubmitCommands, reply: Reply) -> None:
+        def settled(results: list[Result] | None) -> None:
+            if results is None:
+                reply(self._not_leader(message.ticket))
+            else:
+                self._reply_with(message, results, reply)
+
+        self._open_replica.pending.propose(message.commands, settled)
+
+    def _read(self, _node_id: str, message: SubmitReads, reply: Reply) -> None:
+        reads = [decode_reads(data) for data in message.reads]
+
+        def readable(is_readable: bool) -> None:
+            if is_readable:
+                store = self._open_replica.store
+                self._reply_with(message, [store.read(read) for read in reads], reply)
+            else:
+                reply(self._not_leader(message.ticket))
+
+        self._open_replica.pending.read(readable)
+
+    def _reply_with(self, request: SubmitCommands | SubmitReads, results: Sequence[Result], reply: Reply) -> None:
+        ticket = request.ticket
+        try:
+            encoded = list(map(encode_result, results))
+        except TypeError:
+            # The results have references to values on the disk.
+            self._open_replica.encode_later(
+                _within_window(results) if request.flow == MAY_DEFER else results,
+                lambda read: reply(CommandResults(ticket, read) if read else self._not_leader(ticket)),
+            )
+        else:
+            reply(CommandResults(ticket, encoded))
+
+    def _renew(self, _node_id: str, message: RenewLeases, reply: Reply) -> None:
+        leases = self._leases
+        now = self._clock()
+        renewed = [lease for lease in message.leases if leases is not None and leases.renew(now, lease)]
+
+        def readable(is_readable: bool) -> None:
+            is_ours = is_readable and leases is not None and self._leases is leases
+            reply(LeasesRenewed(message.ticket, renewed) if is_ours else self._not_leader(message.ticket))
+
+        self._open_replica.pending.read(readable, is_urgent=False)
+
+    def _watch(self, node_id: str, message: WatchKeys, reply: Reply) -> None:
+        self._unwatch(node_id, CancelWatch(message.watch), reply)
+        watches = self._watches
+        numbers = self._numbers.setdefault(node_id, {})
+        if watches is None or len(numbers) >= MAX_WATCHES:
+            raise ProtocolViolation("too_many_watches", f"a node can watch at most {MAX_WATCHES} keys and prefixes")
+
+        def notify(revision: int, events: list[KeyValue]) -> None:
+            if revision == WATCH_ENDED:
+                numbers.pop(message.watch, None)
+                reply(WatchBroken(message.watch, 0))
+            else:
+                reply(KeyEvents(message.watch, revision, events))
+
+        watched = Range(message.key) if message.is_prefix else Get(message.key)
+        if self._is_leaderless(self._clock()):
+            reply(WatchBroken(message.watch, 0))
+            return
+        number = watches.add(watched, message.since, notify)
+        if isinstance(number, Compacted):
+            reply(WatchBroken(message.watch, number.oldest))
+        else:
+            numbers[message.watch] = number
+
+    def _unwatch(self, node_id: str, message: CancelWatch, _reply: Reply) -> None:
+        number = self._numbers.get(node_id, {}).pop(message.watch, None)
+        if number is not None and self._watches is not None:
+            self._watches.remove(number)
+
+    def node_lost(self, node_id: str, reply: Reply) -> None:
+        """End the watches of a node, which may have missed the last changes. It starts them again if it needs them."""
+        for watch in list(self._numbers.get(node_id, ())):
+            self._unwatch(node_id, CancelWatch(watch), reply)
+            reply(WatchBroken(watch, 0))
+        self._numbers.pop(node_id, None)
+
+    def _manage(self, node_id: str, message: ManageGroup, reply: Reply) -> None:
+        replica = self._open_replica
+        if message.action is GroupAction.SNAPSHOT:
+            replica.store_snapshot()
+        elif message.action is GroupAction.TRANSFER:
+            if not replica.is_leader:
+                reply(self._not_leader(message.ticket))
+                return
+            status = replica.status()
+            if message.argument in status.configuration.voters and message.argument != status.leader:
+                # Only a voter can take over, and the leader accepts no commands while it waits for that.
+                replica.perform(replica.machine.transfer(self._clock(), message.argument))
+        self._describe(node_id, DescribeGroup(message.ticket), reply)
+
+    def _describe(self, _node_id: str, message: DescribeGroup, reply: Reply) -> None:
+        replica = self._open_replica
+        status = replica.status()
+        peers = {peer.name: peer for peer in status.peers}
+        configuration = status.configuration
+        # A leader names the old voters until the new ones are in force. An election needs both.
+        voters = configuration.electorate
+        if status.leader:
+            voters = configuration.outgoing or configuration.voters
+        members = [
+            MemberDescription(
+                name=name,
+                is_voter=name in voters,
+                match=peers[name].match if name in peers else 0,
+                heard_s=round(peers[name].silent_s, 3) if name in peers else 0.0,
+            )
+            for name in configuration.members
+        ]
+        log = (status.first_index, status.last_index, status.commit, status.snapshot_index)
+        role = status.role.value
+        leader = status.leader
+
+        def answer(revision: int, keys: int) -> None:
+            reply(GroupDescription(message.ticket, role, status.term, leader, *log, revision, keys, members))
+
+        if leader:
+            answer(replica.store.revision, len(replica.store))
+        else:
+            replica.report_summary(answer)
+
+    @property
+    def _open_replica(self) -> RaftReplica:
+        if self._replica is None:
+            raise ProtocolViolation("no_strong_store", "this node is not a member of the Raft group")
+        return self._replica
+
+    def _not_leader(self, ticket: int) -> NotLeader:
+        status = self._open_replica.status()
+        return NotLeader(ticket, status.leader, list(status.configuration.electorate))
+
+    # -- reports from the member ---------------------------------------------------------------------------------------
+
+    def applied(self, done: Iterable[tuple[Command, Result]], term: int) -> None:
+        """Update the leases and watches after entries of one term were applied, with these results."""
+        if self._leases is None and term == self._led_term and self._open_replica.is_leader:
+            self._leases = LeaseTimers(self._clock(), self._open_replica.store.leases)
+            self._key_expiry = KeyExpiry(self._clock(), self._open_replica.store, self._leases)
+        elif self._leases is not None:
+            for command, result in done:
+                if not isinstance(result, TxnDone):
+                    self._track_leases(self._leases, command, result)
+        if self._watches is not None:
+            self._watches.changed()
+
+    def _track_leases(self, leases: LeaseTimers, command: Command, result: Result) -> None:
+        if isinstance(command, SessionCommand):
+            command = command.command
+        if isinstance(command, GrantLease) and isinstance(result, LeaseGranted):
+            leases.granted(self._clock(), result.lease, command.ttl_ms)
+            if self._key_expiry is not None:
+                self._key_expiry.granted(self._clock(), command.ttl_ms)
+        elif isinstance(result, LeasesEnded):
+            leases.ended(result.leases)
+
+    def role_changed(self, change: RoleChanged) -> None:
+        """Handle a new role, leader or term."""
+        self._led_term = change.term if change.role is Role.LEADER else 0
+        if change.leader:
+            self._leaderless_since = None
+        elif self._leaderless_since is None:
+            self._leaderless_since = self._clock()
+        if change.role is not Role.LEADER:
+            self._leases = None
+            self._stopped_leading.set()
+        else:
+            self._stopped_leading.clear()
+
+    async def wait_until_led_by_another(self, deadline: float) -> None:
+        """Wait until this node is not the leader any more, or until the deadline."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max(0.0, deadline - self._clock())):
+                await self._stopped_leading.wait()
+
+    def _is_leaderless(self, now: float) -> bool:
+        return self._leaderless_since is not None and now - self._leaderless_since > ALONE_S
+
+    def restored(self) -> None:
+        """Use the new store that the member has built from a snapshot."""
+        if self._watches is not None:
+            self._watches.restored(self._open_replica.store)
+
+    def next_expiry(self) -> float | None:
+        """The earliest time at which ``handle_timeout`` may expire a lease."""
+        return self._leases.next_deadline() if self._leases is not None else None
+
+    def handle_timeout(self, now: float) -> None:
+        """Expire leases that were not renewed, and end all watches if there is no leader. Call this about every 250 ms.
+
+        A member that is cut off, or was removed without knowing it, would otherwise never report a change.
+        """
+        if self._watches is not None and self._is_leaderless(now):
+            self._watches.restored(self._open_replica.store)
+        if self._leases is None or self._key_expiry is None:
+            self._key_expiry = None
+            return
+        checkpoint = self._key_expiry.handle_timeout(now)
+        due = self._leases.due(now)
+        if checkpoint is not None:
+            self._open_replica.pending.propose([encode_command(checkpoint)], lambda results: None)
+        if due:
+            self._open_replica.pending.propose([encode_command(ExpireLeases(due))], lambda results: None)
+
+    _handlers: ClassVar[Mapping[type, Callable[[StrongServer, str, Any, Reply], None]]] = {
+        SubmitCommands: _submit,
+        SubmitReads: _read,
+        RenewLeases: _renew,
+        WatchKeys: _watch,
+        CancelWatch: _unwatch,
+        DescribeGroup: _describe,
+        ManageGroup: _manage,
+    }
+
+
+def _within_window(results: Sequence[Result]) -> list[object]:
+    """Defer the results beyond one window before their values are read, so that a burst cannot fill the memory."""
+    kept: list[object] = []
+    room = WINDOW_BYTES
+    for result in results:
+        size = sum(map(len, references_in(result)))
+        if size and room <= 0:
+            kept.append(Raw(b"%s%d" % (DEFERRED, size)))
+        else:
+            kept.append(result)
+        room -= size
+    return kept
+
+
+EVERYTHING = Range("")
+
+# This callback gets the store's revision, or ``WATCH_ENDED``, and the changes.
+OnChanges = Callable[[int, list[KeyValue]], None]
+
+
+class WatchServer:
+    """Sends each watcher every change once and in order, as soon as this member has applied it."""
+
+    def __init__(self, store: KeyValueStore) -> None:
+        self._store = store
+        self._reported_revision = store.revision
+        self._numbers = count(1)
+        self._watchers = Watchers()
+        # Each watch's number maps to the first revision to report, and the function to call.
+        self._callbacks: dict[int, tuple[int, OnChanges]] = {}
+
+    def add(self, watched: Read, since: int, notify: OnChanges) -> int | Compacted:
+        """Watch changes from revision ``since`` on. Returns the watch's number, or ``Compacted`` if it is too old."""
+        events = self._store.events(since, watched) if since <= self._reported_revision else ()
+        if isinstance(events, Compacted):
+            return events
+        number = next(self._numbers)
+        self._watchers.add(number, watched)
+        self._callbacks[number] = max(since, self._reported_revision + 1), notify
+        notify(self._reported_revision, list(events))
+        return number
+
+    def remove(self, number: int) -> None:
+        self._callbacks.pop(number, None)
+        self._watchers.remove(number)
+
+    def changed(self) -> None:
+        """Notify the watchers if the store has a new revision."""
+        revision = self._store.revision
+        if revision == self._reported_revision:
+            return
+        since = self._reported_revision + 1
+        self._reported_revision = revision
+        if not self._callbacks:
+            return
+        events = self._store.events(since, EVERYTHING)
+        if isinstance(events, Compacted):
+            self.restored(self._store)
+            return
+        found: dict[int, list[KeyValue]] = {}
+        for event in events:
+            for number in self._watchers.of(event.key):
+                found.setdefault(number, []).append(event)
+        for number, changes in found.items():
+            if number not in self._callbacks:
+                continue  # A watcher that was notified just now has ended this watch.
+            first, notify = self._callbacks[number]
+            if changes := [event for event in changes if event.mod_revision >= first]:
+                notify(revision, changes)
+
+    def restored(self, store: KeyValueStore) -> None:
+        """End all watches, because the store was built from a snapshot and has no history."""
+        self._store = store
+        self._reported_revision = store.revision
+        ended = self._callbacks
+        self._callbacks = {}
+        self._watchers = Watchers()
+        for _, notify in ended.values():
+            notify(WATCH_ENDED, [])
