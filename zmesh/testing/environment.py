@@ -97,7 +97,8 @@ def _size_of(message: object) -> int:
 
 def address_of(endpoint: str) -> str:
     """The host in ``tcp://HOST:PORT``. Ports do not matter, since a simulated address has one node."""
-    return endpoint.removeprefix("tcp://").rpartition(":")[0]
+    host, _, _ = endpoint.removeprefix("tcp://").rpartition(":")
+    return host
 
 
 class SimulatedTransport:
@@ -112,7 +113,8 @@ class SimulatedTransport:
         self._loop = loop
         self._connected = connected
         self._disconnected = disconnected
-        self._is_reported = False  # whether ``connected`` was called for this connection
+        # This is true once ``connected`` was called for the current connection.
+        self._is_reported = False
         self._stream: Stream | None = None
 
     @property
@@ -205,9 +207,11 @@ class SimulatedPublishSocket:
     def __init__(self, host: Host, receiver: SubscriberReceiver) -> None:
         self._host = host
         self._receiver = receiver
-        self._topics: dict[str, dict[bytes, None]] = {}  # by subscriber
+        # These dictionaries have one entry per subscriber.
+        self._topics: dict[str, dict[bytes, None]] = {}
         self._streams: dict[str, Stream] = {}
-        self._early: dict[str, list[PublishedFrame]] = {}  # published before the stream stood for the first time
+        # These frames were published before the subscriber's stream was open for the first time.
+        self._early: dict[str, list[PublishedFrame]] = {}
         # The connections of these subscribers have timed out. They notice that only when they send something.
         self._half_open: dict[str, None] = {}
         self._is_reading = False
@@ -306,11 +310,13 @@ class SimulatedTransports:
         self.pid = 1
         self._host = host
         self._loop = loop
-        self._transports: list[ref[SimulatedTransport]] = []  # each ends with its link
+        # The references are weak, so that each transport ends with its link.
+        self._transports: list[ref[SimulatedTransport]] = []
         self._subscriptions: list[SimulatedSubscription] = []
         self._inbound: SimulatedInbound | None = None
         self._publish_socket: SimulatedPublishSocket | None = None
-        # These messages wait for a limited CPU. Each key is a connection, and the first is read next.
+        # These messages wait for a limited CPU. Each key is a connection, as (sender, whether it is a link and not a
+        # subscription). The first connection is read next.
         self._unread: dict[tuple[str, bool], deque[object]] = {}
 
     def clock(self) -> float:
@@ -359,7 +365,8 @@ class SimulatedTransports:
         if waiting:
             self._unread[connection] = waiting
         self._host.spend_on_message(_size_of(message))
-        self._loop.call_soon(self._take, connection[0], message)
+        sender, _ = connection
+        self._loop.call_soon(self._take, sender, message)
         if self._unread:
             self._host.after(self._host.busy_s, self._read_next)
 
@@ -376,7 +383,7 @@ class SimulatedTransports:
     def disconnected(self, peer: str) -> None:
         if self._publish_socket is not None:
             self._publish_socket.forget(peer)
-        for transport in [each() for each in self._transports]:
+        for transport in [reference() for reference in self._transports]:
             if transport is not None:
                 transport.notice_break()
 
@@ -385,9 +392,16 @@ class SimulatedTransports:
 
 # As under CURVE, a message for one node is not read by another that happens to be at its address.
 
-PORTS: Final = (7650, 7651, 7652, 7653)
+INTRODUCTION_PORT: Final = 7650
+CONTROL_PORT: Final = 7651
+DATA_PORT: Final = 7652
+PUBLISH_PORT: Final = 7653
+PORTS: Final = (INTRODUCTION_PORT, CONTROL_PORT, DATA_PORT, PUBLISH_PORT)
+# A probe of a port is answered after this time.
 ROUND_TRIP_S: Final = 0.003
+# This many kinds of messages may wait for one connection.
 MAX_WAITING: Final = 64
+# This many verified signatures are remembered.
 MAX_CHECKED: Final = 1 << 20
 
 
@@ -415,7 +429,8 @@ class SimulatedHandshake(Struct, frozen=True):
 
     contact: Contact
     wants_answer: bool
-    rulings: tuple[bytes, ...]  # that the sender knows of
+    # The sender passes on all rulings that it knows.
+    rulings: tuple[bytes, ...]
 
 
 def is_control(message: Any) -> bool:
@@ -431,7 +446,9 @@ class StatedAddresses:
 
     def route_of(self, node_id: str) -> ControlAddress | None:
         address = self.address_of.get(node_id)
-        return ControlAddress(address, PORTS[1], key_of(node_id)) if address is not None else None
+        if address is None:
+            return None
+        return ControlAddress(address, CONTROL_PORT, key_of(node_id))
 
     def fingerprint_of(self, node_id: str) -> str:
         return fingerprint_of(key_of(node_id))
@@ -441,7 +458,8 @@ class SimulatedSignatures:
     """Makes and checks signatures at little cost. They are as good as real ones as long as no node forges another's."""
 
     def __init__(self) -> None:
-        self._checked: dict[bytes, Statement] = {}  # statements found to be genuine, which need no second check
+        # These statements were found to be genuine, and need no second check.
+        self._checked: dict[bytes, Statement] = {}
 
     def sign(self, node_id: str, payload: bytes) -> bytes:
         return hashlib.blake2b(payload, key=node_id.encode()[:64], digest_size=64).digest()
@@ -498,8 +516,9 @@ class ControlProcess(MachineProcess):
         super().__init__(host, Membership(own, settings, signer, rng, record=data, rulings=rulings))
         self.incidents = IncidentLog(notify)
         self._notify = notify
-        self.heard_ms: dict[str, int] = {}  # by node
-        self.loads: dict[str, Loads] = {}  # by node
+        # For each node, these have the time of its last message, and the loads in its last heartbeat.
+        self.heard_ms: dict[str, int] = {}
+        self.loads: dict[str, Loads] = {}
         self.sent = self.received = 0
         self.addresses = StatedAddresses()
         self._probe_wait_s = settings.probe_wait_s
@@ -510,8 +529,9 @@ class ControlProcess(MachineProcess):
             lambda: not self.machine.view.is_small_mesh,
             lambda: len(self.machine.view),
         )
-        self._streams: dict[str, Stream] = {}  # by address
-        self._waiting: dict[str, dict[str, ControlFrame]] = {}  # the newest of each kind, until the stream is open
+        # There is one stream per address. Until it is open, the newest message of each kind waits.
+        self._streams: dict[str, Stream] = {}
+        self._waiting: dict[str, dict[str, ControlFrame]] = {}
 
     def view(self) -> Iterable[str]:
         return self.machine.view.members
@@ -585,7 +605,8 @@ class ControlProcess(MachineProcess):
             return
         if handshake.wants_answer:
             self.host.send(contact.hosts[0], self._handshake(wants_answer=False))
-        self._ruled(self.rulings.merge(handshake.rulings))  # before anything is taken from that node
+        # Rulings are applied before anything else from that node, which they may revoke.
+        self._ruled(self.rulings.merge(handshake.rulings))
         self.perform_all(self.machine.meet(now, contact))
 
     # -- effects -------------------------------------------------------------------------------------------------------
@@ -596,8 +617,8 @@ class ControlProcess(MachineProcess):
             case SendToNode(to, message):
                 self.send_to_member(to, message)
             case SendToAll(contacts, message):
-                for each in contacts:
-                    self.send_to_member(each, message)
+                for contact in contacts:
+                    self.send_to_member(contact, message)
             case ProbePort(to):
                 self._probe_port(to)
             case NotifyMember(kind, alive, reason, has_ended):
@@ -717,15 +738,19 @@ class SimulatedControl:
         if node_id not in process.machine.view.members:
             return heard_ms
         since = process.machine.silent_since(node_id)
-        if since is None:  # other observers vouch for it
+        # If this node does not monitor the member, the neighbours that it hears vouch for it.
+        if since is None:
             return max(process.heard_ms.values(), default=None)
-        return heard_ms and max(heard_ms, process.host.wall_ms - round(1000 * (process.host.now - since)))
+        if not heard_ms:
+            return heard_ms
+        silent_ms = round(1000 * (process.host.now - since))
+        return max(heard_ms, process.host.wall_ms - silent_ms)
 
     def awaited(self) -> set[str]:
         return self._process.awaited()
 
     def stalled_seeds(self) -> set[str]:
-        """None: in the simulation, a frozen node and an unreachable one look alike."""
+        """Return no seeds, because a frozen node and an unreachable one look alike in the simulation."""
         return set()
 
     async def ask_to_dial(self, node_id: str) -> str | None:
@@ -746,15 +771,17 @@ class SimulatedControl:
 # -- a node ------------------------------------------------------------------------------------------------------------
 
 SEARCH_INTERVAL_S: Final = 1.0
-_VOTERS: Final[WeakKeyDictionary[object, Sequence[str]]] = WeakKeyDictionary()  # by the disk that remembers them
-_QUORUMS: Final[WeakKeyDictionary[object, dict[str, bytes]]] = WeakKeyDictionary()  # by disk and node
+# These stand in for two small files of a home directory. Their keys are simulated disks, so they survive restarts.
+_VOTERS: Final[WeakKeyDictionary[object, Sequence[str]]] = WeakKeyDictionary()
+_QUORUMS: Final[WeakKeyDictionary[object, dict[str, bytes]]] = WeakKeyDictionary()
 
 
 class SimulatedHome:
     """The ``NodeHome`` of a simulated node: its name, its keys and its storage."""
 
     addresses: tuple[str, ...] = ()
-    audit: AuditFiles | None = None  # it is written by a thread
+    # A simulated node has no audit log, because a thread would write it.
+    audit: AuditFiles | None = None
 
     def __init__(self, host: Host, mesh: str, *, is_client: bool) -> None:
         node_id = host.identity
@@ -798,7 +825,7 @@ class SimulatedHome:
         return None
 
     def administration(self) -> Administration:
-        """For policies. Nobody has a certificate that could be revoked: stop the host."""
+        """Return the authority's interface, for policies. There are no certificates to revoke: stop a host instead."""
         if not self.has_authority():
             raise KeystoreError(f"the CA of a simulated mesh is on its first host, {self._founder}")
         return administration_of(self._host, self.identity.mesh)
@@ -813,11 +840,11 @@ class SimulatedHome:
         return {}
 
     def local_nodes(self) -> Sequence[RunningNode]:
-        """None, since simulated nodes find each other only over the network."""
+        """Return no nodes, since simulated nodes find each other only over the network."""
         return ()
 
     def remembered(self) -> tuple[str, ...]:
-        """None, since every node that has joined is found."""
+        """Return no addresses, since discovery finds every node that has joined."""
         return ()
 
     async def remember(self, addresses: Sequence[str]) -> None:
@@ -865,7 +892,7 @@ class SimulatedDiscovery:
     def __init__(self, host: Host, control: ControlProcess, addresses: Sequence[str], everybody: bool) -> None:
         self._host = host
         self._control = control
-        self._seeds = [parse_peer_address(address)[0] for address in addresses]
+        self._seeds = [seed for seed, _port in map(parse_peer_address, addresses)]
         self._everybody = everybody
         self._searching: asyncio.Task[None] | None = None
 
@@ -889,7 +916,8 @@ class SimulatedDiscovery:
     async def _search(self) -> None:
         while True:
             known = self._control.view()
-            for name in dict.fromkeys((*self._seeds, *(self._host.world.hosts if self._everybody else ()))):
+            discovered = self._host.world.hosts if self._everybody else ()
+            for name in dict.fromkeys((*self._seeds, *discovered)):
                 address = name.replace("/", ".")
                 if address != self._host.address and name not in known:
                     self._control.dial((address,))
@@ -933,7 +961,8 @@ class OpenSimulatedEnvironment:
         self.control = SimulatedControl(self.process)
         self.listen_host = "*"
         self.local_address = (host.identity, self.process.record.introduction_port)
-        self.is_serving = False  # the control plane
+        # This is true while the control plane runs.
+        self.is_serving = False
         self.is_open = True
 
     def problems(self) -> list[Incident]:
@@ -963,7 +992,8 @@ class OpenSimulatedEnvironment:
     def start_control(self, record: NodeRecord, timers: Timers) -> None:
         self.is_serving = True
         self.process.start(self._host.now)
-        if record != self.process.record:  # the node has more to say of itself than it had when this was made
+        # The node may have added to its record since the process was created.
+        if record != self.process.record:
             self.process.update_record(record)
 
     async def stop_control(self) -> None:
@@ -992,7 +1022,7 @@ class SimulatedPlanes:
         self._open: OpenSimulatedEnvironment | None = None
 
     async def claim_home(self, config: NetworkConfig) -> SimulatedHome:
-        """Raises ``UsageError`` if the configuration names the node differently from its host."""
+        """Return the node's home. Raises ``UsageError`` if the configuration does not use the host's name."""
         if config.node_id not in (None, self._host.identity):
             raise UsageError(
                 f"a node on the simulated host {self._host.identity} must have the host's name, not {config.node_id}"
@@ -1002,7 +1032,7 @@ class SimulatedPlanes:
     def open(
         self, config: NetworkConfig, home: NodeHome, notify: Callable[[ControlNotice], None]
     ) -> OpenSimulatedEnvironment:
-        """Raises ``UsageError`` if this host has joined a network already."""
+        """Create the node's planes. Raises ``UsageError`` if this host has joined a network already."""
         if self._open is not None and self._open.is_open:
             raise UsageError(f"the simulated host {self._host.identity} has already joined a network")
         self._open = OpenSimulatedEnvironment(self._host, self._loop, config, home.incarnation, notify)
@@ -1035,4 +1065,6 @@ class SimulatedPlanes:
             self._open.process.handle_timeout(now)
 
     def next_deadline(self) -> float | None:
-        return self._open.process.next_deadline() if self._open is not None and self._open.is_serving else None
+        if self._open is None or not self._open.is_serving:
+            return None
+        return self._open.process.next_deadline()

@@ -56,8 +56,8 @@ __all__ = [
 class NoResult(enum.Enum):
     """Stands for the result where there was none."""
 
-    FAILED = "failed"  # the call had no effect, and never will
-    UNKNOWN = "unknown"  # no answer came: it may take effect at any later time, or never
+    FAILED = "failed"  # The call had no effect, and never will.
+    UNKNOWN = "unknown"  # No answer came, so the call may take effect at any later time, or never.
 
 
 FAILED: Final = NoResult.FAILED
@@ -72,7 +72,8 @@ class Operation(Struct, frozen=True):
     """
 
     client: str
-    call: Any  # for the models here: one of zmesh.testing.histories
+    # The built-in models expect one of the call classes below.
+    call: Any
     result: Any
     started_at: float
     ended_at: float = inf
@@ -118,7 +119,8 @@ class History:
         try:
             yield recorded
         except BaseException:
-            recorded.result = FAILED if recorded.result is FAILED else UNKNOWN
+            if recorded.result is not FAILED:
+                recorded.result = UNKNOWN
             raise
         finally:
             del self._open[started_at]
@@ -136,7 +138,7 @@ class Answer(enum.Enum):
 
     HOLDS = "holds"
     VIOLATED = "violated"
-    UNDECIDED = "undecided"  # the search reached its limit
+    UNDECIDED = "undecided"  # The search has reached its limit.
 
 
 class Verdict(Struct, frozen=True):
@@ -155,7 +157,8 @@ class Verdict(Struct, frozen=True):
     def __str__(self) -> str:
         return f"{self.answer.value}: {self.text}" if self.text else self.answer.value
 
-    def __repr__(self) -> str:  # what pytest shows, in part, for ``assert check_linearizability(...)``
+    def __repr__(self) -> str:
+        # pytest shows this text when ``assert check_linearizability(...)`` fails.
         return str(self)
 
 
@@ -263,7 +266,8 @@ class Transaction(Struct, PrintableCall, frozen=True):
 
 # -- linearizability ---------------------------------------------------------------------------------------------------
 
-SEARCH_LIMIT: Final = 3_000_000  # steps of a model: about ten seconds
+# This many steps of a model take about ten seconds.
+SEARCH_LIMIT: Final = 3_000_000
 
 
 def check_linearizability(
@@ -294,7 +298,7 @@ def check_linearizability(
 
 
 def _parts(operations: Iterable[Operation], model: Model) -> dict[Hashable, tuple[list[Operation], list[Operation]]]:
-    """By part: the operations that took effect, and those that may have."""
+    """Group the operations by the part of the store. Each part gets those that took effect, and those that may have."""
     parts: dict[Hashable, tuple[list[Operation], list[Operation]]] = {}
     for operation in operations:
         if operation.result is not FAILED:
@@ -321,7 +325,7 @@ class Effect(enum.Enum):
 
     NONE = "none"
     CHANGE = "change"
-    OVERWRITE = "overwrite"  # possible in every state, always with the same state after it
+    OVERWRITE = "overwrite"  # The operation is possible in every state, and always leads to the same one.
 
 
 class Model:
@@ -361,10 +365,13 @@ class RegisterModel(Model):
             case Get():
                 return state if result is UNKNOWN or result == state else IMPOSSIBLE
             case Delete():
-                return None if result in (UNKNOWN, None, state is not None) else IMPOSSIBLE
+                existed = state is not None
+                return None if result in (UNKNOWN, None, existed) else IMPOSSIBLE
             case CompareAndSet():
-                after = call.value if state == call.expected else state
-                return after if result in (UNKNOWN, state == call.expected) else IMPOSSIBLE
+                matches = state == call.expected
+                if result not in (UNKNOWN, matches):
+                    return IMPOSSIBLE
+                return call.value if matches else state
         raise UsageError(f"the linearizability checker's model of a register does not support {call}")
 
     def effect(self, operation: Operation) -> Effect:
@@ -378,7 +385,7 @@ class RegisterModel(Model):
 
 
 class LockState(NamedTuple):
-    """A lock's state. ``token`` is the last one known to have been given out; ``is_known`` if the holder has it."""
+    """A lock's holder, and the last fencing token known to be issued. ``is_known`` says that it is the holder's."""
 
     client: str | None
     token: float
@@ -412,7 +419,8 @@ class LockModel(Model):
             return state if state.client not in (None, client) else IMPOSSIBLE
         if state.client not in (None, client):
             return IMPOSSIBLE
-        fits = result == state.token if state.client == client and state.is_known else result > state.token
+        is_reacquired = state.client == client and state.is_known
+        fits = (result == state.token) if is_reacquired else (result > state.token)
         return LockState(client, result, True) if fits else IMPOSSIBLE
 
     def effect(self, operation: Operation) -> Effect:
@@ -438,10 +446,14 @@ class _Return(Struct):
     """The end of an operation, which must have taken effect by then."""
 
     operation: Operation
+    # This bit stands for the operation in ``_SearchState.done``.
     bit: int
-    reads: list[tuple[int, Operation]]  # in progress then, itself included, that change nothing
-    writes: list[tuple[int, Operation]]  # the others; itself first
-    optional: int  # how many of those that need not take effect had started
+    # These operations were in progress at that time, each with its bit. They include the operation itself, which comes
+    # first in its list. The reads change nothing.
+    reads: list[tuple[int, Operation]]
+    writes: list[tuple[int, Operation]]
+    # This many optional operations had started by then.
+    optional: int
 
 
 class _Order(NamedTuple):
@@ -452,13 +464,17 @@ class _Order(NamedTuple):
 
 
 class _SearchState(NamedTuple):
-    """How far an order has come. All before ``step`` have taken effect, and so have the later ones in ``done``."""
+    """A partial order of operations, and the state of the model after it."""
 
+    # The operations of all returns before this index have taken effect.
     step: int
+    # This bit set has the operations that return later, but have taken effect already.
     done: int
-    used: int  # of the optional ones
+    # This bit set has the optional operations that have taken effect.
+    used: int
     state: Any
-    is_idle: bool  # the last thing to take effect was optional, and nobody has seen it yet
+    # The last operation was optional, and no other has observed its effect yet.
+    is_idle: bool
     order: _Order | None
 
 
@@ -472,8 +488,9 @@ class OrderSearch:
     def __init__(self, model: Model, must: Sequence[Operation], optional: Iterable[Operation], limit: int) -> None:
         """``limit`` is the number of calls of ``model.step``."""
         self.left = limit
+        # No order has got past the return with this index. ``states`` has the states that were possible there.
         self.furthest = -1
-        self.states: dict[Hashable, None] = {}  # that were possible where no order continued
+        self.states: dict[Hashable, None] = {}
         self._model = model
         self._optional = sorted(
             (operation for operation in optional if model.effect(operation) is not Effect.NONE),
@@ -485,8 +502,10 @@ class OrderSearch:
             if model.effect(operation) is Effect.OVERWRITE
         ]
         results = dict.fromkeys(operation.result for operation in must)
-        self._overwriting.sort(key=lambda change: change[1] in results)  # what somebody saw may be needed later
-        self._changes: dict[Any, list[tuple[int, Any]]] = {}  # what the other optional ones make of each state
+        # States that some operation has read are tried last, because they may be needed later.
+        self._overwriting.sort(key=lambda change: change[1] in results)
+        # This caches the results of ``_changes_of``.
+        self._changes: dict[Any, list[tuple[int, Any]]] = {}
         self._twins = list(self._earlier_twins())
         self._returns = list(self._schedule(must))
         self._seen: dict[tuple[int, int, Any], list[int]] = {}
@@ -496,7 +515,7 @@ class OrderSearch:
 
     def run(self) -> bool | None:
         """Whether there is an order; None if the limit was reached."""
-        if self._reach(_SearchState(0, 0, 0, self._model.initial, False, None)):
+        if self._reach(_SearchState(step=0, done=0, used=0, state=self._model.initial, is_idle=False, order=None)):
             return True
         while self._heap:
             if self.left <= 0:
@@ -558,6 +577,7 @@ class OrderSearch:
             self._found = order
             return True
         known = self._seen.setdefault((step, done, state), [])
+        # Skip a state that was already reached with a subset of these optional operations.
         if any(fewer & used == fewer for fewer in known):
             return False
         known.append(used)
@@ -609,10 +629,14 @@ class OrderSearch:
         """Let each operation that need not take effect do so now, one at a time; of equal ones only the first."""
         step, done, used, state, is_idle, order = current
         started = self._returns[step].optional
-        self.left -= started // 8  # most are passed over, which takes time too
-        for number, after in chain(self._changes_of(state), () if is_idle else self._overwriting):
+        # Most optional operations are skipped, but that takes time too.
+        self.left -= started // 8
+        overwriting = () if is_idle else self._overwriting
+        for number, after in chain(self._changes_of(state), overwriting):
+            if number >= started or used & (1 << number):
+                continue
             twin = self._twins[number]
-            if number >= started or used >> number & 1 or not (twin is None or used >> twin & 1):
+            if twin is not None and not used & (1 << twin):
                 continue
             self.left -= 1
             order_after = _Order(self._optional[number], order)
@@ -654,14 +678,15 @@ class OrderSearch:
 # have read.
 
 
-LIMIT: Final = 2_000_000  # steps of the model in all: some seconds
+# An explanation may take this many steps of the model, which is some seconds. Each search gets ``ATTEMPT_LIMIT``.
+LIMIT: Final = 2_000_000
 ATTEMPT_LIMIT: Final = 300_000
 
 
 def explain(
     model: Model, part: Hashable, must: list[Operation], optional: list[Operation], stuck_at: Operation
 ) -> tuple[str, tuple[Operation, ...]]:
-    """A text, and the operations in it. No order got past the end of ``stuck_at``."""
+    """Describe why no order got past the end of ``stuck_at``. Returns the text, and the operations that it lists."""
     explaining = _Explanation(model, must, optional, stuck_at)
     few = explaining.fewest()
     if few is None:
@@ -675,19 +700,28 @@ def explain(
     rest = len(must) + len(optional) - len(operations)
     lines = [f"these operations on {part!r} are not linearizable, regardless of the other {rest}:"]
     for operation in operations:
-        states = " or ".join(map(repr, last.states)) if operation is last.stuck_at else ""
-        lines.append(f"  {operation}" + (f"    <- the state was {states}" if states else ""))
+        line = f"  {operation}"
+        if operation is last.stuck_at and last.states:
+            line += f"    <- the state was {' or '.join(map(repr, last.states))}"
+        lines.append(line)
     return "\n".join(lines), tuple(operations)
 
 
 class _Explanation:
+    """Reduces a history that is not linearizable to a small counterexample."""
+
     def __init__(self, model: Model, must: list[Operation], optional: list[Operation], stuck_at: Operation) -> None:
         self._model = model
         self._left = LIMIT
         self._stuck_at = stuck_at
         until = stuck_at.ended_at
-        self._ended = sorted((o for o in must if o.ended_at <= until), key=lambda operation: operation.ended_at)
-        self._rest = [*optional, *(o for o in must if o.started_at <= until < o.ended_at)]
+        self._ended = sorted(
+            (operation for operation in must if operation.ended_at <= until), key=lambda operation: operation.ended_at
+        )
+        self._rest = [
+            *optional,
+            *(operation for operation in must if operation.started_at <= until < operation.ended_at),
+        ]
 
     def fewest(self) -> list[Operation] | None:
         """Operations that contradict each other whatever the others did; None if the limit was reached."""
@@ -708,7 +742,7 @@ class _Explanation:
 
     def without_needless(self, few: list[Operation]) -> list[Operation]:
         """Drop what is not needed, reads first: the writes behind them say more."""
-        return minimized(sorted(few, key=lambda operation: not self._is_read(operation)), self._shows)
+        return minimized(sorted(few, key=lambda operation: not self._is_read(operation)), self._is_counterexample)
 
     def ended(self, operations: list[Operation]) -> list[Operation]:
         """Of these, the operations that must have taken effect."""
@@ -725,8 +759,11 @@ class _Explanation:
     def _is_read(self, operation: Operation) -> bool:
         return self._model.effect(operation) is Effect.NONE
 
-    def _shows(self, few: list[Operation]) -> bool:
-        return self._left > 0 and self._try(few)[0] is False
+    def _is_counterexample(self, few: list[Operation]) -> bool:
+        if self._left <= 0:
+            return False
+        has_order, _ = self._try(few)
+        return has_order is False
 
     def _try(self, few: list[Operation]) -> tuple[bool | None, OrderSearch]:
         """Look for an order while all others may take effect late or never."""
@@ -740,15 +777,19 @@ class _Explanation:
         """The writes that the few have read, and the search that then still finds no explanation."""
         sources: list[Operation] = []
         last = self._search(few, sources)
-        candidates = [o for o in _others([*self._rest, *self._ended], few) if not self._is_read(o)]
+        candidates = [
+            operation for operation in _others([*self._rest, *self._ended], few) if not self._is_read(operation)
+        ]
         while True:
-            searches = ((source, self._search(few, [*sources, source])) for source in candidates)
-            found = next(((s, search) for s, search in searches if search.furthest > last.furthest), None)
-            if found is None:
+            for source in candidates:
+                search = self._search(few, [*sources, source])
+                if search.furthest > last.furthest:
+                    break
+            else:
                 return sources, last
-            sources.append(found[0])
-            candidates.remove(found[0])
-            last = found[1]
+            sources.append(source)
+            candidates.remove(source)
+            last = search
 
     def _search(self, few: list[Operation], sources: list[Operation]) -> OrderSearch:
         search = OrderSearch(self._model, few, sources, ATTEMPT_LIMIT)
@@ -768,7 +809,7 @@ def _misplaced(order: list[Operation], few: list[Operation]) -> Operation | None
 
 def _others(operations: list[Operation], few: list[Operation]) -> list[Operation]:
     """The operations that are not among the few, compared by identity since two may be equal."""
-    return [operation for operation in operations if not any(operation is one for one in few)]
+    return [operation for operation in operations if not any(operation is chosen for chosen in few)]
 
 
 T = TypeVar("T")
@@ -821,7 +862,7 @@ def check_causality(operations: Iterable[Operation], *, converges: bool = True) 
     """
     causes = CausalGraph(operations)
     if causes.unexplained is not None:
-        return Verdict(Answer.VIOLATED, causes.unexplained[0], causes.unexplained[1])
+        return causes.unexplained
     cycle = causes.graph.cycle(("cause",))
     if cycle is not None:
         return _violation(causes, cycle, "the history has a causal cycle: an operation depends on a later one")
@@ -901,16 +942,23 @@ class CausalGraph:
 
     def __init__(self, operations: Iterable[Operation]) -> None:
         everything = sorted(operations, key=lambda operation: operation.started_at)
-        self.operations = [o for o in everything if o.result is not FAILED and not _is_nothing(o)]
+        self.operations = [
+            operation
+            for operation in everything
+            if operation.result is not FAILED and not _is_unanswered_read(operation)
+        ]
         self.graph = Graph(len(self.operations))
-        self.unexplained: tuple[str, tuple[Operation, ...]] | None = None  # a value or message from nowhere
-        self._line: list[int] = []  # of each operation: its timeline, and its position there
+        # This is set if an operation has seen a value or message that nobody has written or sent.
+        self.unexplained: Verdict | None = None
+        # These two lists have each operation's timeline, and its position on that timeline.
+        self._timelines: list[int] = []
         self._positions: list[int] = []
-        self._writes: dict[Any, dict[int, list[int]]] = {}  # by key and timeline
+        # The writes are indexed by key, and then by timeline.
+        self._writes: dict[Any, dict[int, list[int]]] = {}
         self._sources: dict[int, int] = {}
-        self._draw_lines()
+        self._assign_timelines()
         self._find_sources([operation for operation in everything if operation.result is FAILED])
-        self._clocks = self._count()
+        self._clocks = self._compute_clocks()
 
     def source_of(self, read: int) -> int | None:
         """The write that a read returned; None if it found nothing."""
@@ -932,13 +980,13 @@ class CausalGraph:
 
     def is_before(self, one: int, other: int) -> bool:
         """Whether ``one`` is a cause of ``other``."""
-        return one != other and self._clocks[other].get(self._line[one], -1) >= self._positions[one]
+        return one != other and self._clocks[other].get(self._timelines[one], -1) >= self._positions[one]
 
     def path(self, one: int, other: int) -> list[Edge]:
         """The edges by which ``one`` is a cause of ``other``."""
         return self.graph.path(one, other, ("cause",)) or []
 
-    def _draw_lines(self) -> None:
+    def _assign_timelines(self) -> None:
         lines: dict[str, int] = {}
         latest: dict[str, int] = {}
         for number, operation in enumerate(self.operations):
@@ -947,33 +995,37 @@ class CausalGraph:
             if before is not None:
                 self.graph.add(before, number, "cause", "later, by the same client")
             if operation.result is UNKNOWN:
-                self._line.append(-1 - number)
+                # A unique negative number gives the operation a timeline of its own.
+                self._timelines.append(-1 - number)
                 self._positions.append(0)
             else:
-                self._line.append(lines.setdefault(client, len(lines)))
+                self._timelines.append(lines.setdefault(client, len(lines)))
                 self._positions.append(number)
                 latest[client] = number
             if not isinstance(operation.call, Get | Send | Receive):
-                self._writes.setdefault(operation.call.key, {}).setdefault(self._line[number], []).append(number)
+                self._writes.setdefault(operation.call.key, {}).setdefault(self._timelines[number], []).append(number)
 
     def _find_sources(self, failed: list[Operation]) -> None:
-        written = {_token(o): n for n, o in enumerate(self.operations) if isinstance(o.call, Put | Send)}
+        written = {_token(other): n for n, other in enumerate(self.operations) if isinstance(other.call, Put | Send)}
         for number, operation in enumerate(self.operations):
             token = _seen(operation)
             if token is None:
                 continue
             source = written.get(token)
             if source is None:
-                refused = tuple(o for o in failed if isinstance(o.call, Put | Send) and _token(o) == token)
+                refused = tuple(
+                    other for other in failed if isinstance(other.call, Put | Send) and _token(other) == token
+                )
                 what = "the result of a failed operation" if refused else "a value that was never written or sent"
-                some = (*refused, operation)
-                self.unexplained = (f"a client observed {what}:\n" + "\n".join(f"  {o}" for o in some), some)
+                evidence = (*refused, operation)
+                listing = "\n".join(f"  {other}" for other in evidence)
+                self.unexplained = Verdict(Answer.VIOLATED, f"a client observed {what}:\n{listing}", evidence)
                 return
             self._sources[number] = source
             why = "it received that message" if isinstance(operation.call, Receive) else "it read that write"
             self.graph.add(source, number, "cause", why)
 
-    def _count(self) -> list[dict[int, int]]:
+    def _compute_clocks(self) -> list[dict[int, int]]:
         """The vector clocks, causes first. Operations on a cycle have none."""
         clocks: list[dict[int, int]] = [{} for _ in self.operations]
         left = [0] * len(self.operations)
@@ -984,7 +1036,7 @@ class CausalGraph:
         while free:
             number = free.pop()
             clock = clocks[number]
-            clock[self._line[number]] = self._positions[number]
+            clock[self._timelines[number]] = self._positions[number]
             for edge in self.graph.edges[number]:
                 later = clocks[edge.target]
                 for line, position in clock.items():
@@ -996,14 +1048,16 @@ class CausalGraph:
         return clocks
 
 
-def _is_nothing(operation: Operation) -> bool:
+def _is_unanswered_read(operation: Operation) -> bool:
     return operation.result is UNKNOWN and isinstance(operation.call, Get | Receive)
 
 
 def _token(operation: Operation) -> tuple[Any, ...]:
     """The value or message by which others recognise the operation."""
     call = operation.call
-    return ("value", call.key, call.value) if isinstance(call, Put) else ("message", call.message)
+    if isinstance(call, Put):
+        return ("value", call.key, call.value)
+    return ("message", call.message)
 
 
 def _seen(operation: Operation) -> tuple[Any, ...] | None:
@@ -1011,7 +1065,9 @@ def _seen(operation: Operation) -> tuple[Any, ...] | None:
     call = operation.call
     if isinstance(call, Receive):
         return ("message", call.message)
-    return ("value", call.key, operation.result) if isinstance(call, Get) and operation.result is not None else None
+    if isinstance(call, Get) and operation.result is not None:
+        return ("value", call.key, operation.result)
+    return None
 
 
 # -- isolation of transactions -----------------------------------------------------------------------------------------
@@ -1024,10 +1080,10 @@ def _seen(operation: Operation) -> tuple[Any, ...] | None:
 class Isolation(enum.IntEnum):
     """What a store promises. Each level includes those before it."""
 
-    READ_COMMITTED = 1  # no G0 and no G1: nobody sees parts, or what never was
-    SNAPSHOT = 2  # no G-single: all reads of a transaction see one state
-    SERIALIZABLE = 3  # no G2: there is one order
-    STRICT_SERIALIZABLE = 4  # and a transaction that starts after another has ended comes after it
+    READ_COMMITTED = 1  # Nobody sees partial or aborted transactions. This excludes G0 and G1.
+    SNAPSHOT = 2  # All reads of a transaction see one state. This excludes G-single.
+    SERIALIZABLE = 3  # One order of the transactions explains all results. This excludes G2.
+    STRICT_SERIALIZABLE = 4  # That order also respects real time.
 
 
 def check_isolation(operations: Iterable[Operation], level: Isolation = Isolation.SERIALIZABLE) -> Verdict:
@@ -1037,7 +1093,9 @@ def check_isolation(operations: Iterable[Operation], level: Isolation = Isolatio
         keys = versions_of(transactions)
     except Contradiction as contradiction:
         some = tuple(transactions[number] for number in contradiction.transactions)
-        return Verdict(Answer.VIOLATED, "\n".join([f"{contradiction}:", *(f"  {one}" for one in some)]), some)
+        return Verdict(
+            Answer.VIOLATED, "\n".join([f"{contradiction}:", *(f"  {transaction}" for transaction in some)]), some
+        )
     graph = Graph(len(transactions))
     for key, versions in keys.items():
         _add_edges(graph, f"{key!r}", versions)
@@ -1045,6 +1103,7 @@ def check_isolation(operations: Iterable[Operation], level: Isolation = Isolatio
     if level is Isolation.STRICT_SERIALIZABLE:
         time = ("time",)
         _add_time(graph, transactions)
+    # Each anomaly has the lowest level that forbids it, the kinds of edges in its cycle, and a kind that occurs once.
     for name, needed, kinds, once in (
         ("G0, a cycle of writes", Isolation.READ_COMMITTED, ("ww",), None),
         ("G1c, circular information flow", Isolation.READ_COMMITTED, ("ww", "wr"), None),
@@ -1079,16 +1138,22 @@ def _add_edges(graph: Graph, key: str, versions: Versions) -> None:
         why = f"rw: it overwrote {key}, which the transaction above read"
         if version in following:
             graph.add(reader, versions.writers[following[version]], "rw", why)
-        for unread in versions.unread if version == last else ():
-            graph.add(reader, unread, "rw", why)
+        if version == last:
+            for unread in versions.unread:
+                graph.add(reader, unread, "rw", why)
 
 
 def _add_time(graph: Graph, transactions: list[Operation]) -> None:
     """Order each transaction after those that had ended when it started, without edges that follow from others."""
-    known = [number for number, one in enumerate(transactions) if one.result not in (FAILED, UNKNOWN)]
-    starts = [(one.started_at, 0, number) for number, one in enumerate(transactions) if one.result is not FAILED]
+    known = [number for number, transaction in enumerate(transactions) if transaction.result not in (FAILED, UNKNOWN)]
+    starts = [
+        (transaction.started_at, 0, number)
+        for number, transaction in enumerate(transactions)
+        if transaction.result is not FAILED
+    ]
     ends = [(transactions[number].ended_at, 1, number) for number in known]
-    latest: dict[int, None] = {}  # ended, and none of them before another that has
+    # These transactions have ended, and none of them precedes another that has ended.
+    latest: dict[int, None] = {}
     before: dict[int, list[int]] = {}
     for _, is_end, number in sorted(starts + ends):
         if not is_end:
@@ -1113,7 +1178,7 @@ def _cycle_violation(transactions: list[Operation], name: str, cycle: list[Edge]
 # anomalies from experimental observations", 2020). Where a store reports its versions, their numbers show it.
 
 
-class Contradiction(Exception):  # it never leaves this file
+class Contradiction(Exception):
     """No order explains what was read. It has the transactions that show this."""
 
     def __init__(self, what: str, *transactions: int) -> None:
@@ -1124,15 +1189,19 @@ class Contradiction(Exception):  # it never leaves this file
 class Versions(Struct):
     """The versions of one key. Transactions are given by their number."""
 
-    writers: dict[int, int] = field(default_factory=dict)  # by version, from 1
-    readers: list[tuple[int, int]] = field(default_factory=list)  # transaction, version
-    unread: list[int] = field(default_factory=list)  # transactions whose writes nobody has read: they come last
-    elements: tuple[Any, ...] = ()  # of a list: the longest that was read
+    # This maps each version, counted from 1, to the transaction that wrote it.
+    writers: dict[int, int] = field(default_factory=dict)
+    # Each read is listed as ``(transaction, version)``.
+    readers: list[tuple[int, int]] = field(default_factory=list)
+    # Nobody has read the writes of these transactions, so they come last.
+    unread: list[int] = field(default_factory=list)
+    # If the key is a list, this is its longest value that was read.
+    elements: tuple[Any, ...] = ()
     appended: dict[Any, int] = field(default_factory=dict)
 
 
 def versions_of(transactions: Sequence[Operation]) -> dict[Hashable, Versions]:
-    """By key. Raises ``Contradiction``."""
+    """Find out who wrote and who read each version of each key. Raises ``Contradiction``."""
     keys: dict[Hashable, Versions] = {}
     for number, operation in enumerate(transactions):
         for step in operation.call.steps:
@@ -1205,7 +1274,8 @@ def _number_elements(versions: Versions, transactions: Sequence[Operation]) -> N
 
 # -- which operation comes before which, and why -----------------------------------------------------------------------
 
-TRIED: Final = 200  # operations at which a shortest cycle is looked for
+# The search for a short cycle starts from at most this many operations.
+MAX_STARTS: Final = 200
 
 
 class Edge(NamedTuple):
@@ -1245,13 +1315,13 @@ class Graph:
         """A short cycle of edges of these kinds, and exactly one of the kind ``once`` if that is given."""
         if once is not None:
             inside = self._inside((*kinds, once))
-            edges = [edge for node in inside for edge in self.edges[node] if edge.kind == once][:TRIED]
+            edges = [edge for node in inside for edge in self.edges[node] if edge.kind == once][:MAX_STARTS]
             found = [[edge, *back] for edge in edges if (back := self.path(edge.target, edge.source, kinds))]
             return min(found, key=len, default=None)
         inside = self._inside(kinds)
         if not inside:
             return None
-        nodes = [self._on_a_cycle(inside, kinds), *list(inside)[:TRIED]]
+        nodes = [self._on_a_cycle(inside, kinds), *list(inside)[:MAX_STARTS]]
         cycles = [cycle for node in nodes if (cycle := self.path(node, node, kinds)) is not None]
         return min(cycles, key=len)
 

@@ -25,29 +25,40 @@ from zmesh.errors import UsageError
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
-SPIN_LIMIT: Final = 100_000  # callbacks at one instant: a coroutine that never waits for time would stop the world
+# This many callbacks at one instant count as a busy loop, which would stop the simulated clock forever.
+SPIN_LIMIT: Final = 100_000
 if TYPE_CHECKING:
-    _Loop = asyncio.BaseEventLoop  # typeshed calls the methods of AbstractEventLoop abstract
+    _Loop = asyncio.BaseEventLoop  # typeshed declares the methods of AbstractEventLoop abstract.
 else:
     _Loop = asyncio.AbstractEventLoop
 
 
-__tracebackhide__ = True  # pytest shows the frames of users' tests and programs, and not this module's
+# This makes pytest show the frames of users' tests and programs, and hide those of this module.
+__tracebackhide__ = True
 
 
 class VirtualLoop(_Loop):
-    """``clock`` tells the time, and ``failed`` is called with exceptions that nobody has handled."""
+    """An event loop that never blocks, and takes its time from ``clock``.
 
-    is_simulated: Final = True  # so zmesh starts no threads, and ignores what else its process has imported
+    It has no ``run_forever``. Its owner calls ``run_ready``, which returns as soon as all tasks wait, and then advances
+    the clock to ``next_deadline``. ``failed`` is called with each exception that nobody has handled.
+    """
+
+    # On such a loop, zmesh starts no threads, and ignores what else its process has imported.
+    is_simulated: Final = True
 
     def __init__(self, clock: Callable[[], float], failed: Callable[[str, BaseException | None], None]) -> None:
         self.next_number = itertools.count(1).__next__
-        self.task_class = _Task  # for task factories
-        self.context = contextvars.copy_context()  # of what is called from outside
+        # Task factories must use this class, so that their tasks have repeatable hashes.
+        self.task_class = _Task
+        # Callbacks that are scheduled from outside the loop run in a copy of this context.
+        self.context = contextvars.copy_context()
         self._clock = clock
         self._failed = failed
         self._ready: deque[_Call | _Timer] = deque()
-        self._tasks: dict[asyncio.Task[Any], None] = {}  # those that are not done
+        # A task stays in this ordered set until it is done.
+        self._tasks: dict[asyncio.Task[Any], None] = {}
+        # This is a heap of (due time, sequence number, timer).
         self._timers: list[tuple[float, int, _Timer]] = []
         self._exception_handler: Callable[..., object] | None = None
         self._task_factory: Callable[..., Any] | None = None
@@ -62,7 +73,8 @@ class VirtualLoop(_Loop):
         before = running_loop()
         hooks = sys.get_asyncgen_hooks()
         caller = None if before is None else asyncio.current_task(before)
-        if before is not None and caller is not None:  # since Python 3.14, a thread has one current task, not each loop
+        # Since Python 3.14, the current task belongs to the thread and not to the loop, so the caller's must be left.
+        if before is not None and caller is not None:
             leave_task(before, caller)
         set_running_loop(self)
         sys.set_asyncgen_hooks(finalizer=self._finish_generator)
@@ -85,9 +97,12 @@ class VirtualLoop(_Loop):
         """When ``run_ready`` must be called next."""
         if self._ready:
             return self._clock()
-        while self._timers and self._timers[0][2].cancelled():
+        while self._timers:
+            when, _, timer = self._timers[0]
+            if not timer.cancelled():
+                return when
             heappop(self._timers)
-        return self._timers[0][0] if self._timers else None
+        return None
 
     def tasks(self) -> list[asyncio.Task[Any]]:
         """The tasks that are not done, in the order in which they were made."""
@@ -118,8 +133,12 @@ class VirtualLoop(_Loop):
 
     def _take_due(self) -> None:
         now = self._clock()
-        while self._timers and self._timers[0][0] <= now:
-            self._ready.append(heappop(self._timers)[2])
+        while self._timers:
+            when, _, timer = self._timers[0]
+            if when > now:
+                break
+            heappop(self._timers)
+            self._ready.append(timer)
 
     # -- callbacks -----------------------------------------------------------------------------------------------------
 
@@ -131,14 +150,15 @@ class VirtualLoop(_Loop):
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
         handle = _Call(callback, args, self, context or self._current_context())
-        if not self._is_closed:  # else the remains of a killed program are being collected
+        # A closed loop still gets calls while the remains of a killed program are collected.
+        if not self._is_closed:
             self._ready.append(handle)
         return handle
 
     def call_soon_threadsafe(
         self, callback: Callable[[*Ts], object], *args: *Ts, context: contextvars.Context | None = None
     ) -> asyncio.Handle:
-        """``call_soon``: there is only one thread."""
+        """Do the same as ``call_soon``, because a simulation has only one thread."""
         return self.call_soon(callback, *args, context=context)
 
     def call_later(
@@ -175,7 +195,8 @@ class VirtualLoop(_Loop):
                 task.set_name(name)
             return self._hold(task)
         new = self._hold(_Task(coro, loop=self, name=name, **options))
-        if self._is_closed:  # a ``finally`` of what is being buried starts something more
+        # A ``finally`` block that runs during ``bury`` may start another task.
+        if self._is_closed:
             close_for_good(coro)
         return new
 
@@ -205,7 +226,8 @@ class VirtualLoop(_Loop):
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         """Pass an unhandled exception to the handler that was set, else to the loop's owner."""
         if self._is_closed or str(context.get("message", "")).startswith("Task was destroyed"):
-            return  # when garbage is collected, nobody knows: it must not matter
+            # These reports come from garbage collection, whose unpredictable timing must not affect a run.
+            return
         if self._exception_handler is not None:
             self._exception_handler(self, context)
         else:
@@ -245,6 +267,7 @@ class VirtualLoop(_Loop):
         raise UsageError("a simulation cannot use real sockets, pipes, processes, signals or name lookups")
 
 
+# Every public method of asyncio's interface that is not implemented above raises an error.
 for _name in vars(asyncio.AbstractEventLoop):
     if not _name.startswith("_") and _name not in vars(VirtualLoop):
         setattr(VirtualLoop, _name, VirtualLoop._refuse)
@@ -292,7 +315,8 @@ class _Future(asyncio.Future[T]):
 class _Task(asyncio.Task[T]):
     def __init__(self, coro: Coroutine[Any, Any, T], *, loop: VirtualLoop, **options: Any) -> None:
         self._number = loop.next_number()
-        options["name"] = options.get("name") or f"Task-{self._number}"  # else asyncio counts for the whole process
+        # asyncio's default names count the tasks of the whole process, so they are not repeatable.
+        options["name"] = options.get("name") or f"Task-{self._number}"
         super().__init__(coro, loop=loop, **options)
 
     def __hash__(self) -> int:
@@ -306,7 +330,8 @@ class _Task(asyncio.Task[T]):
 # coroutines are closed deliberately when their world is over and nothing that they do can matter.
 
 
-MAX_WAITS: Final = 1000  # in the ``finally`` blocks of one coroutine
+# The ``finally`` blocks of one coroutine may await this often while it is being closed.
+MAX_WAITS: Final = 1000
 
 
 def close_for_good(coroutine: Any) -> None:

@@ -78,8 +78,9 @@ class Scenario(Struct, frozen=True):
     @property
     def conditions(self) -> Conditions:
         """The conditions of every link."""
-        delay = Delay.exponential(*self.delay_s)
-        return Conditions(delay, self.loss, self.duplicate, self.reorder, reorder_s=10 * self.delay_s[1])
+        minimum_s, mean_s = self.delay_s
+        delay = Delay.exponential(minimum_s, mean_s)
+        return Conditions(delay, self.loss, self.duplicate, self.reorder, reorder_s=10 * mean_s)
 
 
 @exported_from("zmesh.testing")
@@ -171,7 +172,8 @@ class Subject:
 
 
 FRAMES_SHOWN: Final = 4
-COLLECT_AFTER: Final = 50_000  # a simulation makes many objects and few cycles: this saves a tenth of the time
+# Garbage is collected only after this many allocations. A simulation has few cycles, so that saves a tenth of the time.
+COLLECT_AFTER: Final = 50_000
 
 
 @exported_from("zmesh.testing")
@@ -202,9 +204,13 @@ class Outcome:
     @property
     def signature(self) -> str:
         """The failure without times, numbers and names, so that two runs with the same bug compare equal."""
-        kind, _, what = self.failure.partition(": ")
-        what = "" if kind.startswith(LivenessFailure.kind) else what
-        return re.sub(r"\d[\d.]*|\bn#", "#", f"{kind.partition(',')[0]}: {what}") if self.failure else ""
+        if not self.failure:
+            return ""
+        heading, _, what = self.failure.partition(": ")
+        kind, _, _ = heading.partition(",")
+        if kind.startswith(LivenessFailure.kind):
+            what = ""
+        return re.sub(r"\d[\d.]*|\bn#", "#", f"{kind}: {what}")
 
 
 @exported_from("zmesh.testing")
@@ -256,7 +262,8 @@ def _set_clocks(world: World, scenario: Scenario) -> None:
 # -- drawing a scenario ------------------------------------------------------------------------------------------------
 
 KIND_PROBABILITY: Final = 0.5
-QUIET_S: Final = 3.0  # at the start: everybody gets to know everybody
+# No fault begins in the first seconds, so that the nodes can find each other.
+QUIET_S: Final = 3.0
 
 
 @exported_from("zmesh.testing")
@@ -362,8 +369,9 @@ class FaultInjector:
         self._world = world
         self._kinds = {**KINDS, **(kinds or {})}
         self._endures = endures
+        # The running faults are numbered. Each has a function that ends it, and long pauses are also listed separately.
         self._open: dict[int, End] = {}
-        self._long_pauses: dict[int, Fault] = {}  # of the open ones
+        self._long_pauses: dict[int, Fault] = {}
         self._count = 0
         self._healings = 0
 
@@ -376,7 +384,9 @@ class FaultInjector:
     def wait_for_long_pauses(self) -> None:
         """Run the world until no long pause is left: cut short, it would outlast no time limit."""
         while self._long_pauses:
-            self._world.run_until(max(self._world.now, *(each.at + each.for_s for each in self._long_pauses.values())))
+            self._world.run_until(
+                max(self._world.now, *(pause.at + pause.for_s for pause in self._long_pauses.values()))
+            )
 
     def heal(self) -> None:
         """End all faults, in the order in which they began, and start or resume every host."""
@@ -413,7 +423,8 @@ class FaultInjector:
         self._long_pauses.pop(number, None)
         if end is not None:
             end()
-        for fault in self._long_pauses.values():  # the end of another fault may have resumed or started its host
+        # The end of another fault may have resumed or started a host that must stay paused.
+        for fault in self._long_pauses.values():
             self._world.host(fault.hosts[0]).pause()
 
 
@@ -564,24 +575,28 @@ def _bridge(world: World, fault: Fault) -> End:
 
 
 def _flap(world: World, fault: Fault) -> End:
-    """Cut off and connected alternately, each for ``amount`` seconds."""
+    """Cut the hosts off and connect them in turn, each time for ``amount`` seconds."""
     rules = between(*_sides(world, fault.hosts))
-    state = {"is_over": False, "is_cut": False}
+    is_over = False
+    is_cut = False
 
     def flip() -> None:
-        if not state["is_over"]:
-            toggle()
-            world.after(fault.amount, flip)
-
-    def toggle() -> None:
-        change = world.network.lift if state["is_cut"] else world.network.apply
-        change(*rules)
-        state["is_cut"] = not state["is_cut"]
+        nonlocal is_cut
+        if is_over:
+            return
+        if is_cut:
+            world.network.lift(*rules)
+        else:
+            world.network.apply(*rules)
+        is_cut = not is_cut
+        world.after(fault.amount, flip)
 
     def end() -> None:
-        state["is_over"] = True
-        if state["is_cut"]:
-            toggle()
+        nonlocal is_over, is_cut
+        is_over = True
+        if is_cut:
+            world.network.lift(*rules)
+            is_cut = False
 
     flip()
     return end

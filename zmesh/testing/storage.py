@@ -1,13 +1,15 @@
-"""What simulated nodes store on their hosts' disks: a commit log, and on top of it the strong and the weak store, and
-durable messages.
+"""What simulated nodes store on their hosts' disks.
 
-The disk may lose what was not synced when the process or the power ends.
+``CommitLog`` is an append-only file of records. The Raft store, the weak store and the journal of durable messages each
+keep their data in memory, append every change to such a log, and replay it at the next start. As on a real machine, the
+disk may lose what was not synced when the process or the power ends.
 """
 
 from __future__ import annotations
 
 import asyncio
 import sqlite3
+import struct
 import zlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, ClassVar, Final, TypeVar
@@ -44,14 +46,22 @@ from zmesh.state.weak.rollback_detection import OnDone
 from zmesh.testing.world import Host
 
 T = TypeVar("T")
-HEADER_BYTES: Final = 8
-WRITE_S: Final = (0.0001, 0.02)  # between the write and the end of the sync
+# Each group of records begins with its length and its CRC-32.
+HEADER: Final = struct.Struct(">II")
+# The time from a write to the end of its sync is drawn from this range.
+WRITE_S: Final = (0.0001, 0.02)
 Record = list[Any]
+# A submission consists of its records, and a callback that learns whether they were committed.
 Work = tuple[Sequence[Record], Callable[[bool], None]]
+
+# A ``Crash`` can happen at these steps of a commit.
+BEFORE_WRITE: Final = 0
+BEFORE_SYNC: Final = 1
+BEFORE_CALLBACKS: Final = 2
 
 
 class Crash:
-    """Ends the host at a step of a commit: 0 before the write, 1 between write and sync, 2 before the callbacks."""
+    """Ends the host at one step of a commit, such as ``BEFORE_SYNC``, and restarts it after ``restart_s``."""
 
     def __init__(self, host: Host, step: int, restart_s: float, *, is_power_off: bool) -> None:
         self._host = host
@@ -63,8 +73,10 @@ class Crash:
         """End the process if this is the step. Returns whether it has."""
         if step != self._step:
             return False
-        end = self._host.power_off if self._is_power_off else self._host.kill
-        end()
+        if self._is_power_off:
+            self._host.power_off()
+        else:
+            self._host.kill()
         self._host.world.after(self._restart_s, self._host.start_again)
         return True
 
@@ -87,8 +99,9 @@ class CommitLog:
         self.crash: Crash | None = None
         self._host = host
         self._queue: list[Work] = []
-        self._group: list[Work] = []  # being committed
-        self._is_written = False  # and not synced yet
+        # This group is being committed. ``_is_written`` is true between its write and its sync.
+        self._group: list[Work] = []
+        self._is_written = False
         self._rng = host.random(name)
         is_new = name not in disk.names()
         self._file = disk.open(name, create=True)
@@ -120,22 +133,23 @@ class CommitLog:
     def flush(self) -> None:
         """Commit everything submitted, at once. Call it before closing the file."""
         while self._group:
-            if (self._is_written or self._append()) and self._secure():
+            if (self._is_written or self._append()) and self._try_sync():
                 self._complete(True)
 
     def _load(self) -> list[Record]:
         content = self._file.read()
-        at = 0
+        offset = 0
         found = list[Record]()
-        while len(content) >= at + HEADER_BYTES:
-            length, checksum = (int.from_bytes(content[at + i : at + i + 4], "big") for i in (0, 4))
-            group = content[at + HEADER_BYTES : at + HEADER_BYTES + length]
+        while len(content) >= offset + HEADER.size:
+            length, checksum = HEADER.unpack_from(content, offset)
+            start = offset + HEADER.size
+            group = content[start : start + length]
             if not length or len(group) < length or zlib.crc32(group) != checksum:
                 break
             found += msgspec.msgpack.decode(group)
-            at += HEADER_BYTES + length
-        if at < len(content):
-            self._file.truncate(at)
+            offset = start + length
+        if offset < len(content):
+            self._file.truncate(offset)
         if self.syncs_when_opened:
             self._file.sync()
         return found
@@ -146,18 +160,19 @@ class CommitLog:
         self._host.after(0.0, self._write_group)
 
     def _write_group(self) -> None:
-        if not self._group or self._is_written:  # the group that this call was meant for has been flushed
+        # ``flush`` may have handled the group that this call was scheduled for.
+        if not self._group or self._is_written:
             return
-        if (self.crash is not None and self.crash.comes(0)) or not self._append():
+        if (self.crash is not None and self.crash.comes(BEFORE_WRITE)) or not self._append():
             return
-        if self.crash is None or not self.crash.comes(1):
+        if self.crash is None or not self.crash.comes(BEFORE_SYNC):
             self._host.after(self._rng.uniform(*WRITE_S), self._sync)
 
     def _append(self) -> bool:
         """Write the group. Returns whether that succeeded."""
-        records = [record for work in self._group for record in work[0]]
+        records = [record for submitted, _ in self._group for record in submitted]
         group = msgspec.msgpack.encode(records)
-        header = len(group).to_bytes(4, "big") + zlib.crc32(group).to_bytes(4, "big")
+        header = HEADER.pack(len(group), zlib.crc32(group))
         try:
             self._file.append(header + group)
         except OSError:
@@ -168,11 +183,11 @@ class CommitLog:
 
     def _sync(self) -> None:
         if not self._is_written:
-            return  # it was flushed
-        if self._secure() and (self.crash is None or not self.crash.comes(2)):
+            return  # ``flush`` has synced the group already.
+        if self._try_sync() and (self.crash is None or not self.crash.comes(BEFORE_CALLBACKS)):
             self._complete(True)
 
-    def _secure(self) -> bool:
+    def _try_sync(self) -> bool:
         """Sync the group. If that fails, cut it off, so that the next group replaces it."""
         self._is_written = False
         try:
@@ -198,14 +213,19 @@ class CommitLog:
 
 # -- the Raft store: the log and the snapshots of a member -----------------------------------------------------------
 
-NAME: Final = "strong"  # of the file
+# A replica has files with these two names.
+NAME: Final = "strong"
 HISTORIES_NAME: Final = "strong.histories"
 READ_S: Final = 0.001
 FULL: Final = "the simulated disk is full"
 
 
 class SimulatedMemberDisk:
-    """A simulated ``ReplicaDisk`` and ``ValueDisk``. It fails on a gap in the log, as the SQLite file does."""
+    """A simulated ``ReplicaDisk`` and ``ValueDisk``. It fails on a gap in the log, as the SQLite file does.
+
+    Each write is a record: a key of ``_appliers``, followed by the arguments of that method. A record is applied to the
+    state in memory once it is committed, and again whenever the file is opened.
+    """
 
     def __init__(
         self, host: Host, node_id: str, call: Callable[..., object], on_done: OnWritten, owner: Host | None = None
@@ -216,8 +236,10 @@ class SimulatedMemberDisk:
         self._call = call
         self._on_done = on_done
         self._hard_state = HardState()
+        # This maps each index of the log to the entry's term, kind and payload.
         self._entries: dict[int, tuple[int, int, bytes]] = {}
-        self._snapshot: tuple[SnapshotPoint, list[bytes]] = LOG_START, []
+        self._snapshot_point = LOG_START
+        self._snapshot_pieces: list[bytes] = []
         self._incoming: list[bytes] = []
         self.values: Values = {}
         self._log = CommitLog(host, NAME, owner)
@@ -228,10 +250,10 @@ class SimulatedMemberDisk:
     def _load(self) -> None:
         sizes = {number: len(value) for number, value in self.values.items()}
         self.contents = DiskBackedStore(self, ValueIndex(sizes, self.values.__getitem__))
-        self.contents.load(self._snapshot[1])
+        self.contents.load(self._snapshot_pieces)
 
     def take_stored(self) -> StoredState:
-        point = self._snapshot[0]
+        point = self._snapshot_point
         runs = grouped(entry for index, entry in sorted(self._entries.items()) if index > point.index)
         return StoredState(self._hard_state, point, point.index + 1, runs)
 
@@ -305,15 +327,15 @@ class SimulatedMemberDisk:
         self._write(["values", values, []], lambda error: self._call(done, None, error))
 
     def read(self, numbers: Sequence[int], done: Done[Values]) -> None:
-        asyncio.get_running_loop().call_later(READ_S, done, {each: self.values[each] for each in numbers}, None)
+        asyncio.get_running_loop().call_later(READ_S, done, {number: self.values[number] for number in numbers}, None)
 
     def delete(self, numbers: Sequence[int], done: Done[int]) -> None:
         self._write(["values", {}, numbers], lambda error: self._call(done, len(numbers), error))
 
     async def read_piece(self, effect: ReadPiece) -> tuple[bytes, bool] | None:
         await asyncio.sleep(READ_S)
-        point, pieces = self._snapshot
-        if point.index != effect.point.index or effect.number >= len(pieces):
+        pieces = self._snapshot_pieces
+        if self._snapshot_point.index != effect.point.index or effect.number >= len(pieces):
             return None
         return pieces[effect.number], effect.number == len(pieces) - 1
 
@@ -323,7 +345,8 @@ class SimulatedMemberDisk:
     # -- what is committed ---------------------------------------------------------------------------------------------
 
     def _apply(self, record: Record) -> None:
-        self._appliers[record[0]](self, *record[1:])
+        kind, *arguments = record
+        self._appliers[kind](self, *arguments)
 
     def _begin_group(self, group_id: bytes, node_id: str) -> None:
         self.group_id = group_id
@@ -334,7 +357,8 @@ class SimulatedMemberDisk:
         self.damage = ""
         self._hard_state = HardState(term, leader)
         self._entries = {}
-        self._snapshot = LOG_START, []
+        self._snapshot_point = LOG_START
+        self._snapshot_pieces = []
 
     def _damage(self, reason: str) -> None:
         self.damage = reason
@@ -345,15 +369,16 @@ class SimulatedMemberDisk:
         if truncate_from:
             self._entries = {index: entry for index, entry in self._entries.items() if index < truncate_from}
         if entries:
-            follows = 1 + max(self._entries, default=self._snapshot[0].index)
-            if not self._entries and first <= follows <= first + len(entries):  # as in a real file
+            follows = 1 + max(self._entries, default=self._snapshot_point.index)
+            # As in a real file, the first entries of an empty log may overlap the snapshot.
+            if not self._entries and first <= follows <= first + len(entries):
                 follows = first
             check(first == follows, f"expected to store Raft log entry {follows} next, but got entry {first}")
         for index, (term, kind, data) in enumerate(entries, first):
             self._entries[index] = term, EntryKind(kind), data
 
     def _compact(self, index: int) -> None:
-        last = min(index, self._snapshot[0].index)
+        last = min(index, self._snapshot_point.index)
         self._entries = {at: entry for at, entry in self._entries.items() if at > last}
 
     def _change_values(self, written: Values, deleted: list[int]) -> None:
@@ -376,13 +401,18 @@ class SimulatedMemberDisk:
         A log without the snapshot's last entry is older or of another history, and is cleared.
         """
         point = _from_record(record)
-        present = self._snapshot[0]
+        present = self._snapshot_point
         if point.index < present.index:
             return
-        self._snapshot = point, pieces
-        entry = self._entries.get(point.index)
-        if (point.index, point.term) != (present.index, present.term) and (entry is None or entry[0] != point.term):
-            self._entries.clear()
+        self._snapshot_point = point
+        self._snapshot_pieces = pieces
+        if (point.index, point.term) == (present.index, present.term):
+            return
+        if point.index in self._entries:
+            term, _, _ = self._entries[point.index]
+            if term == point.term:
+                return
+        self._entries.clear()
 
     _appliers: ClassVar[Mapping[str, Callable[..., None]]] = {
         "group": _begin_group,
@@ -416,7 +446,7 @@ class SimulatedReplicaStorage:
 
     def of_all_nodes(self) -> dict[str, SimulatedReplicaStorage]:
         machine = machine_of(self._host.identity)
-        owners = [each for each in self._host.world.hosts.values() if machine_of(each.identity) == machine]
+        owners = [host for host in self._host.world.hosts.values() if machine_of(host.identity) == machine]
         return {owner.identity: SimulatedReplicaStorage(self._host, owner) for owner in owners}
 
     def try_lock(self, node_id: str) -> bool:
@@ -428,8 +458,10 @@ class SimulatedReplicaStorage:
         return True
 
     def lock_holder(self) -> LockHolder | None:
-        lock = self._owner.replica_lock
-        return LockHolder(lock[0].identity, 0) if lock is not None else None
+        if self._owner.replica_lock is None:
+            return None
+        holder, _run = self._owner.replica_lock
+        return LockHolder(holder.identity, 0)
 
     def unlock(self) -> None:
         if self._owner.replica_lock == self._holder:
@@ -485,16 +517,21 @@ def _to_record(point: SnapshotPoint) -> list[Any]:
 
 
 def _from_record(record: list[Any]) -> SnapshotPoint:
-    return SnapshotPoint(record[0], record[1], *Configuration.from_bytes(record[2]))
+    index, term, configuration = record
+    return SnapshotPoint(index, term, *Configuration.from_bytes(configuration))
 
 
 # -- the weak store: copies of shards ----------------------------------------------------------------------------------
 
-SHARDS_NAME: Final = "shards"  # of the file
+SHARDS_NAME: Final = "shards"
 
 
 class SimulatedShardsDisk:
-    """The disk of the weak store's shards, on the simulated disk."""
+    """The file of the weak store's shards, on the simulated disk.
+
+    The first record has the file's random id. Each further one is ``[shard, context, rows]``. With None for the rows,
+    it drops the shard. With None for the shard, it has the marker in place of the context.
+    """
 
     def __init__(self, host: Host, node_id: str, call: Callable[..., object]) -> None:
         self.is_ephemeral = False
@@ -505,7 +542,8 @@ class SimulatedShardsDisk:
             name = f"{host.random('replica').getrandbits(4 * ID_CHARS):0{ID_CHARS}x}"
             self._log.records.append([name])
             self._log.submit([[name]], lambda is_committed: None)
-        self.replica_id = f"{node_id}~{self._log.records[0][0]}"
+        (file_id,) = self._log.records[0]
+        self.replica_id = f"{node_id}~{file_id}"
         self.shards: dict[int, Shard] = {}
         self.last_counters: dict[int, int] = {}
         self.marker = b""
@@ -576,16 +614,17 @@ class SimulatedShards:
 
 # -- durable messages --------------------------------------------------------------------------------------------------
 
-MESSAGES_NAME: Final = "messages"  # of the file
+MESSAGES_NAME: Final = "messages"
 
 
 class RecordingConnection(sqlite3.Connection):
     """A database in memory. ``changes`` are the statements that make it again."""
 
     def __init__(self) -> None:
-        # That of a killed program is closed by whichever thread collects it.
+        # The connection of a killed program is closed by whichever thread collects it as garbage.
         super().__init__(":memory:", isolation_level=None, check_same_thread=False)
-        self.text_factory = bytes  # as journals have it
+        # Real journals read text as bytes too.
+        self.text_factory = bytes
         self.changes: list[Record] = []
 
     def execute(self, sql: str, parameters: Any = ()) -> sqlite3.Cursor:
@@ -601,7 +640,8 @@ class RecordingConnection(sqlite3.Connection):
         return super().executemany(sql, rows)
 
     def __del__(self) -> None:
-        self.close()  # a killed program does not
+        # A killed program does not close its connection.
+        self.close()
 
 
 class SimulatedJournal:
@@ -615,22 +655,23 @@ class SimulatedJournal:
         self._call = call
         self._on_loss = on_loss
         self._queue: list[JournalTask[Any]] = []
-        self._group: list[JournalTask[Any]] = []  # being committed
-        self._losses: list[JournalLoss] = []  # found by them
+        # These tasks are being committed, and have found these losses.
+        self._group: list[JournalTask[Any]] = []
+        self._losses: list[JournalLoss] = []
         self._connection = RecordingConnection()
         for statement in MESSAGES_FILE.tables:
             self._connection.execute(statement)
         self._log = CommitLog(host, MESSAGES_NAME)
         if not self._log.records:
             self._log.records.append([host.random("journal").randbytes(JOURNAL_ID_BYTES)])
-            self._log.submit(self._log.records, self._made)
+            self._log.submit(self._log.records, self._check_created)
             self._log.flush()
         ((self.journal_id,), *changes) = self._log.records
         for sql, parameters in changes:
             self._connection.execute(sql, parameters)
         self._connection.changes.clear()
 
-    def _made(self, is_committed: bool) -> None:
+    def _check_created(self, is_committed: bool) -> None:
         if not is_committed:
             raise JournalError(FULL)
 
@@ -716,8 +757,9 @@ class SimulatedJournal:
                 task.error = JournalError(FULL)
             if task.done is not None:
                 self._call(task.done, task.value, task.error)
-        for loss in losses if is_committed else ():
-            self._call(self._on_loss, loss)
+        if is_committed:
+            for loss in losses:
+                self._call(self._on_loss, loss)
         if self._queue:
             self._host.after(0.0, self._begin)
 

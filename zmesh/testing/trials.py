@@ -114,9 +114,12 @@ def name_of(subject_class: type[Subject]) -> str:
 
 # -- a soak: many seeds on all cores -----------------------------------------------------------------------------------
 
-CHUNK: Final = 4  # seeds that a process gets at once: more would cost less to hand over, and fewer show progress sooner
-QUEUED: Final = 4  # chunks for each process
-POLL_S: Final = 0.2  # how soon an interrupt is noticed
+# A process gets this many seeds at once. More would cost less to hand over, and fewer would show progress sooner.
+CHUNK: Final = 4
+# This many chunks are queued for each process.
+QUEUED: Final = 4
+# An interrupt is noticed within this time.
+POLL_S: Final = 0.2
 
 
 class TrialRow(Struct, frozen=True):
@@ -136,11 +139,13 @@ class SoakReport(Struct, frozen=True):
     """The results of a soak of one subject."""
 
     subject: str
-    revision: str  # of what was under test: a commit of its repository, or the version of zmesh
+    # The code under test is identified by a commit of its repository, or by the version of zmesh.
+    revision: str
     python: str
     first_seed: int
     seeds: int
-    trials: int  # that ran; fewer than seeds if it was interrupted
+    # Fewer trials than seeds have run if the soak was interrupted.
+    trials: int
     is_interrupted: bool
     events: int
     simulated_s: float
@@ -168,7 +173,7 @@ def soak(subject: str, seeds: range, jobs: int, on_progress: Callable[[TrialRow]
         for row in _rows(subject, seeds, jobs, interrupts):
             rows.append(row)
             on_progress(row)
-    return _sum_up(subject, seeds, rows, interrupts.came, time.monotonic() - started)
+    return _sum_up(subject, seeds, rows, interrupts.was_interrupted, time.monotonic() - started)
 
 
 def run_seed(subject: str, seed: int) -> TrialRow:
@@ -203,7 +208,7 @@ def _rows(subject: str, seeds: range, jobs: int, interrupts: _Interrupts) -> Ite
     with closing(rows):
         for row in rows:
             yield row
-            if interrupts.came:
+            if interrupts.was_interrupted:
                 return
 
 
@@ -213,9 +218,10 @@ def _rows_of_pool(subject: str, seeds: range, jobs: int, interrupts: _Interrupts
     with ProcessPoolExecutor(jobs, multiprocessing.get_context("spawn"), hide_warnings) as pool:
         waiting: list[Future[list[TrialRow]]] = []
         try:
-            while not interrupts.came:
+            while not interrupts.was_interrupted:
                 for chunk in islice(chunks, jobs * QUEUED - len(waiting)):
-                    with interrupts.held_back():  # to hand over work may start a process
+                    # Submitting work may start a process, which must not get interrupts.
+                    with interrupts.held_back():
                         waiting.append(pool.submit(_run_chunk, subject, chunk))
                 if not waiting:
                     return
@@ -250,7 +256,7 @@ class _Interrupts:
     """Records Ctrl-C instead of raising: an exception while a pool holds its locks would leave them locked for ever."""
 
     def __init__(self) -> None:
-        self.came = False
+        self.was_interrupted = False
 
     def __enter__(self) -> Self:
         self._before = signal.signal(signal.SIGINT, self._handle)
@@ -265,7 +271,8 @@ class _Interrupts:
 
         A blocked signal stays blocked after exec.
         """
-        resource_tracker.ensure_running()  # the first time, it lets interrupts through
+        # Starting the resource tracker unblocks interrupts, so that must happen first.
+        resource_tracker.ensure_running()
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
         try:
             yield
@@ -273,9 +280,10 @@ class _Interrupts:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        if self.came:  # a second Ctrl-C ends it at once
+        # A second Ctrl-C ends the run at once.
+        if self.was_interrupted:
             raise KeyboardInterrupt
-        self.came = True
+        self.was_interrupted = True
 
 
 # -- replay: proof that a seed decides everything ----------------------------------------------------------------------
@@ -334,8 +342,10 @@ def _in_a_process(subject: str, seeds: range, hash_seed: int) -> list[str]:
 # large parts first, then single faults. It ends when no step helps, so each fault that is left is needed.
 
 
-MAX_TRIALS: Final = 1000  # a trial takes a fraction of a second, and few scenarios need half as many
-SLACK_S: Final = 2.0  # after the failure, since the next simplification may delay it a little
+# A trial takes a fraction of a second, and few scenarios need half as many trials.
+MAX_TRIALS: Final = 1000
+# A shortened scenario lasts this long beyond the failure, since the next simplification may delay that a little.
+SLACK_S: Final = 2.0
 
 
 @exported_from("zmesh.testing")
@@ -412,29 +422,38 @@ def _fewer_nodes(outcome: Outcome) -> Iterator[Scenario]:
         return
     left = names_of(scenario.nodes - 1)
     yield replace(scenario, nodes=len(left), faults=_among(scenario.faults, left))
-    if scenario.nodes > 2:  # perhaps the last one is needed: let it replace another
+    # The failure may need the faults of the last host, so each other host gets them in turn.
+    if scenario.nodes > 2:
         last = names_of(scenario.nodes)[-1]
         for name in left:
-            renamed = tuple(replace(f, hosts=tuple(name if h == last else h for h in f.hosts)) for f in scenario.faults)
-            yield replace(scenario, nodes=len(left), faults=_among(renamed, left))
+            renamed = []
+            for fault in scenario.faults:
+                hosts = tuple(name if host == last else host for host in fault.hosts)
+                renamed.append(replace(fault, hosts=hosts))
+            yield replace(scenario, nodes=len(left), faults=_among(tuple(renamed), left))
 
 
 def _fewer_hosts(outcome: Outcome) -> Iterator[Scenario]:
     """Let faults hit fewer hosts. One that needs two raises with less, which is another failure and so rejected."""
     faults = outcome.scenario.faults
     for index, fault in enumerate(faults):
-        for host in fault.hosts if len(fault.hosts) > 1 else ():
+        if len(fault.hosts) <= 1:
+            continue
+        for host in fault.hosts:
             fewer = replace(fault, hosts=tuple(other for other in fault.hosts if other != host))
             yield replace(outcome.scenario, faults=(*faults[:index], fewer, *faults[index + 1 :]))
 
 
 def _among(faults: tuple[Fault, ...], names: list[str]) -> tuple[Fault, ...]:
     """The faults that still have a host."""
-    reduced = (replace(f, hosts=tuple(dict.fromkeys(host for host in f.hosts if host in names))) for f in faults)
+    reduced = (
+        replace(fault, hosts=tuple(dict.fromkeys(host for host in fault.hosts if host in names))) for fault in faults
+    )
     return tuple(new for new, old in zip(reduced, faults, strict=True) if new.hosts or not old.hosts)
 
 
 def _kinder(outcome: Outcome) -> Iterator[Scenario]:
+    """Remove one imperfection of the network or the clocks at a time."""
     scenario = outcome.scenario
     yield replace(scenario, loss=0.0)
     yield replace(scenario, duplicate=0.0)
@@ -471,7 +490,8 @@ def _sooner(outcome: Outcome) -> Iterator[Scenario]:
 
 SHARES: Final = ("loss", "duplicate", "reorder")
 TIMES: Final = ("fault_s", "settle_s", "skew_s", "drift")
-OF_ANY: Final = frozenset(  # kinds of faults that need no host
+# These kinds of faults need no host.
+HOSTLESS_KINDS: Final = frozenset(
     ("upgrade", "cut_out", "cut_in", "partition", "flap", "clog", "loss", "duplicate", "reorder", "throttle", "delay")
 )
 
@@ -504,7 +524,8 @@ def _errors(scenario: Scenario, subject_class: type[Subject]) -> Iterator[str]:
     for name in TIMES:
         if getattr(scenario, name) < 0.0:
             yield f"{name}={getattr(scenario, name)} must not be negative"
-    if not 0.0 <= scenario.delay_s[0] <= scenario.delay_s[1]:
+    minimum_s, mean_s = scenario.delay_s
+    if not 0.0 <= minimum_s <= mean_s:
         yield f"delay_s={list(scenario.delay_s)} must be [minimum, mean], with 0 <= minimum <= mean"
     for number, fault in enumerate(scenario.faults):
         for what in _errors_of(fault, subject_class.kinds, names_of(scenario.nodes)):
@@ -524,7 +545,7 @@ def _errors_of(fault: Fault, own_kinds: Collection[str], names: list[str]) -> It
         yield "the fault 'disconnect' needs two hosts"
     if fault.kind in own_kinds:
         return
-    if fault.kind in KINDS and fault.kind not in OF_ANY and not fault.hosts:
+    if fault.kind in KINDS and fault.kind not in HOSTLESS_KINDS and not fault.hosts:
         yield f"the fault {fault.kind!r} needs a host"
     if fault.kind in ("old_disk", "clock_back") and fault.amount < 0.0:
         yield (
@@ -555,7 +576,8 @@ def describe(outcome: Outcome, subject: str, *, scenario: bool = False) -> str:
 def soak_text(report: SoakReport) -> str:
     """The report of a soak as text."""
     done = f"{report.trials} of {report.seeds} seeds from {report.first_seed}, {len(report.failures)} failed"
-    done = f"interrupted after {done}" if report.is_interrupted else done
+    if report.is_interrupted:
+        done = f"interrupted after {done}"
     simulated = f"{report.simulated_s / 3600:.1f} simulated hours, {report.events:,} events"
     speed = f"{report.seeds_per_cpu_s:.1f} seeds and {report.events_per_cpu_s:,.0f} events per CPU-second"
     lines = [
@@ -593,7 +615,8 @@ OURS: Final = Path(__file__).parents[1]
 
 def revision_of_subject(subject: str) -> str:
     """``revision_of`` the subject's module, which has been imported."""
-    module = sys.modules.get(SUBJECTS.get(subject, subject).partition(":")[0])
+    module_name, _, _ = SUBJECTS.get(subject, subject).partition(":")
+    module = sys.modules.get(module_name)
     return revision_of(getattr(module, "__file__", None))
 
 
@@ -607,7 +630,8 @@ def revision_of(source: str | Path | None) -> str:
         return version
     file = Path(source).resolve()
     try:
-        if not _git(file.parent, "ls-files", "--", file.name):  # a repository that a site-packages happens to be in
+        # An installed package may lie inside an unrelated repository, which does not track it.
+        if not _git(file.parent, "ls-files", "--", file.name):
             return version
         root = _git(file.parent, "rev-parse", "--show-toplevel")
         commit = _git(file.parent, "rev-parse", "--short=12", "HEAD")

@@ -26,7 +26,8 @@ from zmesh.security.policy.enforcer import machine_of
 from zmesh.testing.conditions import LAN, QUANTILES, Clock, Conditions, Disk, Rule, Trace, require
 from zmesh.testing.conditions import stream as random_stream
 
-__tracebackhide__ = True  # pytest shows the frames of users' tests and programs, and not this module's
+# This makes pytest show the frames of users' tests and programs, and hide those of this module.
+__tracebackhide__ = True
 
 
 @exported_from("zmesh.testing")
@@ -104,7 +105,8 @@ class WorldStatistics(Struct, frozen=True):
 # -- the world ---------------------------------------------------------------------------------------------------------
 
 NEVER: Final = float("inf")
-BATCH: Final = 4096  # events between two foldings of the trace
+# The trace is folded into its hash after this many events.
+BATCH: Final = 4096
 Event = tuple[float, int, Callable[[Any, Any, Any], None], Any, Any, Any]
 
 
@@ -204,11 +206,11 @@ class World:
     def at(self, when: float, function: Callable[..., Any], *args: Any) -> None:
         """Call ``function`` at a true time, as a part of the scenario."""
         require(when >= self.now, f"time {when} is in the past: it is now {self.now}")
-        self.push(when, _do, function, args, None)
+        self.push(when, _call_function, function, args, None)
 
     def after(self, seconds: float, function: Callable[..., Any], *args: Any) -> None:
         """Call ``function`` in ``seconds`` of true time, as a part of the scenario."""
-        self.push(self.now + seconds, _do, function, args, None)
+        self.push(self.now + seconds, _call_function, function, args, None)
 
     # -- running -------------------------------------------------------------------------------------------------------
 
@@ -218,7 +220,8 @@ class World:
             self.trace.flush()
         self.now = max(self.now, when)
         if self._failure is not None:
-            raise self._failure  # once more: a program may have caught it
+            # The failure is raised once more, because a program may have caught it.
+            raise self._failure
 
     def run_for(self, seconds: float) -> None:
         """Run all events of the next ``seconds`` of true time."""
@@ -226,7 +229,7 @@ class World:
 
     def step(self, until: float = float("inf")) -> bool:
         """Run the next event if it is due by ``until``. Returns whether there was one."""
-        return self._run_carefully(until)
+        return self._run_one(until)
 
     def converge(self, complaints: Callable[[], list[str]], within_s: float, *, every_s: float = 0.25) -> float:
         """Run until there are no complaints; returns the time taken. Raises ``LivenessFailure`` after ``within_s``."""
@@ -242,17 +245,20 @@ class World:
     def _run_batch(self, when: float) -> bool:
         """Run up to ``BATCH`` events. Returns whether any may be left."""
         if self._full_trace or self._steppers:
-            return all(self._run_carefully(when) for _ in range(BATCH))
+            return all(self._run_one(when) for _ in range(BATCH))
         queue = self.queue
         pop = heappop
         record = self.trace.numbers.append
         done = 0
         try:
-            for done in range(1, BATCH + 1):
-                if not queue or queue[0][0] > when:
-                    done -= 1
+            while done < BATCH:
+                if not queue:
                     return False
-                at, order, action, first, second, third = pop(queue)
+                at, order, action, first, second, third = queue[0]
+                if at > when:
+                    return False
+                pop(queue)
+                done += 1
                 self.now = at
                 record(at)
                 record(order)
@@ -261,11 +267,14 @@ class World:
             self.events += done
         return True
 
-    def _run_carefully(self, when: float) -> bool:
+    def _run_one(self, when: float) -> bool:
         """Run one event, with a full trace and with the checkers that watch every step."""
-        if not self.queue or self.queue[0][0] > when:
+        if not self.queue:
             return False
-        at, order, action, first, second, third = heappop(self.queue)
+        at, order, action, first, second, third = self.queue[0]
+        if at > when:
+            return False
+        heappop(self.queue)
         self.now = at
         self.events += 1
         self.trace.numbers.append(at)
@@ -315,14 +324,17 @@ class World:
         )
 
 
-def _do(function: Callable[..., Any], args: tuple[Any, ...], _: None) -> None:
+def _call_function(function: Callable[..., Any], args: tuple[Any, ...], _: None) -> None:
     function(*args)
 
 
 # -- hosts -------------------------------------------------------------------------------------------------------------
 
-INBOX_LIMIT: Final = 100_000  # inputs that wait for a paused process; sockets have a high-water mark too
-SPIN_LIMIT: Final = 10_000  # timeouts at one instant: a machine whose deadline does not move
+# This many inputs may wait for a paused process, much as sockets have a high-water mark.
+INBOX_LIMIT: Final = 100_000
+# After this many timeouts at one instant, a state machine's deadline counts as stuck.
+SPIN_LIMIT: Final = 10_000
+# A held input is an action, and the two arguments that follow the host.
 Waiting = tuple[Callable[..., None], Any, Any]
 
 
@@ -406,7 +418,8 @@ class Host:
         """Internal. The CPU time of the current input so far, which delays everything that is sent now."""
         self.sent = self.sent_bytes = self.received = 0
         """Internal."""
-        self._disk: Disk | None = None  # made when it is used
+        # The disk is created on first use.
+        self._disk: Disk | None = None
         self.program = program
         """Internal. The program that runs at the next start."""
         self.newer: Callable[[Host], Process] | None = None
@@ -427,8 +440,9 @@ class Host:
         """Whether the host is suspended, so that its inputs are queued."""
         self.changed_at = -NEVER
         """Internal. When the process was last stopped, restarted or resumed."""
+        # These count the timeouts at one instant, for ``count_spin``.
         self._timed_out_at = -NEVER
-        self._spins = 0  # timeouts at that instant
+        self._spins = 0
 
     # -- for the process -----------------------------------------------------------------------------------------------
 
@@ -507,7 +521,8 @@ class Host:
         if self.run:
             self.changed_at = self.world.now
         self.run += 1
-        self.busy_s = 0.0  # another host may have used this one's disk
+        # Another host may have used this one's disk meanwhile, and charged the time here.
+        self.busy_s = 0.0
         self.is_open = self.has_power = True
         self.process = process = self.program(self)
         take_input(self, process.start, ())
@@ -583,7 +598,9 @@ class Host:
             return
         self.is_paused = False
         self.changed_at = self.world.now
-        self.inbox = inbox = deque(self.inbox)  # another one: what may still work off the old one finds it gone
+        # A pending ``work_off`` event for the old inbox does nothing once that is replaced.
+        inbox = deque(self.inbox)
+        self.inbox = inbox
         if self.armed <= self.now and self.chance() < 0.5:
             inbox.appendleft((time_out, self.armed, self.run))
         self.world.push_after(0.0, work_off, self, inbox, None)
@@ -630,12 +647,12 @@ class Host:
             self.armed = deadline
             world = self.world
             at = self.clock.true_time_of(deadline)
-            world.push(at if at > world.now else world.now, fire, self, deadline, self.run)
+            world.push(max(world.now, at), fire, self, deadline, self.run)
 
     def finish_input(self) -> None:
         """Internal. If the input took time, let the next inputs wait for that long."""
         if self.inbox is not None or self.process is None:
-            return  # work_off sees to it
+            return  # While there is an inbox, ``work_off`` accounts for the time.
         busy_s = self.busy_s + self.cost_s
         self.busy_s = 0.0
         if busy_s:
@@ -793,7 +810,7 @@ def _notify_disconnected(host: Host, peer: str, _: None) -> None:
 def fire(host: Host, deadline: float, run: int) -> None:
     """A timer goes off."""
     if deadline != host.armed or run != host.run:
-        return  # another timer has replaced it
+        return  # Another timer has replaced this one.
     if not host.is_open:
         host.hold(time_out, deadline, run)
         return
@@ -819,7 +836,7 @@ def time_out(host: Host, armed: float, run: int) -> None:
 
 
 def call_back(host: Host, run: int, call: tuple[Callable[..., None], tuple[Any, ...]]) -> None:
-    """What ``Host.after`` was asked for."""
+    """Run a callback of ``Host.after``, unless its process has ended."""
     if run != host.run or host.process is None:
         return
     if not host.is_open:
@@ -870,12 +887,14 @@ def work_off(host: Host, inbox: deque[Waiting], _: None) -> None:
 # what is sent while it is cut does not. Messages are not copied, so they must not be changed after they were sent.
 
 
-BELOW_QUANTILES: Final = QUANTILES - 2.0**-30  # a random number of nearly 1 must not be rounded up to beyond the table
-REMEMBERED: Final = 1024  # rules that are over: a checker asks about the last seconds
+# This is just below the size of a delay table, so that rounding cannot turn a random number into an index beyond it.
+BELOW_QUANTILES: Final = QUANTILES - 2.0**-30
+# This many ended rules are remembered, because checkers ask about the faults of the last seconds.
+REMEMBERED: Final = 1024
 
 
 class SimulatedLink:
-    """From one host to another, in one direction."""
+    """The path from one host to another, in one direction."""
 
     __slots__ = (
         "arrives_at",
@@ -895,10 +914,13 @@ class SimulatedLink:
     def __init__(self, target: Host, base: Conditions) -> None:
         self.target = target
         self.base = base
-        self.arrives_at = 0.0  # the last message that keeps its order
-        self.free_at = 0.0  # the link has sent all it was given: for throttled links
-        self.turns: deque[Stream] = deque()  # streams that wait for the bandwidth of a throttled link
-        self.is_busy = False  # one of them is being served
+        # The last ordered message arrives at this time, and no later one may arrive before it.
+        self.arrives_at = 0.0
+        # A throttled link will have sent all its datagrams at this time.
+        self.free_at = 0.0
+        # These streams take turns on a throttled link. ``is_busy`` is true while one of them is sending.
+        self.turns: deque[Stream] = deque()
+        self.is_busy = False
         self.clogged: list[tuple[Any, int]] = []
         self.become(base)
 
@@ -908,6 +930,7 @@ class SimulatedLink:
         self.is_plain = conditions.is_plain
         self.table = conditions.delay.table
         self.loss = conditions.loss
+        # This factor maps a random number between ``loss`` and 1 to an index in the table of delays.
         self.scale = BELOW_QUANTILES / (1.0 - self.loss) if self.loss < 1.0 else 0.0
 
 
@@ -915,16 +938,20 @@ class Network:
     """All links, the rules in force, and which host is at which address."""
 
     def __init__(self, world: World, conditions: Conditions) -> None:
-        self.conditions = conditions  # of links that nobody has described
+        # These conditions apply to all links for which ``describe`` was not called.
+        self.conditions = conditions
         self.at_address: dict[str, Host] = {}
-        self.moves = 0  # how often a host was put somewhere
+        # This counts how often a host was given an address.
+        self.moves = 0
         self.lost = 0
         self.duplicated = 0
         self.unreachable = 0
         self._world = world
-        self._base: dict[tuple[str, str], Conditions] = {}  # by names of hosts
+        # These are the conditions from ``describe``, by the names of the source and the target.
+        self._base: dict[tuple[str, str], Conditions] = {}
         self._rules: list[Rule] = []
-        self._ended: deque[tuple[float, Rule]] = deque(maxlen=REMEMBERED)  # serious faults, and when they ended
+        # These are the serious faults that are over, each with the time when it ended.
+        self._ended: deque[tuple[float, Rule]] = deque(maxlen=REMEMBERED)
 
     # -- what a scenario does ------------------------------------------------------------------------------------------
 
@@ -1013,7 +1040,7 @@ class Network:
                 self.unreachable += 1
                 continue
             if not link.is_plain:
-                self._send_badly(source, link, message, size)
+                self._send_with_faults(source, link, message, size)
                 continue
             luck = chance()
             if luck < link.loss:
@@ -1032,7 +1059,7 @@ class Network:
 
     # -- the rest ------------------------------------------------------------------------------------------------------
 
-    def _send_badly(self, source: Host, link: SimulatedLink, message: Any, size: int) -> None:
+    def _send_with_faults(self, source: Host, link: SimulatedLink, message: Any, size: int) -> None:
         conditions = link.conditions
         chance = source.chance
         if conditions.is_cut or (conditions.loss and chance() < conditions.loss):
@@ -1105,7 +1132,8 @@ class Network:
         if rule.sources is not None:
             sources = [hosts[name] for name in rule.sources if name in hosts]
         for source in sources:
-            for link in source.links.values() if rule.targets is None else self._links_to(source, rule.targets):
+            links = source.links.values() if rule.targets is None else self._links_to(source, rule.targets)
+            for link in links:
                 self._apply_rules(source, link)
 
     def _links_to(self, source: Host, targets: tuple[str, ...]) -> list[SimulatedLink]:
@@ -1116,11 +1144,14 @@ class Network:
 
 # -- connections -------------------------------------------------------------------------------------------------------
 
-RETRANSMIT_S: Final = 0.2  # TCP's least timeout on Linux
+# TCP's minimum retransmission timeout on Linux has this value.
+RETRANSMIT_S: Final = 0.2
 # A node's sockets close a connection whose data stays unacknowledged for this long: see ``transport/zeromq.py``.
 UNACKED_S: Final = 5.0
-RECONNECT_S: Final = 0.1  # ZeroMQ's default interval
-TURN_S: Final = 0.01  # for which one stream has a throttled link to itself, while others wait
+# ZeroMQ reconnects at this interval by default.
+RECONNECT_S: Final = 0.1
+# One stream has a throttled link to itself for this long, while the others wait.
+TURN_S: Final = 0.01
 
 
 @exported_from("zmesh.testing")
@@ -1139,7 +1170,7 @@ class Stream:
         "_backlog",
         "_epoch",
         "_kept_until",
-        "_last",
+        "_last_arrival_at",
         "_opened",
         "_run",
         "_stalled_at",
@@ -1172,14 +1203,18 @@ class Stream:
         self._stalled_at = 0.0
         self._opened = opened
         self._run = source.run
+        # The epoch grows with each break, and so tells the events of earlier connections from current ones.
         self._epoch = 0
-        self._last = 0.0  # when the last message arrives
-        self._kept_until = 0.0  # of earlier connections, what arrives until then is not lost
-        self._backlog: deque[tuple[Any, int]] = deque()  # waits for a cut to end
-        self._unsent: deque[tuple[Any, int]] = deque()  # waits for bandwidth, with its size
-        self._unsent_done = 0.0  # bytes of the first of them that have left
+        self._last_arrival_at = 0.0
+        # Messages of earlier connections are lost unless they arrive by this time.
+        self._kept_until = 0.0
+        # These messages wait for a cut to end. Each is paired with its size.
+        self._backlog: deque[tuple[Any, int]] = deque()
+        # These messages wait for bandwidth. ``_unsent_done`` bytes of the first one have already left.
+        self._unsent: deque[tuple[Any, int]] = deque()
+        self._unsent_done = 0.0
         source.streams.append(self)
-        self._try_later()
+        self._connect_later()
 
     @property
     def name(self) -> str:
@@ -1203,13 +1238,13 @@ class Stream:
             return
         now = self.source.world.now
         share = self.source.chance() if keep is None else keep
-        self._kept_until = now + max(self._last - now, 0.0) * share
+        self._kept_until = now + max(self._last_arrival_at - now, 0.0) * share
         self._backlog.clear()
         self._unsent.clear()
         self._unsent_done = 0.0
         self.is_open = False
         self._epoch += 1
-        self._try_later()
+        self._connect_later()
 
     def close(self) -> None:
         """Close the connection for good. What is under way still arrives."""
@@ -1235,18 +1270,18 @@ class Stream:
         back = None if target is None else network.link(target, self.source.address)
         return back is None or back.conditions.is_cut or back.conditions.is_clogged
 
-    def _try_later(self) -> None:
-        self.source.world.after(RECONNECT_S * (0.5 + self.source.chance()), self._try)
+    def _connect_later(self) -> None:
+        self.source.world.after(RECONNECT_S * (0.5 + self.source.chance()), self._connect)
 
-    def _try(self) -> None:
+    def _connect(self) -> None:
         if self.is_open or self.source.run != self._run or self.source.process is None:
             return
         target = self.source.world.network.at_address.get(self.address)
         if target is None or target.process is None or self._is_stalled or self._is_stalled_back:
-            self._try_later()
+            self._connect_later()
             return
         self.is_open = True
-        self._last = self.source.world.now
+        self._last_arrival_at = self.source.world.now
         self.source.call(self._opened)
 
     # -- messages ------------------------------------------------------------------------------------------------------
@@ -1274,14 +1309,16 @@ class Stream:
         if turns:
             stream = turns[0]
             rate = link.conditions.bytes_per_s or NEVER
-            amount = min(stream._unsent[0][1] - stream._unsent_done, rate * TURN_S)
+            _, size = stream._unsent[0]
+            amount = min(size - stream._unsent_done, rate * TURN_S)
             world.after(amount / rate, stream._end_turn, link, stream._epoch, amount)
 
     def _end_turn(self, link: SimulatedLink, epoch: int, amount: float) -> None:
         if epoch == self._epoch:
             self._unsent_done += amount
             message, size = self._unsent[0]
-            if self._unsent_done >= size - 0.5:  # less is a rounding error
+            # A remainder below half a byte is a rounding error.
+            if self._unsent_done >= size - 0.5:
                 self._unsent.popleft()
                 self._unsent_done = 0.0
                 self._carry(link, message)
@@ -1295,7 +1332,7 @@ class Stream:
         loss = min(link.conditions.loss, 0.9)
         while loss and source.chance() < loss:
             at += RETRANSMIT_S
-        self._last = at = max(at, self._last)
+        self._last_arrival_at = at = max(at, self._last_arrival_at)
         world.push(at, arrive, self, self._epoch, message)
 
     def _wait_behind_cut(self, message: Any, size: int) -> None:
