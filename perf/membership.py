@@ -41,7 +41,7 @@ from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import Heartbeat, MembershipMessage, ProbeOutcome, Proposal, SendToNode, signed
 from zmesh.registry.protocol.view import NodeKind, RecordStore
 from zmesh.testing import EVERYONE, LAN, Conditions, Rule, World, between
-from zmesh.testing.environment import make_record
+from zmesh.testing.environment.control_plane import make_record
 
 # -- the simulated mesh ------------------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from zmesh.registry.event_stream import EventStream
 from zmesh.registry.events import RegistryEvent, RegistryView
 from zmesh.registry.events import RegistryEventKind as Kind
 from zmesh.registry.registry import Registry
-from zmesh.testing.environment import make_record
+from zmesh.testing.environment.control_plane import make_record
 
 NAMES = ("a", "b", "c")  # a is this node
 TICKS = 4  # of the loop, within which a task that has what it waited for continues

@@ -39,7 +39,7 @@ from zmesh.registry.protocol.messages import (
 )
 from zmesh.registry.protocol.ruling_gossip import RulingStore
 from zmesh.registry.protocol.view import NodeKind, ViewStore
-from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner, make_record
+from zmesh.testing.environment.control_plane import SimulatedSignatures, SimulatedSigner, make_record
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, Subject, names_of
 from zmesh.testing.world import Checker, Host, MachineProcess, World
 

@@ -22,7 +22,7 @@ from tests.support.real_meshes import PATIENCE_S, Mesh, Test, config
 from zmesh.base.model import message_sources, now_ms
 from zmesh.node import own_record
 from zmesh.testing import Host, Place, Process, Simulation, direct
-from zmesh.testing.environment import SimulatedPlanes
+from zmesh.testing.environment.node import SimulatedPlanes
 
 LONGEST_S = 10 * PATIENCE_S  # of simulated time: nodes send heartbeats for ever, so a test that hangs would never end
 LOOK_S = 0.02

@@ -29,7 +29,7 @@ from zmesh.messaging.links.link_table import LinkTable
 from zmesh.messaging.protocol.session import ReceiveSession, Verdict
 from zmesh.messaging.runtime import SDK
 from zmesh.testing import Draw, LivenessFailure, Place, Simulation, direct
-from zmesh.testing.environment import DataFrame
+from zmesh.testing.environment.data_plane import DataFrame
 
 FOR_EVER_S = 1e6
 HOUR_S = 3600.0

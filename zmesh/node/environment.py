@@ -4,7 +4,7 @@
 node can run in the simulator.
 
 ``AgentNetwork`` takes an ``Environment`` as its ``planes`` argument. The default implementation is in
-``zmesh/node/real_environment.py``. The simulated implementation is in ``zmesh/testing/environment.py``.
+``zmesh/node/real_environment.py``. The simulated implementation is in ``zmesh/testing/environment/``.
 """
 
 from __future__ import annotations

@@ -15,7 +15,7 @@ from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 from zmesh.node.network import AgentNetwork
 from zmesh.testing.conditions import EVERYONE, LAN, Conditions, Rule, between
-from zmesh.testing.environment import SimulatedPlanes
+from zmesh.testing.environment.node import SimulatedPlanes
 from zmesh.testing.loop import VirtualLoop, bury
 from zmesh.testing.scenario import Draw, Fault, FaultInjector, draw_faults, rest_of
 from zmesh.testing.world import Host, LivenessFailure, Process, SafetyViolation, SimulationFailure, World

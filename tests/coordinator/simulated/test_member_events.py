@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from zmesh import AgentMessage, AgentNetwork, NetworkConfig, NodeStatus, NotJoined, PeerLost
 from zmesh.base.config import Timings
 from zmesh.testing import Place, Simulation, direct, inspect_node
-from zmesh.testing.environment import SimulatedHome
+from zmesh.testing.environment.node import SimulatedHome
 
 RESUME_S, FORGET_S = 30.0, 60.0
 CONFIG = NetworkConfig(mesh="simulated", timings=Timings(resume_window_s=RESUME_S, forget_after_s=FORGET_S))

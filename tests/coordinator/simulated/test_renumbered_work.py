@@ -11,7 +11,7 @@ from tests.support.directed import directed, hub_of
 from tests.support.real_meshes import node_of
 from zmesh.coordinator.keyed.table import SLOTS
 from zmesh.state.protocol.kv_store import Range
-from zmesh.testing.environment import is_control
+from zmesh.testing.environment.control_plane import is_control
 
 
 class Named:

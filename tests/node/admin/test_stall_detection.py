@@ -16,7 +16,7 @@ from zmesh import IncidentKind
 from zmesh.base.incidents import Shortage
 from zmesh.base.limits import INLINE_BYTES
 from zmesh.messaging.protocol.frames import ActivityReport, AskActivity, decode_control, encode_control
-from zmesh.testing.environment import DataFrame, PublishedFrame, Subscribe
+from zmesh.testing.environment.data_plane import DataFrame, PublishedFrame, Subscribe
 from zmesh.tools.commands.doctor import latest_incidents, problems
 
 pytestmark = pytest.mark.computes

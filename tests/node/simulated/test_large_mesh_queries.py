@@ -10,7 +10,7 @@ import zmesh
 from tests.support.directed import DirectedNode, directed
 from tests.support.real_meshes import node_of
 from zmesh.security import AuditQuery
-from zmesh.testing.environment import DataFrame
+from zmesh.testing.environment.data_plane import DataFrame
 from zmesh.tools.commands.doctor import problems, summary_reports
 from zmesh.tools.commands.members import agents, members
 from zmesh.tools.commands.messages import topics

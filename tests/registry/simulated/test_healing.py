@@ -8,7 +8,7 @@ import pytest
 
 from tests.subjects.healing import Work, cut_and_heal, shapes_of
 from zmesh.messaging.links.link_table import LinkTable
-from zmesh.testing.environment import SimulatedTransport
+from zmesh.testing.environment.data_plane import SimulatedTransport
 from zmesh.testing.world import LivenessFailure
 from zmesh.transport.interfaces import PeerAddress
 

@@ -25,7 +25,7 @@ from zmesh.state.protocol.placement import Placement
 from zmesh.state.strong.client.requests import GroupRequests
 from zmesh.state.strong.client.store import StrongClient
 from zmesh.state.weak.store import WeakStore
-from zmesh.testing.environment import ControlProcess
+from zmesh.testing.environment.control_plane import ControlProcess
 
 QUORUM = zmesh.ConsistencyLevel.QUORUM
 KEYS = [f"key/{number}" for number in range(8)]

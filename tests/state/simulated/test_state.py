@@ -27,7 +27,7 @@ from zmesh.state.strong.client.store import StrongClient
 from zmesh.state.strong.replica import PendingRequests
 from zmesh.testing import Fault, Place, Simulation, direct, draw_scenario
 from zmesh.testing.conditions import LAN, Conditions, Delay, between
-from zmesh.testing.environment import make_record
+from zmesh.testing.environment.control_plane import make_record
 from zmesh.testing.scenario import Outcome, run_trial
 from zmesh.testing.simulation import Main
 from zmesh.testing.world import World
@@ -507,7 +507,7 @@ def test_a_node_that_is_cut_off_with_a_learner_gets_an_error(monkeypatch: pytest
             await simulation.until(lambda: status().has_majority is False, 10.0, "a minority")
         await simulation.until(lambda: status().has_majority, 10.0, "a majority")
 
-    monkeypatch.setattr("zmesh.testing.environment.make_record", place_record)
+    monkeypatch.setattr("zmesh.testing.environment.control_plane.make_record", place_record)
     run(scenario, look, stay, stay)
 
 

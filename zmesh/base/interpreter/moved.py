@@ -35,7 +35,7 @@ FORMER_MODULES = {
     "zmesh.serialization.recording.set_order": "zmesh.functions.values.recording.set_order",
     "zmesh.testing": "checkers clocks coroutines delays disk faults holding host process randomness shrink "
     "streams trial",
-    "zmesh.testing.histories": "calls causality isolation linearizability models operation recording verdict",
+    "zmesh.testing.histories": "calls models operation recording verdict",
 }
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from zmesh.base.records import Alive, contact_of
 from zmesh.messaging.protocol.plumtree import RETRY_S, TRY_S, NeighbourChanges, Overlay, Rings
 from zmesh.registry.protocol.view import ViewStore
-from zmesh.testing.environment import make_record
+from zmesh.testing.environment.control_plane import make_record
 
 NAMES = [f"n{number}" for number in range(40)]
 

@@ -18,7 +18,7 @@ from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import BumpIncarnation, MembershipEffect, ViewUpdate, signed
 from zmesh.registry.protocol.self_state import MAX_INCARNATION, MAX_UNPROVED, IncarnationBumper, SelfState
 from zmesh.registry.protocol.view import MembershipState, ViewStore
-from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner
+from zmesh.testing.environment.control_plane import SimulatedSignatures, SimulatedSigner
 from zmesh.testing.scenario import Begin, Draw, Fault, Settings, draw_scenario, run_trial
 from zmesh.testing.world import World
 

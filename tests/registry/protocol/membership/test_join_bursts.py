@@ -44,7 +44,7 @@ from zmesh.registry.protocol.messages import (
 )
 from zmesh.registry.protocol.view import MissingRecord, RecordStore, View, ViewStore, record_hash_of
 from zmesh.registry.protocol.view_change import LAST_RANK, Proposals, ViewLeader
-from zmesh.testing.environment import SimulatedSigner
+from zmesh.testing.environment.control_plane import SimulatedSigner
 
 FOREVER = float("inf")
 LATE_AT = 5.0  # when a machine that was called at 0 is called again

@@ -34,7 +34,7 @@ from zmesh.registry.protocol.messages import (
 from zmesh.registry.protocol.self_state import SelfState
 from zmesh.registry.protocol.view import View, ViewStore
 from zmesh.registry.protocol.view_change import Proposals, ViewLeader
-from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner
+from zmesh.testing.environment.control_plane import SimulatedSignatures, SimulatedSigner
 
 SEALS = SimulatedSignatures()
 SETTINGS = MembershipSettings(near_size=4)

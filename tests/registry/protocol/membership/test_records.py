@@ -28,7 +28,7 @@ from zmesh.registry.protocol.messages import (
 )
 from zmesh.registry.protocol.view import MAX_ASKED, MAX_WAITING, RecordStore, record_hash_of
 from zmesh.testing.conditions import LAN, Conditions
-from zmesh.testing.environment import SimulatedSignatures, SimulatedSigner
+from zmesh.testing.environment.control_plane import SimulatedSignatures, SimulatedSigner
 
 SEALS = SimulatedSignatures()
 PATIENT = HeartbeatTimings(500.0, 1000.0, 2000.0)  # nobody is missed while a test looks at records

@@ -13,7 +13,7 @@ from zmesh.base.config import HeartbeatTimings, MembershipSettings
 from zmesh.registry.protocol.membership import Membership
 from zmesh.registry.protocol.messages import SendToAll
 from zmesh.registry.protocol.view import NodeKind, ViewStore
-from zmesh.testing.environment import SimulatedSigner
+from zmesh.testing.environment.control_plane import SimulatedSigner
 
 SETTINGS = MembershipSettings(HeartbeatTimings(0.25, 1000.0, 2000.0), HeartbeatTimings(1.0, 1000.0, 2000.0))
 

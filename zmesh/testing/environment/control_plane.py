@@ -1,0 +1,416 @@
+"""The control plane of a simulated node: the real membership protocol, with simulated handshakes and signatures.
+
+As under CURVE, a message for one node is not read by another that happens to be at its address.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, Final, Unpack
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmesh.base.config import MembershipSettings
+from zmesh.base.incidents import IncidentKind, IncidentLog
+from zmesh.base.records import Alive, Contact, NodeRecord, RecordChanges, Statement, contact_of
+from zmesh.base.statistics import ControlStatistics
+from zmesh.node.control.member_events import MemberNotices
+from zmesh.registry.control_events import ControlNotice, IncarnationNotice, PolicyNotice
+from zmesh.registry.protocol.codec import decode_membership, encode_membership, encode_record
+from zmesh.registry.protocol.membership import Membership
+from zmesh.registry.protocol.messages import (
+    BumpIncarnation,
+    Heartbeat,
+    MembershipEffect,
+    MembershipMessage,
+    NotifyMember,
+    NotifyRecord,
+    ProbeOutcome,
+    ProbePort,
+    ReportIncident,
+    RulingsChanged,
+    SendToAll,
+    SendToNode,
+)
+from zmesh.security import fingerprint_of
+from zmesh.security.crypto.keys import z85_encode
+from zmesh.testing.authority import SimulatedRulings
+from zmesh.testing.world import Host, MachineProcess, Stream
+from zmesh.transport.interfaces import ControlAddress, Loads
+
+INTRODUCTION_PORT: Final = 7650
+CONTROL_PORT: Final = 7651
+DATA_PORT: Final = 7652
+PUBLISH_PORT: Final = 7653
+PORTS: Final = (INTRODUCTION_PORT, CONTROL_PORT, DATA_PORT, PUBLISH_PORT)
+# A probe of a port is answered after this time.
+ROUND_TRIP_S: Final = 0.003
+# This many kinds of messages may wait for one connection.
+MAX_WAITING: Final = 64
+# This many verified signatures are remembered.
+MAX_CHECKED: Final = 1 << 20
+
+
+def key_of(name: str) -> bytes:
+    """A key that looks like a real one and encrypts nothing."""
+    return z85_encode(hashlib.blake2b(name.encode(), digest_size=32).digest())
+
+
+def make_record(node_id: str, incarnation: int, address: str, version: int = 1) -> NodeRecord:
+    """The record of a node at an address of the simulated network."""
+    return NodeRecord(
+        node_id, incarnation, version, b"", address, (address,), *PORTS, has_policies=True, supports_activity=True
+    )
+
+
+class ControlFrame(Struct, frozen=True):
+    """A control message for the node of that name, which may have moved."""
+
+    node_id: str
+    data: bytes
+
+
+class SimulatedHandshake(Struct, frozen=True):
+    """A handshake message: a node says who it is. The node that has dialled wants an answer."""
+
+    contact: Contact
+    wants_answer: bool
+    # The sender passes on all rulings that it knows.
+    rulings: tuple[bytes, ...]
+
+
+def is_control(message: Any) -> bool:
+    """Whether a message is for a node's control plane and not for its program."""
+    return isinstance(message, ControlFrame | SimulatedHandshake)
+
+
+class StatedAddresses:
+    """The address that each node has stated. Every key counts as proved."""
+
+    def __init__(self) -> None:
+        self.address_of: dict[str, str] = {}
+
+    def route_of(self, node_id: str) -> ControlAddress | None:
+        address = self.address_of.get(node_id)
+        if address is None:
+            return None
+        return ControlAddress(address, CONTROL_PORT, key_of(node_id))
+
+    def fingerprint_of(self, node_id: str) -> str:
+        return fingerprint_of(key_of(node_id))
+
+
+class SimulatedSignatures:
+    """Makes and checks signatures at little cost. They are as good as real ones as long as no node forges another's."""
+
+    def __init__(self) -> None:
+        # These statements were found to be genuine, and need no second check.
+        self._checked: dict[bytes, Statement] = {}
+
+    def sign(self, node_id: str, payload: bytes) -> bytes:
+        return hashlib.blake2b(payload, key=node_id.encode()[:64], digest_size=64).digest()
+
+    def is_sound(self, author: Alive, statement: Statement) -> bool:
+        if self._checked.get(statement.signature) is statement:
+            return True
+        is_sound = statement.signature == self.sign(author.node_id, statement.payload())
+        if is_sound and len(self._checked) < MAX_CHECKED:
+            self._checked[statement.signature] = statement
+        return is_sound
+
+
+class SimulatedSigner:
+    """The ``Signer`` of a simulated node."""
+
+    def __init__(self, signatures: SimulatedSignatures, node_id: str) -> None:
+        self._signatures = signatures
+        self._node_id = node_id
+
+    def sign(self, payload: bytes) -> bytes:
+        return self._signatures.sign(self._node_id, payload)
+
+    def verify(self, author: Alive, statement: Statement) -> bool:
+        return self._signatures.is_sound(author, statement)
+
+
+class ControlProcess(MachineProcess):
+    """Runs the membership machine of one node, and sends its messages as bytes over streams."""
+
+    machine: Membership
+
+    def __init__(
+        self,
+        host: Host,
+        settings: MembershipSettings,
+        incarnation: int,
+        client: bool,
+        zone: str,
+        notify: Callable[[ControlNotice], None],
+        rulings: SimulatedRulings,
+    ) -> None:
+        self.node_id = host.identity
+        self.rulings = rulings
+        record = make_record(self.node_id, incarnation, host.address)
+        first = host.world.machine(host.name)[0]
+        if first is not host:
+            record = replace(record, machine=first.address)
+        self.record = replace(record, client=client, zone=zone, sparse_heartbeats=True, protocol_revision=7)
+        own = Alive(contact_of(self.record), 0, self.record.version, b"", b"")
+        signer = SimulatedSigner(SimulatedSignatures(), self.node_id)
+        rng = host.random("membership")
+        data = encode_record(self.record)
+        super().__init__(host, Membership(own, settings, signer, rng, record=data, rulings=rulings))
+        self.incidents = IncidentLog(notify)
+        self._notify = notify
+        # For each node, these have the time of its last message, and the loads in its last heartbeat.
+        self.heard_ms: dict[str, int] = {}
+        self.loads: dict[str, Loads] = {}
+        self.sent = self.received = 0
+        self.addresses = StatedAddresses()
+        self._probe_wait_s = settings.probe_wait_s
+        self._notices = MemberNotices(
+            self.addresses.route_of,
+            self.addresses.fingerprint_of,
+            notify,
+            lambda: not self.machine.view.is_small_mesh,
+            lambda: len(self.machine.view),
+        )
+        # There is one stream per address. Until it is open, the newest message of each kind waits.
+        self._streams: dict[str, Stream] = {}
+        self._waiting: dict[str, dict[str, ControlFrame]] = {}
+
+    def view(self) -> Iterable[str]:
+        return self.machine.view.members
+
+    def awaited(self) -> set[str]:
+        return self._notices.awaited().union(self.machine.hosts())
+
+    # -- inputs --------------------------------------------------------------------------------------------------------
+
+    def receive(self, now: float, sender: str, message: Any) -> None:
+        """A control message, or a part of a handshake."""
+        if isinstance(message, SimulatedHandshake):
+            self._meet(now, message)
+        elif message.node_id == self.node_id:
+            self.received += 1
+            self.heard_ms[sender] = self.host.wall_ms
+            decoded = decode_membership(message.data)
+            if isinstance(decoded, Heartbeat) and not decoded.wants_answer:
+                self.loads[sender] = decoded.loads
+            super().receive(now, sender, decoded)
+
+    def disconnected(self, now: float, peer: str) -> None:
+        self.perform_all(self.machine.disconnected(now, peer))
+
+    def dial(self, addresses: Iterable[str]) -> None:
+        """Start a handshake with the nodes at these addresses."""
+        for address in addresses:
+            self.host.send(address, self._handshake(wants_answer=True))
+
+    def find(self, node_id: str) -> None:
+        """Report the address of a member."""
+        member = self.machine.view.members.get(node_id)
+        if member is not None:
+            self.addresses.address_of[node_id] = member.contact.hosts[0]
+            self._notices.settle(node_id)
+
+    def update_record(self, record: NodeRecord) -> None:
+        self.record = record
+        now = self.host.now
+        contact = contact_of(record)
+        data = encode_record(record)
+        self.perform_all(self.machine.restate(now, contact=contact, record=data, certificate=record.certificate))
+
+    def leave(self, now: float) -> None:
+        self.perform_all(self.machine.leave(now))
+
+    def close(self) -> None:
+        """Close the streams. Messages in flight still arrive."""
+        for stream in self._streams.values():
+            stream.close()
+        self._streams.clear()
+
+    def refresh_rulings(self) -> None:
+        """Announce the rulings that were signed here."""
+        self._ruled(self.rulings.refresh())
+
+    def _ruled(self, new_rulings: tuple[bytes, ...]) -> None:
+        if new_rulings:
+            self.perform_all(self.machine.ruled(self.host.now, new_rulings))
+
+    def _handshake(self, *, wants_answer: bool) -> SimulatedHandshake:
+        return SimulatedHandshake(self.machine.own.contact, wants_answer, self.rulings.data())
+
+    def _meet(self, now: float, handshake: SimulatedHandshake) -> None:
+        contact = handshake.contact
+        refusal = self.machine.refuses(contact)
+        if refusal not in ("", "self"):
+            reason = f"a second node named {contact.node_id}"
+            self.incidents.report(IncidentKind(refusal), source=contact.node_id, reason=reason)
+        if refusal:
+            return
+        if handshake.wants_answer:
+            self.host.send(contact.hosts[0], self._handshake(wants_answer=False))
+        # Rulings are applied before anything else from that node, which they may revoke.
+        self._ruled(self.rulings.merge(handshake.rulings))
+        self.perform_all(self.machine.meet(now, contact))
+
+    # -- effects -------------------------------------------------------------------------------------------------------
+
+    def perform(self, effect: MembershipEffect) -> None:
+        """Carry out an effect of the membership machine."""
+        match effect:
+            case SendToNode(to, message):
+                self.send_to_member(to, message)
+            case SendToAll(contacts, message):
+                for contact in contacts:
+                    self.send_to_member(contact, message)
+            case ProbePort(to):
+                self._probe_port(to)
+            case NotifyMember(kind, alive, reason, has_ended):
+                if self.machine.view.is_small_mesh or alive.node_id in self.addresses.address_of:
+                    self.addresses.address_of[alive.node_id] = alive.contact.hosts[0]
+                self._notices.member(kind, alive, reason, has_ended=has_ended)
+            case NotifyRecord(alive, record):
+                self._notices.record(alive, record)
+            case _:
+                self._perform_seldom(effect)
+
+    def _perform_seldom(self, effect: MembershipEffect) -> None:
+        match effect:
+            case ReportIncident():
+                self.incidents.report(effect.kind, source=effect.source, reason=effect.reason)
+            case BumpIncarnation(above):
+                self._notify(IncarnationNotice(above))
+            case RulingsChanged():
+                order = self.rulings.policy()
+                if order is not None:
+                    self._notify(PolicyNotice(order))
+
+    def send_to_member(self, to: Contact, message: MembershipMessage) -> None:
+        """Send over a connection. Until it is open, the newest message of each kind waits."""
+        address = to.hosts[0]
+        frame = ControlFrame(to.node_id, encode_membership(message))
+        stream = self._streams.get(address)
+        if stream is None:
+            stream = self._streams[address] = Stream(self.host, address, lambda now: self._opened(address))
+        if stream.send(frame, len(frame.data)):
+            self.sent += 1
+            return
+        waiting = self._waiting.setdefault(address, {})
+        if type(message).__name__ in waiting or len(waiting) < MAX_WAITING:
+            waiting[type(message).__name__] = frame
+
+    def _opened(self, address: str) -> None:
+        for frame in self._waiting.pop(address, {}).values():
+            if self._streams[address].send(frame, len(frame.data)):
+                self.sent += 1
+
+    def _probe_port(self, to: Contact) -> None:
+        network = self.host.world.network
+        address = to.hosts[0]
+        target = network.at_address.get(address)
+        name = self.host.name
+        is_cut = target is None or network.is_cut(name, target.name) or network.is_cut(target.name, name)
+        if is_cut or target is None or not target.has_power:
+            self.host.after(self._probe_wait_s, self._port_probed, to.node_id, ProbeOutcome.SILENT)
+        else:
+            outcome = ProbeOutcome.OPEN if target.is_up else ProbeOutcome.REFUSED
+            self.host.after(ROUND_TRIP_S, self._port_probed, to.node_id, outcome)
+
+    def _port_probed(self, node_id: str, outcome: ProbeOutcome) -> None:
+        self.perform_all(self.machine.port_probed(self.host.now, node_id, outcome))
+
+
+class SimulatedControl:
+    """The ``ControlPlaneApi`` of a simulated node."""
+
+    def __init__(self, process: ControlProcess) -> None:
+        self._process = process
+
+    def update_record(self, **changes: Unpack[RecordChanges]) -> None:
+        self._process.update_record(self._process.record.changed(**changes))
+
+    def dial(self, addresses: Sequence[tuple[str, int]], persistent: bool) -> None:
+        """Start a handshake at these addresses. ``SimulatedDiscovery`` repeats it."""
+        self._process.dial(address for address, _ in addresses)
+
+    def expect_joins(self, node_ids: Sequence[str]) -> None:
+        """Simulated nodes hold no requests back."""
+
+    def find(self, node_id: str) -> None:
+        """Report a member's address, which a node in a large mesh asks for when it has something to send."""
+        self._process.find(node_id)
+
+    def refresh_rulings(self) -> None:
+        """Announce a policy that was signed here."""
+        self._process.refresh_rulings()
+
+    def rulings_digest(self, node_id: str) -> int:
+        process = self._process
+        return process.rulings.known_digest if node_id == process.host.identity else process.machine.rulings_of(node_id)
+
+    def check(self, node_id: str, *, is_connected: bool = False) -> None:
+        process = self._process
+        process.host.call(lambda now: process.perform_all(process.machine.check(now, node_id)))
+
+    def disconnected(self, node_id: str) -> None:
+        self._process.disconnected(self._process.host.now, node_id)
+
+    def report_loads(self, loads: Loads) -> None:
+        process = self._process
+        process.machine.report(loads)
+        process.host.call(lambda now: process.perform_all(process.machine.hurry(now)))
+
+    def loads_of(self, node_id: str) -> Loads:
+        """The loads in that node's last heartbeat."""
+        return self._process.loads.get(node_id, ())
+
+    def shortage(self) -> int:
+        return self._process.record.shortage
+
+    def cpu_wait_s(self) -> float:
+        return 0.0
+
+    def longest_stall_s(self) -> float:
+        return float("inf")
+
+    def may_be_busy(self, node_id: str) -> bool:
+        return self._process.machine.may_be_busy(node_id)
+
+    def last_heard_ms(self, node_id: str) -> int | None:
+        process = self._process
+        heard_ms = process.heard_ms.get(node_id)
+        if node_id not in process.machine.view.members:
+            return heard_ms
+        since = process.machine.silent_since(node_id)
+        # If this node does not monitor the member, the neighbours that it hears vouch for it.
+        if since is None:
+            return max(process.heard_ms.values(), default=None)
+        if not heard_ms:
+            return heard_ms
+        silent_ms = round(1000 * (process.host.now - since))
+        return max(heard_ms, process.host.wall_ms - silent_ms)
+
+    def awaited(self) -> set[str]:
+        return self._process.awaited()
+
+    def stalled_seeds(self) -> set[str]:
+        """Return no seeds, because a frozen node and an unreachable one look alike in the simulation."""
+        return set()
+
+    async def ask_to_dial(self, node_id: str) -> str | None:
+        """Simulated nodes know no such question."""
+        return None
+
+    async def port_forwards(self, record: NodeRecord) -> Sequence[str]:
+        return ()
+
+    def statistics(self) -> ControlStatistics:
+        process = self._process
+        met = len(process.addresses.address_of) or len(process.machine.hosts())
+        view = process.machine.view
+        seen = len(view), view.digest
+        return ControlStatistics(process.sent, process.received, 0, 0, 0, 0, met, 0, process.incidents.counts(), *seen)

@@ -1,0 +1,249 @@
+"""Checks a history for causal consistency.
+
+Ahamad and others, "Causal memory", 1995: nobody sees an effect without its cause. A cause comes before its effect at
+the same client, in a value that was read, or in a message.
+
+Where all values are unique, a history is causally consistent if it has none of the bad patterns of Bouajjani, Enea,
+Guerraoui, Hamza ("On verifying causal consistency", 2017): a value read before it was written, from nowhere, after it
+was overwritten, or not at all though its write was known. For stores in which all replicas come to agree there is one
+more: writes that different readers must have seen in different orders.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from typing import Any
+
+from zmesh.base.public import exported_from
+from zmesh.testing.histories.graph import Edge, Graph
+from zmesh.testing.histories.operations import (
+    FAILED,
+    UNKNOWN,
+    Answer,
+    Delete,
+    Get,
+    Operation,
+    Put,
+    Receive,
+    Send,
+    Verdict,
+)
+
+
+@exported_from("zmesh.testing.histories")
+def check_causality(operations: Iterable[Operation], *, converges: bool = True) -> Verdict:
+    """Whether nobody sees an effect without its cause.
+
+    It takes ``Put``, ``Get`` and ``Delete`` of unique values, ``Send`` and ``Receive`` of unique messages. Each
+    client's operations come one after the other. With ``converges``, all clients must see concurrent writes in the same
+    order, as in a store where the last writer wins.
+    """
+    causes = CausalGraph(operations)
+    if causes.unexplained is not None:
+        return causes.unexplained
+    cycle = causes.graph.cycle(("cause",))
+    if cycle is not None:
+        return _violation(causes, cycle, "the history has a causal cycle: an operation depends on a later one")
+    reads = [n for n, operation in enumerate(causes.operations) if isinstance(operation.call, Get)]
+    for read in reads:
+        verdict = _check_read(causes, read)
+        if verdict is not None:
+            return verdict
+    if converges:
+        for read in reads:
+            _order_writes(causes, read)
+        cycle = causes.graph.cycle(("cause", "order"))
+        if cycle is not None:
+            return _violation(causes, cycle, "no ordering of the writes is consistent with all reads")
+    return Verdict(Answer.HOLDS)
+
+
+def _check_read(causes: CausalGraph, read: int) -> Verdict | None:
+    """A violation if the read returned what a write that it must have seen had overwritten."""
+    source = causes.source_of(read)
+    key = causes.operations[read].call.key
+    if source is None:
+        return _check_nothing(causes, read, key)
+    for write in causes.known_writes(read, key):
+        if write != source and causes.is_before(source, write):
+            path = [*causes.path(source, write), *causes.path(write, read)]
+            return _violation(
+                causes,
+                path,
+                "a read returned a value that had been overwritten by a write that causally precedes the read",
+            )
+    return None
+
+
+def _check_nothing(causes: CausalGraph, read: int, key: Any) -> Verdict | None:
+    """A violation if the read found nothing, though it must have seen a write and no deletion explains it."""
+    known = causes.known_writes(read, key)
+    puts = [write for write in known if isinstance(causes.operations[write].call, Put)]
+    for put in puts:
+        if not any(_may_explain(causes, deletion, put, read, known) for deletion in causes.writes_of(key)):
+            return _violation(
+                causes, causes.path(put, read), "a read returned nothing, although a write causally precedes it"
+            )
+    return None
+
+
+def _may_explain(causes: CausalGraph, deletion: int, put: int, read: int, known: list[int]) -> bool:
+    """Whether this deletion may be the last change that the read has seen."""
+    if not isinstance(causes.operations[deletion].call, Delete) or causes.is_before(read, deletion):
+        return False
+    return not any(write != deletion and causes.is_before(deletion, write) for write in (put, *known))
+
+
+def _order_writes(causes: CausalGraph, read: int) -> None:
+    """Order the writes that the read had seen before the one that it returned."""
+    source = causes.source_of(read)
+    if source is not None:
+        why = f"the client of {causes.operations[read]} had seen the newer write, but read the older one"
+        for write in causes.known_writes(read, causes.operations[read].call.key):
+            causes.graph.add(write, source, "order", why)
+
+
+def _violation(causes: CausalGraph, path: list[Edge], what: str) -> Verdict:
+    """A violation with one line for each operation on the path."""
+    numbers = [path[0].source, *(edge.target for edge in path)]
+    lines = [f"{what}:", f"  {causes.operations[path[0].source]}"]
+    lines += [f"  {causes.operations[edge.target]}    <- {edge.why}" for edge in path]
+    return Verdict(Answer.VIOLATED, "\n".join(lines), tuple(causes.operations[n] for n in dict.fromkeys(numbers)))
+
+
+class CausalGraph:
+    """The graph of causes, with a vector clock for each operation.
+
+    A write of unknown outcome has causes, but is a cause only for those who have read it. So it is on a timeline of its
+    own.
+    """
+
+    def __init__(self, operations: Iterable[Operation]) -> None:
+        everything = sorted(operations, key=lambda operation: operation.started_at)
+        self.operations = [
+            operation
+            for operation in everything
+            if operation.result is not FAILED and not _is_unanswered_read(operation)
+        ]
+        self.graph = Graph(len(self.operations))
+        # This is set if an operation has seen a value or message that nobody has written or sent.
+        self.unexplained: Verdict | None = None
+        # These two lists have each operation's timeline, and its position on that timeline.
+        self._timelines: list[int] = []
+        self._positions: list[int] = []
+        # The writes are indexed by key, and then by timeline.
+        self._writes: dict[Any, dict[int, list[int]]] = {}
+        self._sources: dict[int, int] = {}
+        self._assign_timelines()
+        self._find_sources([operation for operation in everything if operation.result is FAILED])
+        self._clocks = self._compute_clocks()
+
+    def source_of(self, read: int) -> int | None:
+        """The write that a read returned; None if it found nothing."""
+        return self._sources.get(read)
+
+    def writes_of(self, key: Any) -> list[int]:
+        """All writes and deletions of a key."""
+        return [write for writes in self._writes.get(key, {}).values() for write in writes]
+
+    def known_writes(self, reader: int, key: Any) -> list[int]:
+        """The last write of this key on each timeline that is a cause of ``reader``."""
+        clock = self._clocks[reader]
+        known = []
+        for line, writes in self._writes.get(key, {}).items():
+            count = bisect_right(writes, clock.get(line, -1), key=self._positions.__getitem__)
+            if count and writes[count - 1] != reader:
+                known.append(writes[count - 1])
+        return known
+
+    def is_before(self, one: int, other: int) -> bool:
+        """Whether ``one`` is a cause of ``other``."""
+        return one != other and self._clocks[other].get(self._timelines[one], -1) >= self._positions[one]
+
+    def path(self, one: int, other: int) -> list[Edge]:
+        """The edges by which ``one`` is a cause of ``other``."""
+        return self.graph.path(one, other, ("cause",)) or []
+
+    def _assign_timelines(self) -> None:
+        lines: dict[str, int] = {}
+        latest: dict[str, int] = {}
+        for number, operation in enumerate(self.operations):
+            client = operation.client
+            before = latest.get(operation.client)
+            if before is not None:
+                self.graph.add(before, number, "cause", "later, by the same client")
+            if operation.result is UNKNOWN:
+                # A unique negative number gives the operation a timeline of its own.
+                self._timelines.append(-1 - number)
+                self._positions.append(0)
+            else:
+                self._timelines.append(lines.setdefault(client, len(lines)))
+                self._positions.append(number)
+                latest[client] = number
+            if not isinstance(operation.call, Get | Send | Receive):
+                self._writes.setdefault(operation.call.key, {}).setdefault(self._timelines[number], []).append(number)
+
+    def _find_sources(self, failed: list[Operation]) -> None:
+        written = {_token(other): n for n, other in enumerate(self.operations) if isinstance(other.call, Put | Send)}
+        for number, operation in enumerate(self.operations):
+            token = _seen(operation)
+            if token is None:
+                continue
+            source = written.get(token)
+            if source is None:
+                refused = tuple(
+                    other for other in failed if isinstance(other.call, Put | Send) and _token(other) == token
+                )
+                what = "the result of a failed operation" if refused else "a value that was never written or sent"
+                evidence = (*refused, operation)
+                listing = "\n".join(f"  {other}" for other in evidence)
+                self.unexplained = Verdict(Answer.VIOLATED, f"a client observed {what}:\n{listing}", evidence)
+                return
+            self._sources[number] = source
+            why = "it received that message" if isinstance(operation.call, Receive) else "it read that write"
+            self.graph.add(source, number, "cause", why)
+
+    def _compute_clocks(self) -> list[dict[int, int]]:
+        """The vector clocks, causes first. Operations on a cycle have none."""
+        clocks: list[dict[int, int]] = [{} for _ in self.operations]
+        left = [0] * len(self.operations)
+        for edges in self.graph.edges:
+            for edge in edges:
+                left[edge.target] += 1
+        free = [number for number, count in enumerate(left) if not count]
+        while free:
+            number = free.pop()
+            clock = clocks[number]
+            clock[self._timelines[number]] = self._positions[number]
+            for edge in self.graph.edges[number]:
+                later = clocks[edge.target]
+                for line, position in clock.items():
+                    if later.get(line, -1) < position:
+                        later[line] = position
+                left[edge.target] -= 1
+                if not left[edge.target]:
+                    free.append(edge.target)
+        return clocks
+
+
+def _is_unanswered_read(operation: Operation) -> bool:
+    return operation.result is UNKNOWN and isinstance(operation.call, Get | Receive)
+
+
+def _token(operation: Operation) -> tuple[Any, ...]:
+    """The value or message by which others recognise the operation."""
+    call = operation.call
+    if isinstance(call, Put):
+        return ("value", call.key, call.value)
+    return ("message", call.message)
+
+
+def _seen(operation: Operation) -> tuple[Any, ...] | None:
+    """The value or message of another operation that this one has seen."""
+    call = operation.call
+    if isinstance(call, Receive):
+        return ("message", call.message)
+    if isinstance(call, Get) and operation.result is not None:
+        return ("value", call.key, operation.result)
+    return None

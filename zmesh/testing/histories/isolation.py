@@ -1,0 +1,226 @@
+"""Checks the isolation level of a history of transactions.
+
+Adya, "Weak consistency", 1999. A transaction depends on others: it overwrote what they wrote (ww), read it (wr), or
+read what they overwrote (rw). If the dependencies form a cycle, no order explains them; its edges say how bad that
+is.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from itertools import pairwise
+from typing import Any
+
+from msgspec import Struct, field
+
+from zmesh.base.public import exported_from
+from zmesh.testing.histories.graph import Edge, Graph
+from zmesh.testing.histories.operations import (
+    FAILED,
+    UNKNOWN,
+    Answer,
+    Append,
+    Operation,
+    ReadList,
+    ReadVersion,
+    Verdict,
+    WriteVersion,
+)
+
+
+@exported_from("zmesh.testing.histories")
+class Isolation(enum.IntEnum):
+    """What a store promises. Each level includes those before it."""
+
+    READ_COMMITTED = 1  # Nobody sees partial or aborted transactions. This excludes G0 and G1.
+    SNAPSHOT = 2  # All reads of a transaction see one state. This excludes G-single.
+    SERIALIZABLE = 3  # One order of the transactions explains all results. This excludes G2.
+    STRICT_SERIALIZABLE = 4  # That order also respects real time.
+
+
+@exported_from("zmesh.testing.histories")
+def check_isolation(operations: Iterable[Operation], level: Isolation = Isolation.SERIALIZABLE) -> Verdict:
+    """Whether transactions look as if one had followed the other. Each call is a ``Transaction``."""
+    transactions = list(operations)
+    try:
+        keys = versions_of(transactions)
+    except Contradiction as contradiction:
+        some = tuple(transactions[number] for number in contradiction.transactions)
+        return Verdict(
+            Answer.VIOLATED, "\n".join([f"{contradiction}:", *(f"  {transaction}" for transaction in some)]), some
+        )
+    graph = Graph(len(transactions))
+    for key, versions in keys.items():
+        _add_edges(graph, f"{key!r}", versions)
+    time: tuple[str, ...] = ()
+    if level is Isolation.STRICT_SERIALIZABLE:
+        time = ("time",)
+        _add_time(graph, transactions)
+    # Each anomaly has the lowest level that forbids it, the kinds of edges in its cycle, and a kind that occurs once.
+    for name, needed, kinds, once in (
+        ("G0, a cycle of writes", Isolation.READ_COMMITTED, ("ww",), None),
+        ("G1c, circular information flow", Isolation.READ_COMMITTED, ("ww", "wr"), None),
+        ("G-single, read skew", Isolation.SNAPSHOT, ("ww", "wr"), "rw"),
+        ("G2, an anti-dependency cycle", Isolation.SERIALIZABLE, ("ww", "wr", "rw"), None),
+    ):
+        cycle = graph.cycle((*kinds, *time), once) if level >= needed else None
+        if cycle is not None:
+            return _cycle_violation(transactions, name, cycle)
+    return Verdict(Answer.HOLDS)
+
+
+def _add_edges(graph: Graph, key: str, versions: Versions) -> None:
+    order = sorted(versions.writers)
+    following = dict(zip([0, *order], order, strict=False))
+    last = order[-1] if order else 0
+    for before, after in pairwise(order):
+        graph.add(
+            versions.writers[before],
+            versions.writers[after],
+            "ww",
+            f"ww: it overwrote {key}, which the transaction above wrote",
+        )
+    for unread in versions.unread:
+        if last:
+            graph.add(
+                versions.writers[last], unread, "ww", f"ww: it overwrote {key}, which the transaction above wrote"
+            )
+    for reader, version in versions.readers:
+        if version in versions.writers:
+            graph.add(versions.writers[version], reader, "wr", f"wr: it read {key}, which the transaction above wrote")
+        why = f"rw: it overwrote {key}, which the transaction above read"
+        if version in following:
+            graph.add(reader, versions.writers[following[version]], "rw", why)
+        if version == last:
+            for unread in versions.unread:
+                graph.add(reader, unread, "rw", why)
+
+
+def _add_time(graph: Graph, transactions: list[Operation]) -> None:
+    """Order each transaction after those that had ended when it started, without edges that follow from others."""
+    known = [number for number, transaction in enumerate(transactions) if transaction.result not in (FAILED, UNKNOWN)]
+    starts = [
+        (transaction.started_at, 0, number)
+        for number, transaction in enumerate(transactions)
+        if transaction.result is not FAILED
+    ]
+    ends = [(transactions[number].ended_at, 1, number) for number in known]
+    # These transactions have ended, and none of them precedes another that has ended.
+    latest: dict[int, None] = {}
+    before: dict[int, list[int]] = {}
+    for _, is_end, number in sorted(starts + ends):
+        if not is_end:
+            before[number] = list(latest)
+            for earlier in latest:
+                graph.add(earlier, number, "time", "it started after the transaction above had ended")
+            continue
+        for earlier in before[number]:
+            latest.pop(earlier, None)
+        latest[number] = None
+
+
+def _cycle_violation(transactions: list[Operation], name: str, cycle: list[Edge]) -> Verdict:
+    lines = [f"{name}:", f"  {transactions[cycle[0].source]}"]
+    lines += [f"  {transactions[edge.target]}    <- {edge.why}" for edge in cycle]
+    return Verdict(Answer.VIOLATED, "\n".join(lines), tuple(transactions[edge.source] for edge in cycle))
+
+
+# -- which transaction wrote and read which version of a key -----------------------------------------------------------
+
+# The longest list that was read shows in which order its elements came (Kingsbury, Alvaro, "Elle: inferring isolation
+# anomalies from experimental observations", 2020). Where a store reports its versions, their numbers show it.
+
+
+class Contradiction(Exception):
+    """No order explains what was read. It has the transactions that show this."""
+
+    def __init__(self, what: str, *transactions: int) -> None:
+        super().__init__(what)
+        self.transactions = transactions
+
+
+class Versions(Struct):
+    """The versions of one key. Transactions are given by their number."""
+
+    # This maps each version, counted from 1, to the transaction that wrote it.
+    writers: dict[int, int] = field(default_factory=dict)
+    # Each read is listed as ``(transaction, version)``.
+    readers: list[tuple[int, int]] = field(default_factory=list)
+    # Nobody has read the writes of these transactions, so they come last.
+    unread: list[int] = field(default_factory=list)
+    # If the key is a list, this is its longest value that was read.
+    elements: tuple[Any, ...] = ()
+    appended: dict[Any, int] = field(default_factory=dict)
+
+
+def versions_of(transactions: Sequence[Operation]) -> dict[Hashable, Versions]:
+    """Find out who wrote and who read each version of each key. Raises ``Contradiction``."""
+    keys: dict[Hashable, Versions] = {}
+    for number, operation in enumerate(transactions):
+        for step in operation.call.steps:
+            versions = keys.setdefault(step.key, Versions())
+            if isinstance(step, Append):
+                versions.appended[step.element] = number
+    for number, operation in enumerate(transactions):
+        if operation.result not in (FAILED, UNKNOWN):
+            for key, version, is_write in _steps(number, operation, keys):
+                if is_write:
+                    keys[key].writers[version] = number
+                else:
+                    keys[key].readers.append((number, version))
+    for versions in keys.values():
+        _number_elements(versions, transactions)
+    return keys
+
+
+def _steps(number: int, operation: Operation, keys: dict[Hashable, Versions]) -> Iterator[tuple[Hashable, int, bool]]:
+    """The versions that a transaction has read of others and written: key, version, whether it is a write."""
+    own: dict[Hashable, list[Any]] = {}
+    for step, result in zip(operation.call.steps, operation.result, strict=True):
+        mine = own.setdefault(step.key, [])
+        match step:
+            case Append():
+                mine.append(step.element)
+            case WriteVersion():
+                mine.append(result)
+                yield step.key, result, True
+            case ReadVersion() if mine:
+                if result != mine[-1]:
+                    raise Contradiction("internal: a transaction does not see its own writes", number)
+            case ReadVersion():
+                yield step.key, result, False
+            case ReadList():
+                others = len(result) - len(mine)
+                if list(result[max(others, 0) :]) != mine:
+                    raise Contradiction("internal: a transaction does not see its own writes", number)
+                _compare(keys[step.key], result, number)
+                yield step.key, others, False
+
+
+def _compare(versions: Versions, elements: tuple[Any, ...], reader: int) -> None:
+    """Check that one list is the beginning of the other."""
+    shorter, longer = sorted((versions.elements, elements), key=len)
+    if longer[: len(shorter)] != shorter:
+        raise Contradiction(f"incompatible order: one transaction read {shorter}, another {longer}", reader)
+    versions.elements = longer
+
+
+def _number_elements(versions: Versions, transactions: Sequence[Operation]) -> None:
+    """Record who wrote each element of a list, and check those who have read it."""
+    for version, element in enumerate(versions.elements, 1):
+        writer = versions.appended.get(element)
+        readers = [reader for reader, seen in versions.readers if seen >= version][:1]
+        if writer is None:
+            raise Contradiction(f"thin air: {element!r} was never written", *readers)
+        if transactions[writer].result is FAILED:
+            raise Contradiction(f"G1a, aborted read: {element!r} was written by a failed transaction", writer, *readers)
+        versions.writers[version] = writer
+    for reader, seen in versions.readers:
+        if seen and seen + 1 in versions.writers and versions.writers.get(seen) == versions.writers[seen + 1]:
+            raise Contradiction(
+                "G1b, intermediate read: only part of a transaction was visible", versions.writers[seen], reader
+            )
+    read = dict.fromkeys(versions.elements)
+    unread = [number for element, number in versions.appended.items() if element not in read]
+    versions.unread = [number for number in unread if transactions[number].result not in (FAILED, UNKNOWN)]
