@@ -135,6 +135,7 @@ DURATION_BOUNDS_S: Final = (
     10.0,
 )
 
+# A histogram has one bucket per bound, and one for longer durations.
 CLASSES: Final = 1 + len(DURATION_BOUNDS_S)
 
 
@@ -277,13 +278,19 @@ class ControlStatistics(Struct, frozen=True):
 
     frames_sent: int
     frames_received: int
-    frames_unsent: int  # postponed or dropped, because there was no connection
+    # These frames were postponed or dropped, because there was no connection.
+    frames_unsent: int
     keys_accepted: int
     keys_refused: int
     dials_opened: int
-    introductions: int  # by either side
+    # An introduction counts whichever side has started it.
+    introductions: int
     enrolments: int
-    incidents: dict[str, int]  # by kind, in order of first occurrence
-    members: int  # of the view, this node included
-    view_digest: int  # equal on two nodes that know the same members in the same versions
-    slowdown: float = 1.0  # the factor by which overload stretches the timeouts now
+    # Incidents are counted by kind, in the order of their first occurrence.
+    incidents: dict[str, int]
+    # The members of the view include this node.
+    members: int
+    # Two nodes have the same digest if they know the same members in the same versions.
+    view_digest: int
+    # Overload currently stretches the timeouts by this factor.
+    slowdown: float = 1.0

@@ -24,17 +24,26 @@ DEFAULT_LIMIT_BYTES: Final = 2048 * MIB
 # Versions without a budget may have stored any amount, so the default limit is at least twice the size at which a
 # leader first finds the store large. That size is recorded, or each restart would raise the limit.
 FIRST_SIZE_KEY: Final = "~first-size"
-FIRST_SIZE_LENGTH: Final = 7  # in bytes, so that twice any value fits a 64-bit integer
+# That size is stored in this many bytes, so that twice any value fits into a 64-bit integer.
+FIRST_SIZE_LENGTH: Final = 7
 LARGE_STORE_BYTES: Final = DEFAULT_LIMIT_BYTES // 4
-KEY_BYTES: Final = 400  # the memory that a replica needs for a key, beside its name and value
-FUNCTION_DIVISOR: Final = 4  # a function's queue may use a quarter of the budget, and so may its finished jobs
+# A replica needs this much memory for a key, beside its name and value.
+KEY_BYTES: Final = 400
+# A function's queue may use a quarter of the budget, and so may its finished jobs.
+FUNCTION_DIVISOR: Final = 4
 WARNING_RATIO: Final = 0.8
-CHECK_INTERVAL_S: Final = 2.0  # while a warning lasts
-MAX_AGE_S: Final = 15.0  # of a measurement; each renewal of a session in the Raft store brings one sooner
-UNMEASURED_DIVISOR: Final = 32  # a node admits at most this fraction of the budget between two measurements
-ETCD_FLUSH_S: Final = 0.15  # etcd's size includes a write only after its next flush, which is due every 0.1 s
-SMALL_VALUE_BYTES: Final = KIB  # up to which an existing value, such as a counter, may grow in a full store
-SMALL_STORE_BYTES: Final = 16 * MIB  # is not worth a warning about ``durable_limit_bytes``
+# While a warning lasts, the usage is measured at this interval.
+CHECK_INTERVAL_S: Final = 2.0
+# A measurement is valid for this long. In the Raft store, each renewal of a session brings a new one sooner.
+MAX_AGE_S: Final = 15.0
+# Between two measurements, a node admits at most the budget divided by this number.
+UNMEASURED_DIVISOR: Final = 32
+# etcd's size includes a write only after its next flush, which is due every 0.1 s.
+ETCD_FLUSH_S: Final = 0.15
+# Even in a full store, an existing value such as a counter may grow up to this size.
+SMALL_VALUE_BYTES: Final = KIB
+# A store below this size is not worth a warning about ``durable_limit_bytes``.
+SMALL_STORE_BYTES: Final = 16 * MIB
 RAFT_REMEDY: Final = (
     "finish or cancel jobs (their data stays for at least five minutes), delete strong keys or actors, or raise "
     "store_limit_bytes on all nodes"
@@ -202,8 +211,9 @@ class StoreBudget:
         self._warning.update(reason)
 
     def _explain(self, consequence: str) -> str:
-        store, remedy = ("etcd", ETCD_REMEDY) if self._is_etcd else ("Raft", RAFT_REMEDY)
-        return f"the {store} store uses {self.usage}, {consequence}: {remedy}"
+        if self._is_etcd:
+            return f"the etcd store uses {self.usage}, {consequence}: {ETCD_REMEDY}"
+        return f"the Raft store uses {self.usage}, {consequence}: {RAFT_REMEDY}"
 
     async def measure(self, timeout_s: float = TIMEOUT_S) -> StoreUsage:
         """Ask the store. Raises ``MinorityPartition``. Concurrent calls with the same timeout share one request."""

@@ -214,12 +214,16 @@ class CausalCrdt(LocalCrdt):
 
 # -- QUORUM ------------------------------------------------------------------------------------------------------------
 
-TICKET_BITS: Final = 20  # an incarnation is a time in ms, and no process needs a million tickets for each
+# Tickets begin at the incarnation, a time in ms, shifted by this many bits. No process uses a million tickets per ms.
+TICKET_BITS: Final = 20
 # However short its timeout is, the first use of a shard waits this long for other copies, which may have its value.
 MIN_COPY_WAIT_S: Final = 2.0
-POLL_S: Final = 0.1  # between two checks whether enough replicas are up
-GONE_S: Final = 0.5  # how long too few replicas must have been up before the operation fails
-ASK_AGAIN: Final = Backoff(1.0)  # before the question is sent again to all replicas
+# A waiting operation checks at this interval whether enough replicas are up.
+POLL_S: Final = 0.1
+# It fails once too few replicas have been up for this long.
+GONE_S: Final = 0.5
+# A request that may have been lost is sent again to all replicas after this backoff.
+ASK_AGAIN: Final = Backoff(1.0)
 
 
 class _QuorumOutage(NamedTuple):
@@ -237,14 +241,16 @@ class Quorum(Eventual):
     def __init__(self, store: WeakStore, versioned: Versioned, own: str, incarnation: int) -> None:
         super().__init__(store, versioned)
         self._own = own
-        self._tickets = count(incarnation << TICKET_BITS)  # late answers to the previous process match no ticket
+        # Late answers to the previous process match none of these tickets.
+        self._tickets = count(incarnation << TICKET_BITS)
         self._clock = asyncio.get_running_loop().time
         self._queue = QuorumQueue()
         # An operation with the user's timeout may run for any time, so those with the default never wait behind it.
         self._user_timeout_queue = QuorumQueue(WIDE_MAX_RUNNING, WIDE_WINDOW_BYTES)
         self._succeeded_at = [-inf] * SHARDS
         self._majority_missed_at = -inf
-        self._outages: dict[int, _QuorumOutage] = {}  # the last one of each shard
+        # This has the last outage of each shard.
+        self._outages: dict[int, _QuorumOutage] = {}
 
     async def put(self, state: DistributedState, ttl_s: float | None, seen: Seen, timeout_s: float) -> DistributedState:
         """See ``Level``. Reads first, so that the new value is later than all earlier ones even if clocks differ."""
@@ -263,7 +269,7 @@ class Quorum(Eventual):
         async with self._turn(use, timeout_s, _stored_bytes(shard, key)), self._within(use, timeout_s):
             answers = await self._read_from_majority(use, key, timeout_s)
             try:
-                # read it now, since later writes on this node may not be on others yet
+                # The value is read before the write-back, because later writes on this node may not be on others yet.
                 return self._versioned.get(shard, key)
             finally:
                 dots = shard.items(key).keys()
@@ -297,7 +303,8 @@ class Quorum(Eventual):
 
     async def _read(self, use: ShardUse, key: str, timeout_s: float, known: tuple[Dot, ...] | None) -> list[ReadAnswer]:
         async def ask(ticket: int, operation: QuorumOperation) -> None:
-            self._store.shard(use)  # makes this node's copy if there is none, since the answers are merged into it
+            # This creates the node's copy if there is none, since the answers are merged into it.
+            self._store.shard(use)
             for node in operation.tally.awaited:
                 if node != self._own:
                     self._store.replicator.send(node, ReadRequest(ticket, operation.epoch, use.number, key, known))
@@ -385,9 +392,9 @@ class Quorum(Eventual):
     def _record_outage(self, number: int, reason: str) -> None:
         """Let the operations fail that wait for the same replicas, unless those replicas complete other operations."""
         replicas = [list(map(sorted, groups)) for groups in self._store.shard_map.all_quorum_groups()]
-        affected = [each for each in range(SHARDS) if replicas[each] == replicas[number]]
+        affected = [other for other in range(SHARDS) if replicas[other] == replicas[number]]
         now = self._clock()
-        if all(now - self._succeeded_at[each] > GONE_S for each in affected):
+        if all(now - self._succeeded_at[other] > GONE_S for other in affected):
             self._outages |= dict.fromkeys(affected, _QuorumOutage(now, reason))
 
     def _no_majority(self, number: int) -> MinorityPartition:
@@ -405,7 +412,7 @@ class Quorum(Eventual):
             raise MinorityPartition(f"too few replicas of this key responded within {timeout_s:g} s: {cause}") from None
 
     async def _is_done(self, use: ShardUse, operation: QuorumOperation, attempt_s: float) -> bool:
-        """Wait until a majority has answered. False: ask the replicas again. Raises ``MinorityPartition``."""
+        """Wait until a majority has answered. Returns False to ask again, or raises ``MinorityPartition``."""
         missing_s = 0.0
         polls = 0
         epochs = self._store.epochs
@@ -417,12 +424,13 @@ class Quorum(Eventual):
                 is_possible = operation.tally.can_be_done(self._store.shard_map.may_answer)
                 missing_s = 0.0 if is_possible else missing_s + POLL_S
                 polls += 1
-                if polls * POLL_S >= (attempt_s if self._may_be_unanswered(operation) else LOST_AFTER_S):
+                patience_s = attempt_s if self._may_be_unanswered(operation) else LOST_AFTER_S
+                if polls * POLL_S >= patience_s:
                     return False
                 if missing_s > GONE_S:
                     self._majority_missed_at = self._clock()
                     raise self._no_majority(use.number) from None
-            # a refusal can arrive before the epoch that it names
+            # A refusal can arrive before this node knows the epoch that it names.
             if max(operation.newer_epoch, epochs.number) > operation.epoch:
                 await epochs.wait_for(operation.newer_epoch)
                 return False
@@ -448,8 +456,10 @@ class QuorumOperation:
         self.answers: list[ReadAnswer] = []
         self.was_refused = False  # A replica's answer to the last request did not count.
         self.interruptions = 0  # This is the replicator's count at the time of that request.
-        self.newer_epoch = 0  # the newer epoch that a replica named when it refused the request
-        self.changed = asyncio.Event()  # a majority has answered, or there is a newer epoch
+        # A replica has named this newer epoch when it refused the request.
+        self.newer_epoch = 0
+        # This event is set once a majority has answered, or there is a newer epoch.
+        self.changed = asyncio.Event()
 
     def take(self, answer: QuorumAnswer) -> None:
         """Handle a replica's answer. It counts if the replica knew an epoch that is not newer than this operation's.
@@ -460,7 +470,7 @@ class QuorumOperation:
         if epoch > self.epoch:
             self.newer_epoch = max(self.newer_epoch, epoch)
             self.changed.set()
-        # a replica that refuses has lost data, and does not count yet
+        # A replica that refuses has lost data, and does not count yet.
         elif epoch and not isinstance(answer, QuorumRefused):
             if isinstance(answer, ReadAnswered):
                 self.answers.append(answer.answer)
@@ -496,7 +506,9 @@ class Strong:
         writer = f"{WRITER_PREFIX}{state.state_id}"
         set_writer = Put(writer, str(state.agent_id).encode()) if state.agent_id else Delete(writer)
         txn = Txn((), (Put(key, state.data), set_writer, Get(key), Get(writer)))
-        found = self._state_of((await self._store.commit(txn, timeout_s, None)).answers[2:])
+        done = await self._store.commit(txn, timeout_s, None)
+        _, _, *read_results = done.answers
+        found = self._state_of(read_results)
         if found is None:
             raise InternalError("the Raft store does not have the value that was just written")
         return found
@@ -512,15 +524,17 @@ class Strong:
         await self._store.transact(Txn((), (Delete(key), Delete(f"{WRITER_PREFIX}{key}"))), timeout_s)
 
     def _state_of(self, answers: Sequence[int | ReadResult]) -> DistributedState | None:
+        """Build a state from the results of reading a key and the key of its writer."""
         value, writer = (answer.items if isinstance(answer, ReadResult) else () for answer in answers)
         if not value:
             return None
+        item = value[0]
         return DistributedState(
-            state_id=value[0].key,
+            state_id=item.key,
             agent_id=int(writer[0].value) if writer else 0,
-            version=value[0].version,
-            vector_clock={"strong": value[0].mod_revision},
-            data=value[0].value,
+            version=item.version,
+            vector_clock={"strong": item.mod_revision},
+            data=item.value,
             replicas=list(self._members()),
             consistency_level=ConsistencyLevel.STRONG,
         )

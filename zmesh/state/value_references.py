@@ -20,12 +20,17 @@ from zmesh.state.protocol.kv_codec import encode_piece
 from zmesh.state.protocol.kv_store import KIB, KeyValue, Piece, ReadResult, SessionAnswer, StoreSnapshot, TxnDone
 
 T = TypeVar("T")
-Values = dict[int, bytes]  # by number
-PieceBatch = tuple[list[bytes], Values]  # encoded pieces, and the values that must be stored with them
+# Large values are identified by their numbers.
+Values = dict[int, bytes]
+# A batch has encoded pieces of a snapshot, and the values that must be stored with them.
+PieceBatch = tuple[list[bytes], Values]
 
-MAX_INLINE_BYTES: Final = 4 * KIB  # larger values move to the disk; a reference takes a tenth of this in memory
-BATCH_BYTES: Final = 4 * KIB * KIB  # of values in one transaction, so that the log's writes never wait long
-BATCH_PIECE_BYTES: Final = 64 * KIB  # of pieces in one transaction: some milliseconds of the event loop
+# Values above this size move to the disk. A reference takes a tenth of this in memory.
+MAX_INLINE_BYTES: Final = 4 * KIB
+# One transaction writes about this much of values, so that the log's writes never wait long.
+BATCH_BYTES: Final = 4 * KIB * KIB
+# One transaction writes about this much of pieces, which the event loop encodes in some milliseconds.
+BATCH_PIECE_BYTES: Final = 64 * KIB
 
 
 class ValueReference:
@@ -64,6 +69,7 @@ def is_movable(value: bytes) -> bool:
 
 
 def references_in(message: object) -> list[ValueReference]:
+    """Find the references in a message. The encoder walks it, and passes each object of an unknown type to its hook."""
     found: list[ValueReference] = []
     msgspec.msgpack.encode(message, enc_hook=found.append)
     return found
@@ -113,7 +119,10 @@ class ValueIndex:
         def restore(position: int, value: bytes) -> object:
             return self._reference(*references[position]) if position in references else value
 
-        return _map_values(Piece(*fields), restore) if references else Piece(*fields)
+        piece = Piece(*fields)
+        if references:
+            return _map_values(piece, restore)
+        return piece
 
     def take_unused(self) -> Iterator[list[int]]:
         """Forget the values that nothing refers to. Returns their numbers in batches, for the caller to delete."""
@@ -125,8 +134,10 @@ class SnapshotPacker:
     """Encodes the pieces of one snapshot for the disk. Its large values stay there as long as this object exists."""
 
     def __init__(self, values: ValueIndex) -> None:
-        self.size_bytes = 0  # without the large values
-        self.changed: list[Piece] = []  # the pieces of ``batches`` that have got new references
+        # This counts the encoded pieces, without their large values.
+        self.size_bytes = 0
+        # ``batches`` collects here the pieces in which it has replaced values by references.
+        self.changed: list[Piece] = []
         self._values = values
         self._references: list[ValueReference] = []
 
@@ -146,7 +157,9 @@ class SnapshotPacker:
         if piece.answers or max([len(item.value) for item in piece.items], default=0) > MAX_INLINE_BYTES:
             piece = _map_values(piece, lambda _, value: self._values.add(value, new_values))
             stored = _map_values(piece, extract)
-        data = encode_piece(_StoredPiece(**asdict(stored), references=references) if references else stored)
+        if references:
+            stored = _StoredPiece(**asdict(stored), references=references)
+        data = encode_piece(stored)
         self.size_bytes += len(data)
         return piece, data, new_values
 

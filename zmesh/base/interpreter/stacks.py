@@ -8,7 +8,6 @@ import contextlib
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from itertools import dropwhile
 from os import sep
 from pathlib import Path
 from traceback import FrameSummary, StackSummary, TracebackException, walk_stack, walk_tb
@@ -20,9 +19,12 @@ from zmesh.base.process.tracebacks import OMISSION, is_user_file, text_of
 
 # A parent records its child's traceback as a note, so this must stay below ``replay.errors.MAX_VALUE_BYTES``.
 MAX_TRACEBACK_BYTES: Final = 12 * 1024
-MAX_RECORDED_FRAMES: Final = 20  # of one exception in a history
-MAX_STACKS: Final = 5  # that are shown for a job that is stuck
-INNER_FRAMES: Final = "__zmesh_inner_frames__"  # an attribute of exceptions: frames that continue their traceback
+# A job's history records at most this many frames of one exception.
+MAX_RECORDED_FRAMES: Final = 20
+# At most this many stacks are shown for a job that is stuck.
+MAX_STACKS: Final = 5
+# An exception may have an attribute with this name, which holds frames that continue its traceback.
+INNER_FRAMES: Final = "__zmesh_inner_frames__"
 _HIDDEN_PATHS: Final = (
     f"{Path(__file__).parents[2]}{sep}",
     f"{Path(asyncio.__file__).parent}{sep}",
@@ -32,8 +34,10 @@ _HIDDEN_PATHS: Final = (
 )
 _CALL_RUNNERS: Final = ("ThreadPool._run_calls", "run_call")
 
-SourceLine = tuple[str, int, str, str]  # the file, the line number, the function, and the line's text
-Frames = list[tuple[FrameType, int]]  # with their line numbers, the outermost first
+# A source line consists of the file, the line number, the function, and the line's text.
+SourceLine = tuple[str, int, str, str]
+# Each frame is paired with its line number. The outermost frame comes first.
+Frames = list[tuple[FrameType, int]]
 
 
 def truncate(text: str, max_bytes: int) -> str:
@@ -48,7 +52,7 @@ def truncate(text: str, max_bytes: int) -> str:
 
 
 def format_traceback(error: BaseException) -> str:
-    """As Python prints it, with causes, notes and the members of groups. The exception is not changed."""
+    """Format an exception as Python does, with causes, notes and the members of groups, but without hidden frames."""
     try:
         summary = TracebackException.from_exception(error, lookup_lines=False, compact=True)
         for part, exception in _parts(summary, error):
@@ -62,6 +66,7 @@ def format_traceback(error: BaseException) -> str:
 
 
 def _parts(summary: TracebackException, error: BaseException) -> Iterator[tuple[TracebackException, BaseException]]:
+    """Yield an exception and all that are chained to it or grouped in it, each together with its summary."""
     pending: list[tuple[TracebackException | None, BaseException | None]] = [(summary, error)]
     while pending:
         part, exception = pending.pop()
@@ -128,8 +133,15 @@ def format_stack(stack: Iterable[SourceLine]) -> str:
 
 
 def _from_user_code(stack: Iterable[SourceLine]) -> list[SourceLine]:
-    lines = dropwhile(lambda line: not is_user_file(line[0]), stack)
-    return [line for line in lines if not line[0].startswith(_HIDDEN_PATHS)]
+    """Drop the frames before the first one of the user's code, and all hidden frames."""
+    lines = []
+    has_reached_user = False
+    for line in stack:
+        file, _number, _function, _text = line
+        has_reached_user = has_reached_user or is_user_file(file)
+        if has_reached_user and not file.startswith(_HIDDEN_PATHS):
+            lines.append(line)
+    return lines
 
 
 def source_lines(frames: Iterable[tuple[FrameType, int]]) -> list[SourceLine]:

@@ -17,6 +17,7 @@ import sqlite3
 import zlib
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
@@ -32,14 +33,17 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 T = TypeVar("T")
 
-MARK: Final = "encryption.json"  # in the directory of the mesh
+# These two files are in the mesh's directory.
+MARK: Final = "encryption.json"
 KEY: Final = "storage.key"
 KEY_VARIABLE: Final = "ZMESH_STORAGE_KEY_FILE"
 VERSION: Final = 1
 KEY_BYTES: Final = 32
-LEVELS: Final = 4  # directories above a file: HOME/MESH/nodes/NAME/state.sqlite
+# The mark is searched this many directories above a file, such as HOME/MESH/nodes/NAME/state.sqlite.
+LEVELS: Final = 4
 PLAIN_HEADER: Final = b"SQLite format 3\0"
-MAX_HEADER_BYTES: Final = 1024  # of an audit log
+# The first line of an audit log has at most this size.
+MAX_HEADER_BYTES: Final = 1024
 BYTE_VALUES: Final = 256
 
 
@@ -109,7 +113,10 @@ def check_mark(directory: Path) -> None:
 
 
 def encrypted_line(directory: Path) -> bytes:
-    """The first line of a mesh's audit log, if it is encrypted. To open a journal instead would end its lock."""
+    """Return the first line of the mesh's latest audit log if it is encrypted, or else empty bytes.
+
+    A journal would show that too, but opening one could release this process's lock on it.
+    """
     for path in sorted(directory.glob("audit/*.jsonl"))[-1:]:
         with suppress(OSError), path.open("rb") as file:
             line = file.readline(MAX_HEADER_BYTES)
@@ -130,7 +137,8 @@ def read_key(directory: Path) -> StorageKey | None:
 
 def read_key_file(path: Path) -> StorageKey | None:
     try:
-        text = path.read_text(encoding="utf-8-sig").strip()  # some editors begin a file with a byte-order mark
+        # Some editors begin a file with a byte order mark.
+        text = path.read_text(encoding="utf-8-sig").strip()
         if len(text) == 2 * KEY_BYTES:
             return StorageKey(bytes.fromhex(text))
     except FileNotFoundError:
@@ -140,7 +148,7 @@ def read_key_file(path: Path) -> StorageKey | None:
             f"cannot read the key file {path} ({error.strerror}): check the file and its permissions"
         ) from None
     except ValueError:
-        pass  # reported below, without quoting a secret
+        pass  # The error below reports this, without quoting a secret.
     raise JournalError(
         f"{path} is not a valid key file: it must contain {2 * KEY_BYTES} hexadecimal digits (`openssl rand -hex 32`)"
     )
@@ -165,8 +173,9 @@ def looks_encrypted(page: bytes) -> bool:
 
 def connect_encrypted(path: str, key: StorageKey, page_bytes: int, **options: Any) -> sqlite3.Connection:
     """Like ``sqlite3.connect``, for a file that is encrypted or new. Raises ``JournalError``."""
-    connection = _driver().connect(path, factory=_classes()[0], **options)
-    connection.execute("PRAGMA cipher_log_level = NONE")  # it would also write raised errors to standard error
+    connection = _driver().connect(path, factory=_connection_class(), **options)
+    # SQLCipher would otherwise also write each raised error to standard error.
+    connection.execute("PRAGMA cipher_log_level = NONE")
     connection.execute(f"PRAGMA key = \"x'{key.derive('sqlite').hex()}'\"")
     connection.execute(f"PRAGMA cipher_page_size = {page_bytes}")
     return cast("sqlite3.Connection", connection)
@@ -174,10 +183,11 @@ def connect_encrypted(path: str, key: StorageKey, page_bytes: int, **options: An
 
 def encrypt_file(path: Path, new: Path, key: StorageKey, page_bytes: int) -> None:
     """Copy a plain file into the empty file ``new``, encrypted. Raises ``sqlite3.Error``."""
-    source = _driver().connect(str(path), factory=_classes()[0], isolation_level=None)
+    source = _driver().connect(str(path), factory=_connection_class(), isolation_level=None)
     try:
         source.execute("PRAGMA locking_mode = EXCLUSIVE")
-        source.execute("BEGIN IMMEDIATE")  # fails if another process has the file open
+        # This fails if another process has the file open.
+        source.execute("BEGIN IMMEDIATE")
         source.execute("COMMIT")
         source.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         source.execute(f"ATTACH DATABASE ? AS encrypted KEY \"x'{key.derive('sqlite').hex()}'\"", (str(new),))
@@ -192,7 +202,7 @@ def encrypt_file(path: Path, new: Path, key: StorageKey, page_bytes: int) -> Non
 
 
 def check_driver() -> None:
-    """Raises ``JournalError`` if SQLCipher is not installed."""
+    """Raise ``JournalError`` if SQLCipher is not installed."""
     _driver()
 
 
@@ -204,13 +214,9 @@ def _driver() -> ModuleType:
     return cast("ModuleType", dbapi2)
 
 
-_made: list[tuple[type, type]] = []
-
-
-def _classes() -> tuple[type, type]:
-    """The connection and cursor classes that raise the errors of ``sqlite3``. Created on first use."""
-    if _made:
-        return _made[0]
+@cache
+def _connection_class() -> type:
+    """Derive a connection class from SQLCipher's, whose methods and cursors raise the errors of ``sqlite3``."""
     driver = _driver()
 
     def translated(method: Callable[P, T]) -> Callable[P, T]:
@@ -223,20 +229,18 @@ def _classes() -> tuple[type, type]:
         return call
 
     def derive(name: str, base: type, methods: Iterable[str], more: dict[str, object]) -> type:
-        return type(name, (base,), {each: translated(getattr(base, each)) for each in methods} | more)
+        return type(name, (base,), {method: translated(getattr(base, method)) for method in methods} | more)
 
-    fetching = ("execute", "executemany", "executescript", "fetchone", "fetchmany", "fetchall", "__next__")
-    cursor = derive("EncryptedCursor", driver.Cursor, fetching, {})
+    cursor_methods = ("execute", "executemany", "executescript", "fetchone", "fetchmany", "fetchall", "__next__")
+    cursor = derive("EncryptedCursor", driver.Cursor, cursor_methods, {})
     open_cursor = driver.Connection.cursor
-    acting = ("execute", "executemany", "executescript", "commit", "rollback", "backup", "close")
-    connection = derive(
+    connection_methods = ("execute", "executemany", "executescript", "commit", "rollback", "backup", "close")
+    return derive(
         "EncryptedConnection",
         driver.Connection,
-        acting,
+        connection_methods,
         {"cursor": lambda self, factory=cursor: open_cursor(self, factory)},
     )
-    _made.append((connection, cursor))
-    return _made[0]
 
 
 def _translate(error: Exception) -> sqlite3.Error:

@@ -58,18 +58,21 @@ def decode_raft(data: bytes) -> RaftMessage:
     return message
 
 
-_SHORT_ARRAY: Final = 0x90  # MessagePack's head of an array of up to 15 elements, plus their number
+# MessagePack begins an array of up to 15 elements with this byte, plus the number of elements.
+_SHORT_ARRAY: Final = 0x90
 _elements_decoder: Final = LateDecoder(list[msgspec.Raw])
 _histories_decoder: Final = LateDecoder(HistoryTable)
 
 
 def with_histories(data: bytes, table: Mapping[str, History]) -> bytes:
     """Append the histories of members to an encoded message, as an element that earlier versions ignore."""
-    return b"".join((bytes((data[0] + 1,)), memoryview(data)[1:], _encode(table)))
+    longer_array_head = bytes((data[0] + 1,))
+    return b"".join((longer_array_head, memoryview(data)[1:], _encode(table)))
 
 
 def histories_in(data: bytes, message: RaftMessage) -> dict[str, History] | None:
     """The histories that were appended to a message, which ``data`` decodes to. Raises ``ProtocolViolation``."""
+    # A message's array has its tag and its fields.
     known = 1 + len(message.__struct_fields__)
     if data[0] == _SHORT_ARRAY + known:
         return None
@@ -100,7 +103,8 @@ def _check_entries(message: Append) -> None:
 # Encoding a command also checks it, so that its caller learns of errors. The leader decodes every request before it
 # appends it to the log, since every replica must be able to read the log.
 
-COMMAND_BYTES: Final = 1024 * 1024  # one entry of the log
+# One entry of the log has at most this size.
+COMMAND_BYTES: Final = 1024 * 1024
 
 _command_decoder: Final[LateDecoder[Command]] = LateDecoder(Command)
 
@@ -198,16 +202,17 @@ def _explain_operation(operation: Compare | Operation) -> None:
 #
 # They contain commands and results as bytes, as in the log, so that the leader need not encode them again.
 
-MAX_COMMANDS: Final = 4096  # in one message
+# One message has at most this many commands, reads or leases.
+MAX_COMMANDS: Final = 4096
 _Parts = Annotated[list[bytes], Meta(min_length=1, max_length=MAX_COMMANDS)]
 _Leases = Annotated[list[Number], Meta(max_length=MAX_COMMANDS)]
 
 
-# The values of ``flow``. Earlier versions send none, and ignore it.
-MAY_DEFER: Final = 1  # a large result may be replaced by ``DEFERRED`` and its size in decimal digits
-ASKS_PROGRESS: Final = 2  # the result may be replaced by ``TRANSFERRING``
-DEFERRED: Final = b"\xc1"  # MessagePack never uses this byte
-TRANSFERRING: Final = b""  # the leader is sending or receiving a large message
+# The field ``flow`` of a request has one of the next two values, or 0. Earlier versions send none, and ignore it.
+MAY_DEFER: Final = 1  # A large result may be replaced by ``DEFERRED`` and its size in decimal digits.
+ASKS_PROGRESS: Final = 2  # The result may be replaced by ``TRANSFERRING``.
+DEFERRED: Final = b"\xc1"  # No MessagePack value begins with this byte.
+TRANSFERRING: Final = b""  # This result means that the leader is sending or receiving a large message.
 
 
 class SubmitCommands(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=0):
@@ -231,7 +236,8 @@ class CommandResults(msgspec.Struct, array_like=True, frozen=True, gc=False, tag
 
     ticket: Number
     results: _Parts
-    usage: tuple[Number, Number] = (0, 0)  # the store's size and its limit in bytes; earlier versions send neither
+    # The leader reports the store's size and its limit, in bytes. Earlier versions send neither.
+    usage: tuple[Number, Number] = (0, 0)
 
 
 class NotLeader(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
@@ -257,7 +263,7 @@ class LeasesRenewed(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=
 
     ticket: Number
     leases: _Leases
-    usage: tuple[Number, Number] = (0, 0)  # as in ``CommandResults``
+    usage: tuple[Number, Number] = (0, 0)  # See ``CommandResults``.
 
 
 class WatchKeys(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=6):
@@ -322,7 +328,7 @@ class GroupAction(enum.IntEnum):
 
     SNAPSHOT = 0
     TRANSFER = 1
-    FOUND = 2  # create the Raft store, unless there is one
+    FOUND = 2  # Create the Raft store, unless there is one.
 
 
 class ManageGroup(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
@@ -334,7 +340,11 @@ class ManageGroup(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12
 
 
 class MemberDamaged(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=13):
-    """The sender's file is damaged, so it does not vote. The leader removes it from the group and readmits it."""
+    """Asks the leader to remove the sender from the group, and then to readmit it.
+
+    A member sends this if its file is damaged, so that it cannot vote. A voter that shuts down also uses it to give up
+    its vote.
+    """
 
     group_id: bytes
 
@@ -346,7 +356,8 @@ class Readmit(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=14):
     term: Number
 
 
-WRITE_FAILED: Final = 0  # no request that can be refused has this ticket
+# No request that can be refused has this ticket, so it marks the second use of ``StrongRefused``.
+WRITE_FAILED: Final = 0
 
 
 class StrongRefused(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=15):
@@ -379,8 +390,8 @@ StrongMessage = (
 )
 
 encode_strong: Final[Callable[[StrongMessage], bytes]] = _encode
-encode_result: Final[Callable[[Result], bytes]] = _encode  # for ``CommandResults``
-encode_piece: Final[Callable[[Piece], bytes]] = _encode  # a piece of a snapshot is below 1 MiB
+encode_result: Final[Callable[[Result], bytes]] = _encode
+encode_piece: Final[Callable[[Piece], bytes]] = _encode
 _strong_decoder: Final[LateDecoder[StrongMessage]] = LateDecoder(StrongMessage)
 _result_decoder: Final[LateDecoder[Result]] = LateDecoder(Result)
 _piece_decoder: Final = LateDecoder(Piece)
@@ -396,7 +407,8 @@ class MemberMessage(msgspec.Struct, array_like=True, frozen=True, gc=False):
 
     sender: NodeName
     receiver: NodeName
-    service: Annotated[int, Meta(ge=2, le=3)]  # of the channel: a message of Raft, or of the Raft store
+    # The payload belongs to one of two services of the channel: Raft, or the Raft store.
+    service: Annotated[int, Meta(ge=2, le=3)]
     payload: bytes
 
 
@@ -405,7 +417,7 @@ _member_decoder: Final = LateDecoder(MemberMessage)
 
 
 def decode_member_message(data: bytes) -> MemberMessage:
-    """Raises only ``ProtocolViolation``."""
+    """Decode a message between two members. Raises only ``ProtocolViolation``."""
     return _decoded(_member_decoder.decode, data)
 
 
@@ -432,7 +444,7 @@ def encode_lease_ages(ages: list[tuple[int, int]]) -> bytes:
 
 
 def decode_lease_ages(data: bytes) -> list[tuple[int, int]]:
-    """Any other value counts as no pairs, which only makes leases last longer."""
+    """Undo ``encode_lease_ages``. An invalid value counts as no pairs, which only makes leases last longer."""
     try:
         return msgspec.msgpack.decode(data, type=list[tuple[int, int]])
     except (msgspec.DecodeError, TypeError):  # A large value is only a reference to the disk.

@@ -51,13 +51,14 @@ from zmesh.state.value_references import (
     references_in,
 )
 
-OnWritten = Callable[[int, Exception | None], None]  # gets the token of a write, and its error if it failed
+# This callback gets the token of a write, and its error if it has failed.
+OnWritten = Callable[[int, Exception | None], None]
 
 
 class ReplicaDisk(Protocol):
     """Stores a member's log, hard state and snapshots. Writes happen in order. If one fails, all later ones fail."""
 
-    group_id: bytes  # b"" until it belongs to a group
+    group_id: bytes  # The id is empty until the disk belongs to a group.
     node_id: str
     contents: DiskBackedStore
 
@@ -113,6 +114,14 @@ class ValueDisk(Protocol):
     def delete(self, numbers: Sequence[int], done: Done[int]) -> None: ...
 
 
+class _IncomingSnapshot(NamedTuple):
+    """The leader's snapshot, while its pieces arrive."""
+
+    last_index: int
+    loader: SnapshotLoader
+    packer: SnapshotPacker
+
+
 class DiskBackedStore:
     """A replica's ``store``, whose keys and small values are in memory, and whose large values are on the disk.
 
@@ -122,9 +131,10 @@ class DiskBackedStore:
     def __init__(self, disk: ValueDisk, values: ValueIndex) -> None:
         self.store = KeyValueStore()
         self.values = values
-        self.snapshot = SnapshotPacker(values)  # of the snapshot on the disk, which needs its values after a crash
+        # The packer of the snapshot on the disk keeps that snapshot's values alive, which are needed after a crash.
+        self.snapshot = SnapshotPacker(values)
         self.disk = disk
-        self._incoming: tuple[int, SnapshotLoader, SnapshotPacker] | None = None  # with the snapshot's last index
+        self._incoming: _IncomingSnapshot | None = None
 
     def load(self, pieces: Iterable[bytes], rewrite: Callable[[int, bytes, Values], None] | None = None) -> None:
         """Load the disk's snapshot. ``rewrite`` converts the pieces of earlier formats. Raises ``LookupError``."""
@@ -143,7 +153,7 @@ class DiskBackedStore:
 
     async def save(self, file: ReplicaDisk, point: SnapshotPoint, snapshot: StoreSnapshot) -> None:
         """Write a snapshot, and drop its large values from memory."""
-        if self._incoming is not None and self._incoming[0] <= point.index:
+        if self._incoming is not None and self._incoming.last_index <= point.index:
             self._incoming = None
         store = self.store
         packer = SnapshotPacker(self.values)
@@ -160,6 +170,8 @@ class DiskBackedStore:
     async def spill(self, log: Log, last: int) -> None:
         """Move large values to the disk without a snapshot, and also the log's large payloads up to ``last``."""
         large = [index for index in range(log.base_index + 1, last + 1) if is_movable(log.payload(index))]
+        if not large:
+            return
         for indexes in batched(large, lambda index: len(log.payload(index))):
             values: Values = {}
             references = {index: self.values.add(log.payload(index), values) for index in indexes}
@@ -167,33 +179,34 @@ class DiskBackedStore:
             for index, reference in references.items():
                 log.replace(index, reference)
         packer = SnapshotPacker(self.values)
-        for _, values in packer.batches(self.store.freeze()) if large else ():
+        for _, values in packer.batches(self.store.freeze()):
             await wait_for_callback(partial(self.disk.write, values))
             self._adopt(packer)
 
     def receive(self, effect: StorePiece) -> tuple[bytes, Values]:
         """Add a piece of the leader's snapshot. Returns what the disk must store."""
         if self._incoming is None or effect.number == 0:
-            self._incoming = effect.point.index, SnapshotLoader(), SnapshotPacker(self.values)
-        _, loader, packer = self._incoming
-        piece, data, values = packer.pack(decode_piece(effect.data))
-        loader.add(piece)
+            self._incoming = _IncomingSnapshot(effect.point.index, SnapshotLoader(), SnapshotPacker(self.values))
+        piece, data, values = self._incoming.packer.pack(decode_piece(effect.data))
+        self._incoming.loader.add(piece)
         return data, values
 
     def restore(self) -> None:
         """Continue with the leader's snapshot, which the disk has installed."""
         if self._incoming is not None:
-            _, loader, self.snapshot = self._incoming
-            self.store = loader.store
+            self.snapshot = self._incoming.packer
+            self.store = self._incoming.loader.store
             self._incoming = None
 
     async def encode(self, messages: Sequence[object]) -> list[bytes]:
         """Encode messages for another node, with values in place of references. Also raises ``Unreadable``."""
-        sizes = {each.number: each.size for each in references_in(messages)}
+        sizes = {reference.number: reference.size for reference in references_in(messages)}
         values: Values = {}
         for numbers in batched(sizes, sizes.__getitem__):
             values.update(await wait_for_callback(partial(self.disk.read, numbers)))
-        return [msgspec.msgpack.encode(message, enc_hook=lambda each: values[each.number]) for message in messages]
+        return [
+            msgspec.msgpack.encode(message, enc_hook=lambda reference: values[reference.number]) for message in messages
+        ]
 
     async def delete_unused(self) -> None:
         """Delete the values that nothing refers to. If the disk fails, they stay until the next start."""
@@ -204,7 +217,7 @@ class DiskBackedStore:
 
 class LockHolder(NamedTuple):
     node_id: str
-    pid: int  # 0 in a simulation
+    pid: int  # A simulated process has the pid 0.
 
     def __str__(self) -> str:
         return f"{self.node_id} (pid {self.pid})" if self.pid else self.node_id
@@ -237,7 +250,7 @@ class ReplicaStorage(Protocol):
         """
 
     def erase(self) -> None:
-        """Delete the closed disk and the histories, as if this node had never been a member. Raises as those do."""
+        """Delete the closed disk and the histories, as if this node had never been a member."""
 
     def set_aside(self) -> None:
         """As ``erase``, but keep the data under another name, where an operator can still find it."""
@@ -277,7 +290,7 @@ class ReplicaFile:
         self._on_done = on_done
         try:
             self._log = RaftLog(self._journal)
-            # without the file, this node could vote twice in a term, and lacks entries that it acknowledged
+            # Without its file, this node could vote twice in a term, and lacks entries that it has acknowledged.
             if is_lost:
                 self._log.mark_invalid("this node was a Raft member, but its file is missing")
             found = self._log.load_now()
@@ -309,7 +322,7 @@ class ReplicaFile:
     async def bootstrap(self, group_id: bytes, node_id: str) -> None:
         """See ``ReplicaDisk``. Also raises ``KeystoreError``."""
         founder = SnapshotPoint(0, 0, *Configuration((node_id,)))
-        # first, so that a file that names its group is complete
+        # The snapshot is written first, so that a file that names its group is complete.
         await self.contents.save(self, founder, KeyValueStore().freeze())
         await self._begin(group_id, node_id)
 
@@ -378,14 +391,15 @@ class ReplicaFile:
         self._submit(effect.token, lambda done: self._log.incoming.finish(index, term, configuration, done))
 
     def compact(self, index: int) -> None:
-        with suppress(JournalError):  # the node leaves
+        # This fails only if the journal is closed, because the node is shutting down.
+        with suppress(JournalError):
             self._log.compact(index)
 
     def _submit(self, token: int, submit: Callable[[Callable[[None, Exception | None], None]], object]) -> None:
         try:
             submit(lambda _, error: self._on_done(token, error))
         except JournalError:
-            return  # the node leaves, and sends no message that depends on this write
+            return  # The node is shutting down, and sends no message that depends on this write.
 
     # -- snapshots -----------------------------------------------------------------------------------------------------
 
@@ -399,12 +413,13 @@ class ReplicaFile:
                 await wait_for_callback(partial(snapshots.extend, batch, values))
                 pieces += len(batch)
         except JournalError:
-            await wait_for_callback(snapshots.begin)  # deletes the pieces, which may have taken the last room
+            # Beginning another snapshot deletes the written pieces, which may have taken the last free space.
+            await wait_for_callback(snapshots.begin)
             raise
         stored = _snapshot_of(point, pieces)
         index, term, configuration, _ = stored
         await wait_for_callback(lambda done: snapshots.finish(index, term, configuration, done))
-        # else the leader's snapshot was installed meanwhile
+        # A later snapshot from the leader may have been installed meanwhile.
         if self._snapshot is None or self._snapshot.last_index <= index:
             self._snapshot = stored
 
@@ -444,10 +459,11 @@ class ReplicaFileStorage:
         return {name: ReplicaFileStorage(StateFiles.of(nodes.path(name)).strong) for name in nodes.names()}
 
     def try_lock(self, node_id: str = "") -> bool:
-        """A caller that will not run the replica passes no name."""
+        """Take the lock if it is free. A caller that will not run the replica passes no name."""
         if not self._lock.try_acquire():
             return False
-        with suppress(OSError):  # the disk may be full, and only error messages need this
+        # The disk may be full, and only error messages need the holder's name.
+        with suppress(OSError):
             self._lock_path.write_text(f"{node_id} {os.getpid()}\n", encoding="utf-8")
         return True
 
@@ -474,7 +490,8 @@ class ReplicaFileStorage:
 
     def set_aside(self) -> None:
         with explained("rename", self._path):
-            member_marker_path(self._path).unlink(missing_ok=True)  # first: without the file, it would report a loss
+            # The marker goes first, because a marker without the file would be reported as a loss.
+            member_marker_path(self._path).unlink(missing_ok=True)
             set_aside(self._path, "replaced")
             self._histories.unlink(missing_ok=True)
 

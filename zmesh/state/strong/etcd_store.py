@@ -76,22 +76,29 @@ from zmesh.state.strong.store import ChangesGone, StrongStore
 
 logger = logging.getLogger("zmesh.strong")
 
-SESSION_S: Final = 60.0  # how long a node's guards stay in etcd after its last renewal
+# A node's guards stay in etcd for this long after its last renewal.
+SESSION_S: Final = 60.0
 IF_SILENT: Final = "; the change may or may not have been made"
 TRANSACTION: Final = "/v3/kv/txn"
 WATCH_RETRY_S: Final = 0.2
-POLL_S: Final = 0.25  # between two checks whether requests to the etcd fail
-CHECK_S: Final = 0.5  # between two checks of an etcd that has failed to answer
-MEASURE_S: Final = 1.0  # between two measurements of etcd's size while this node writes, and the timeout of each
-QUOTA_S: Final = 60.0  # between two readings of etcd's quota, which only its 150 KB of metrics reveal
+# The service looks at this interval whether requests to etcd are failing.
+POLL_S: Final = 0.25
+# An etcd that has failed to answer is checked at this interval.
+CHECK_S: Final = 0.5
+# While this node writes, it measures etcd's size at this interval. That is also the timeout of each measurement.
+MEASURE_S: Final = 1.0
+# etcd's quota is read only at this interval, because that requires 150 KB of metrics.
+QUOTA_S: Final = 60.0
 QUOTA_METRIC: Final = b"etcd_server_quota_backend_bytes"
 SIZE_METRIC: Final = b"etcd_mvcc_db_total_size_in_bytes"
 SIZE_IN_USE_METRIC: Final = b"etcd_mvcc_db_total_size_in_use_in_bytes"
-USABLE_QUOTA: Final = 0.9  # the rest is for running jobs, cancellations and locks
+# New work may fill this fraction of the quota. The rest is for running jobs, cancellations and locks.
+USABLE_QUOTA: Final = 0.9
 # The quota applies to etcd's whole file, in which large values leave gaps: 15% with values of 100 KB. Free pages beyond
 # this ratio come from a compaction, and etcd reuses them.
 MAX_FRAGMENTATION: Final = 1.25
-GLANCE_S: Final = 0.25  # how long a call waits for a sign that an absent etcd is back
+# A call waits this long for a sign that an absent etcd is back.
+GLANCE_S: Final = 0.25
 
 
 class EtcdService:
@@ -108,7 +115,7 @@ class EtcdService:
         incidents: IncidentLog,
         least_wait_s: float,
     ) -> None:
-        """Raises ``ConfigurationError``."""
+        """Create the client. Raises ``ConfigurationError`` if the address is invalid."""
         self.client = EtcdStore(parse_etcd_address(address), mesh_id, clock, least_wait_s, incidents)
         self._channel = channel
         self._incidents = incidents
@@ -119,7 +126,7 @@ class EtcdService:
         channel.listen(Service.STRONG, self._receive)
 
     def _receive(self, node_id: str, payload: bytes) -> None:
-        """A node that only asks whether there is a store, as ``zmesh doctor`` does, uses no other one."""
+        """Report a node that uses the Raft store, unless it only asks whether there is one, as ``zmesh doctor`` does."""
         message = decode_strong(payload)
         if isinstance(message, DescribeGroup):
             self._channel.send(node_id, Service.STRONG, encode_strong(NotLeader(message.ticket, "", [])))
@@ -134,7 +141,7 @@ class EtcdService:
         self._incidents.begin(IncidentKind.STRONG_STORE_DIFFERS, source=node_id, reason=reason)
 
     def members(self) -> Sequence[str]:
-        """None: no node of the mesh holds strong keys."""
+        """Return no members, because no node of the mesh holds strong keys."""
         return ()
 
     def start(self) -> None:
@@ -206,7 +213,7 @@ class EtcdStore(StrongStore):
         return True
 
     async def measure_usage(self, timeout_s: float) -> None:
-        """Keep the last measurement if etcd does not report its size, as behind some proxies."""
+        """Update the budget. The last measurement stays if etcd does not report its size, as behind some proxies."""
         timeout_s = min(timeout_s / 4, max(MEASURE_S, self._least_wait_s))
         if self.gateway.is_failing:
             self.budget.update(self.budget.usage)
@@ -262,7 +269,8 @@ class EtcdStore(StrongStore):
             except MinorityPartition as error:
                 remedy = f"start etcd on {self._machines}, or reduce its load"
                 self._absence = f"the etcd store is unavailable: {remedy} ({error.summary})"
-            except NetworkError:  # a refusal, which each call gets at once, with its reason
+            except NetworkError:
+                # etcd has refused the read, so it is not absent. Each call gets that refusal at once, with its reason.
                 self._absence = ""
                 await asyncio.sleep(TIMEOUT_S)
             await asyncio.sleep(CHECK_S)
@@ -272,7 +280,7 @@ class EtcdStore(StrongStore):
         await self.gateway.ask(TRANSACTION, unguarded(Txn((), (Get("~"),)), self._keys), TxnResponse, timeout_s)
 
     async def _fail_for_absence(self) -> None:
-        """Raises ``MinorityPartition`` if etcd is known to be absent, and is not back."""
+        """Raise ``MinorityPartition`` if etcd is known to be absent, and a quick read confirms that."""
         if absence := self.absence:
             try:
                 await self._read_nothing(GLANCE_S)
@@ -312,20 +320,21 @@ class EtcdStore(StrongStore):
         return TxnDone(response.succeeded, response.header.revision, self._keys.answers(response.responses))
 
     async def _transact_in(self, session: EtcdSession, txn: Txn, remaining_s: Callable[[], float]) -> TxnDone | None:
-        """Returns None if nothing happened, because the session's lease ended."""
+        """Run a transaction with a guard. Returns None if nothing happened, because the session's lease has ended."""
         guard = session.take()
         try:
             response = await self._ask(guarded(txn, self._keys, guard, session.lease.lease_id), remaining_s())
         except LeaseGone as error:
             if await self._lease_exists(session.lease.lease_id, remaining_s()):
-                raise  # the transaction itself names a lease that ended
+                raise  # The transaction itself names a lease that has ended.
             if error.is_repeated:
-                raise _unknown() from None
+                raise _unknown_outcome() from None
             return None
         if not response.succeeded:
             return await self._recover_result(session, guard, txn, response, remaining_s())
         session.give_back(guard)
         inner = response.responses[0].response_txn or TxnResponse()
+        # The last response belongs to the write of the guard.
         return TxnDone(inner.succeeded, response.header.revision, self._keys.answers(inner.responses[:-1]))
 
     async def _recover_result(
@@ -334,7 +343,7 @@ class EtcdStore(StrongStore):
         """Restore the result of an attempt that took effect, but whose answer was lost, from etcd's history."""
         found = response.responses[0].response_range
         if found is None or not found.kvs or found.kvs[0].version != guard.version + 1:
-            raise _unknown()
+            raise _unknown_outcome()
         session.give_back(guard)
         written = found.kvs[0]
         succeeded = written.value == THEN
@@ -418,14 +427,16 @@ class EtcdStore(StrongStore):
                         if response.events:
                             since = response.events[-1].kv.mod_revision + 1
                             yield [_change(self._keys, event) for event in response.events]
-                        elif not response.created:  # nothing happened up to that revision
+                        # A response without events says that nothing has happened up to its revision.
+                        elif not response.created:
                             since = max(since, response.header.revision + 1)
             except RevisionGone:
                 raise ChangesGone from None
             except Refused:
                 if is_refused:
                     raise
-                is_refused = True  # etcd gives the same answer here if the token has expired
+                # etcd gives the same answer here if the token has expired, so log in again and retry once.
+                is_refused = True
                 self.gateway.forget_token()
             except MemberUnavailable as error:
                 reasons[endpoint] = error
@@ -447,10 +458,12 @@ def _metric(metrics: bytes, name: bytes) -> int:
 
 def _change(keys: KeySpace, event: EtcdEvent) -> KeyValue:
     item = keys.item(event.kv)
-    return item if event.type != DELETED else KeyValue(item.key, b"", 0, item.mod_revision, 0, 0)
+    if event.type == DELETED:
+        return KeyValue(item.key, b"", create_revision=0, mod_revision=item.mod_revision, version=0, lease=0)
+    return item
 
 
-def _unknown() -> MinorityPartition:
+def _unknown_outcome() -> MinorityPartition:
     return MinorityPartition(
         "this node was disconnected from etcd for too long: the request may or may not have taken effect"
     )
@@ -463,7 +476,7 @@ def _unknown() -> MinorityPartition:
 # transaction at a time. All guards of a node are attached to one lease, and are deleted when it ends. (The idea is from
 # Ongaro, "Consensus: bridging theory and practice", 2014, section 6.3; here the client keeps the sequence numbers.)
 
-# the value of a guard: the branch that the transaction took
+# A guard's value records which branch its transaction has taken.
 THEN = b"1"
 ELSE = b"0"
 
@@ -577,7 +590,9 @@ def _as_answered(operation: Operation, found: int | ReadResult) -> int | ReadRes
 
 # -- keys --------------------------------------------------------------------------------------------------------------
 
-PAGE_KEYS: Final = 100  # keys in one answer. etcd does not limit its bytes: with the largest values it has 70 MB
+# One answer has at most this many keys. etcd does not limit its size, which reaches 70 MB with the largest values.
+PAGE_KEYS: Final = 100
+# Each target maps to its name in etcd, and to the field of ``EtcdCompare`` that takes the operand.
 TARGETS: Final[Mapping[CompareTarget, tuple[str, str]]] = {
     CompareTarget.VALUE: ("VALUE", "value"),
     CompareTarget.VERSION: ("VERSION", "version"),
@@ -602,9 +617,9 @@ class KeySpace:
 
     def compare(self, compare: Compare) -> EtcdCompare:
         target, operand = TARGETS[compare.target]
-        response = EtcdCompare(self._full(compare.key), target, RELATIONS[compare.relation])
-        setattr(response, operand, compare.operand)
-        return response
+        condition = EtcdCompare(self._full(compare.key), target, RELATIONS[compare.relation])
+        setattr(condition, operand, compare.operand)
+        return condition
 
     def operation(self, operation: Operation) -> EtcdRequestOp:
         """Encode a read or write. A write also requests the old value, because its version gives the new version."""
@@ -652,7 +667,8 @@ class KeySpace:
             before = answer.response_put.prev_kv
             return 1 if before is None else before.version + 1
         if answer.response_delete_range is not None:
-            return sum(item.version for item in answer.response_delete_range.prev_kvs)  # one, or none
+            # The list has one item, or none if the key was absent.
+            return sum(item.version for item in answer.response_delete_range.prev_kvs)
         found = answer.response_range or RangeResponse()
         return ReadResult(tuple(map(self.item, found.kvs)), found.more)
 

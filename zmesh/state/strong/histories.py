@@ -22,11 +22,16 @@ from zmesh.state.strong.replica import RaftReplica
 
 logger = logging.getLogger("zmesh.strong")
 
-SEND_TABLE_S: Final = 0.15  # between two tables of histories to one member; less than a heartbeat
-REPEAT_S: Final = 2.0  # the same if the table has not changed
-ROOM_BYTES: Final = 32 * 1024  # a larger message might not fit into a frame with the table, which then waits
-SAVE_S: Final = 1.0  # between two writes of the histories, unless a member has started
-UNKNOWN: Final = 1 << 62  # above all terms and indexes
+# A member gets the table of histories at most once in this time, which is shorter than a heartbeat interval.
+SEND_TABLE_S: Final = 0.15
+# An unchanged table is sent again after this time.
+REPEAT_S: Final = 2.0
+# The table is attached only to messages below this size, so that both fit into one frame.
+ROOM_BYTES: Final = 32 * 1024
+# The histories are saved at most once in this time, unless a member has started.
+SAVE_S: Final = 1.0
+# This number is higher than any term or index.
+UNKNOWN: Final = 1 << 62
 NO_FLOOR: Final = RaftLogEnd(0, 0)
 
 
@@ -35,7 +40,7 @@ class StoredHistories(Struct, frozen=True):
 
     format: int = 1
     group_id: bytes = b""
-    floor: RaftLogEnd = NO_FLOOR  # see ``Raft.set_floor``
+    floor: RaftLogEnd = NO_FLOOR  # See ``Raft.set_floor``.
     table: HistoryTable = {}
 
 
@@ -54,7 +59,8 @@ class HistoryExchange:
         self, own: str, incarnation: int, storage: ReplicaStorage, clock: Callable[[], float], tasks: Tasks
     ) -> None:
         self.detector = RollbackDetector(own, {}, 0, 0)
-        self.floor = NO_FLOOR  # saved together with the table
+        # The floor is saved together with the table.
+        self.floor = NO_FLOOR
         self.saving: asyncio.Task[None] | None = None
         self._own = own
         self._incarnation = incarnation
@@ -62,9 +68,11 @@ class HistoryExchange:
         self._clock = clock
         self._tasks = tasks
         self._group_id = b""
-        self._last_start = 0  # the latest of this member that any history has
+        # This is the highest number that any known history has for a start of this member.
+        self._last_start = 0
         self._rng = random.Random(f"{own} {incarnation} starts")
-        self._sent: dict[str, _TableVersion] = {}  # by member: the last table that it was sent
+        # This records which version of the table each member was last sent, and when.
+        self._sent: dict[str, _TableVersion] = {}
         self._saved = _TableVersion(0, 0.0)
         self._is_start_saved = False
         self._is_stopped = False
@@ -98,12 +106,13 @@ class HistoryExchange:
 
     def change_floor(self, floor: RaftLogEnd) -> None:
         self.floor = floor
-        self.detector.version += 1  # so that it is saved
+        # A new version causes the next save.
+        self.detector.version += 1
 
     # -- sending -------------------------------------------------------------------------------------------------------
 
     def attach(self, member: str, data: bytes, replica: RaftReplica, *, is_election: bool) -> bytes:
-        """A message for a member, with the table if that is due. No vote is asked for or given without it."""
+        """Return a message for a member, with the table if that is due. Every message of an election gets the table."""
         now = self._clock()
         sent = None if is_election else self._sent.get(member)
         if len(data) >= ROOM_BYTES or (sent is not None and now - sent.at < SEND_TABLE_S):
@@ -128,10 +137,12 @@ class HistoryExchange:
         except (KeystoreError, msgspec.MsgspecError) as error:
             logger.warning("cannot read this node's saved list of Raft members: %s", error)
             stored = None
-        return stored if stored is not None and stored.group_id == group_id else StoredHistories(group_id=group_id)
+        if stored is None or stored.group_id != group_id:
+            return StoredHistories(group_id=group_id)
+        return stored
 
     async def write(self, stored: StoredHistories) -> None:
-        """Raises ``KeystoreError``."""
+        """Replace the file of histories. Raises ``KeystoreError``."""
         await in_thread(self._storage.write_histories, msgspec.msgpack.encode(stored))
 
     def save_if_due(self, now: float, replica: RaftReplica) -> None:

@@ -33,7 +33,8 @@ from zmesh.state.value_references import ValueIndex
 
 T = TypeVar("T")
 
-_WHOLE: Final = 0  # the only part that can be marked
+# Damage is marked per part of a file. This file has only one part.
+_WHOLE: Final = 0
 
 
 class RaftLog:
@@ -50,7 +51,8 @@ class RaftLog:
         self.snapshots = SnapshotTable(journal, self._submit_alone, (1, 2))
         self.incoming = SnapshotTable(journal, self._submit, (3, 4))
         self.values = ValueTable(journal)
-        self._last_row: tuple[int, bytes, int] | None = None  # of the last write: position, head, the index after it
+        # The last written row is remembered as its position, its head, and the index after its entries.
+        self._last_row: tuple[int, bytes, int] | None = None
         self.damage = journal.run(lambda connection: read_marks(connection, 1)).get(_WHOLE, "")
 
     @property
@@ -83,9 +85,15 @@ class RaftLog:
             rows.append(_pack_entries(batch))
             end = batch.end
         is_plain = len(rows) == 1 and hard_state is None and not truncate_from
-        last = self._last_row if is_plain and self._last_row and self._last_row[2] == rows[0][0] else None
+        # A plain append directly behind the last written row needs only one statement, with these parameters.
+        fast_append = None
         if rows:
-            self._last_row = rows[-1][0], rows[-1][1], end
+            position, head, data = rows[-1]
+            if is_plain and self._last_row is not None:
+                last_position, last_head, last_end = self._last_row
+                if last_end == position:
+                    fast_append = (position, head, data, last_position, last_head)
+            self._last_row = position, head, end
 
         def write(connection: sqlite3.Connection) -> None:
             if hard_state is not None:
@@ -94,7 +102,7 @@ class RaftLog:
                 truncate(connection, truncate_from)
             if rows:
                 self._journal.claim(sum([len(data) for _, _, data in rows]), may_use_headroom=may_use_headroom)
-                if last is None or not connection.execute(_INSERT_BEHIND, (*rows[0], *last[:2])).rowcount:
+                if fast_append is None or not connection.execute(_INSERT_BEHIND, fast_append).rowcount:
                     append(connection, rows, _end_of_snapshot)
 
         self._chain.submit(partial(self._unless_damaged, write), done, is_atomic=is_plain)
@@ -132,7 +140,8 @@ class RaftLog:
         """
 
         def write(connection: sqlite3.Connection) -> None:
-            state = _verify(connection)[0] or StoredHardState(0, "", 0, group_id, node)
+            stored, _ = _verify(connection)
+            state = stored or StoredHardState(0, "", 0, group_id, node)
             write_hard_state(connection, StoredHardState(state.term + 1, "", state.commit, group_id, node))
 
         self._admit(write, done)
@@ -142,7 +151,7 @@ class RaftLog:
         self._chain.submit(partial(self._unless_damaged, work), done)
 
     def _submit_alone(self, work: Callable[[sqlite3.Connection], None], done: Done[None] | None) -> None:
-        """For this node's own snapshots. They make room, so entries that a full disk refuses must not spoil them."""
+        """Write regardless of earlier failures. This node's own snapshots need that, to make room on a full disk."""
         self._journal.submit(partial(self._unless_damaged, work), done)
 
     def _unless_damaged(self, work: Callable[[sqlite3.Connection], None], connection: sqlite3.Connection) -> None:
@@ -191,14 +200,15 @@ class StoredLog(NamedTuple):
 
 
 def _end_of_snapshot(connection: sqlite3.Connection) -> int:
-    snapshot = read_snapshot(connection)[1]
+    _, snapshot = read_snapshot(connection)
     return 0 if snapshot is None else snapshot.last_index
 
 
 def _read(connection: sqlite3.Connection) -> StoredLog:
-    snapshot = read_snapshot(connection)[1]
+    _, snapshot = read_snapshot(connection)
     entries = read_entries(connection, 0 if snapshot is None else snapshot.last_index)
-    return StoredLog(read_hard_state(connection)[0], snapshot, entries)
+    hard_state, _ = read_hard_state(connection)
+    return StoredLog(hard_state, snapshot, entries)
 
 
 def _verify(connection: sqlite3.Connection) -> tuple[StoredHardState | None, bool]:
@@ -213,15 +223,13 @@ def _check_log(connection: sqlite3.Connection) -> list[JournalLoss]:
     if read_marks(connection, 1):
         return []
     try:
-        is_repaired = _verify(connection)[1]
+        _, is_repaired = _verify(connection)
     except Unreadable as error:
         mark_damaged(connection, [_WHOLE], str(error))
         return [JournalLoss("corrupt_log", f"{error}: this node will not vote until the Raft leader adds it again")]
-    return (
-        [JournalLoss("repaired_hard_state", "one of the two copies of the Raft term and vote was corrupt")]
-        if is_repaired
-        else []
-    )
+    if is_repaired:
+        return [JournalLoss("repaired_hard_state", "one of the two copies of the Raft term and vote was corrupt")]
+    return []
 
 
 # -- entries -----------------------------------------------------------------------------------------------------------
@@ -231,10 +239,12 @@ def _check_log(connection: sqlite3.Connection) -> list[JournalLoss]:
 # CRC-32 of a row covers its position too, which detects a row in the wrong place.
 
 ENTRIES_TABLE: Final = "CREATE TABLE entries (position INTEGER PRIMARY KEY, head BLOB NOT NULL, data BLOB NOT NULL)"
+# A row's head has the term, kind and number of its entries, and the checksum.
 _HEAD: Final = struct.Struct("<QBII")
+# Beside the data, the checksum covers the position, term, kind and number.
 _COVERED: Final = struct.Struct("<QQBI")
 _INSERT: Final = BulkStatement("INSERT INTO entries VALUES ", "(?, ?, ?)")
-# a row, if the log ends with the one that has this position and head: nearly every write is this statement alone
+# This inserts a row only if the log ends with the given position and head. Nearly every write is this statement alone.
 _INSERT_BEHIND: Final = (
     "INSERT INTO entries SELECT ?, ?, ? "
     "WHERE (SELECT position, head FROM entries ORDER BY position DESC LIMIT 1) = (?, ?)"
@@ -264,7 +274,14 @@ def _pack_entries(batch: StoredEntries) -> Row:
     first, term, kind, payloads = batch
     count = len(payloads)
     data = b"".join([struct.pack(f"<{count}I", *map(len, payloads)), *payloads])
-    return first, _HEAD.pack(term, kind, count, crc32(data, crc32(_COVERED.pack(first, term, kind, count)))), data
+    checksum = crc32(data, crc32(_COVERED.pack(first, term, kind, count)))
+    return first, _HEAD.pack(term, kind, count, checksum), data
+
+
+def _end_of_row(position: int, head: bytes) -> int:
+    """The index after the last entry of a row."""
+    _term, _kind, count, _crc = _HEAD.unpack(head)
+    return position + int(count)
 
 
 def append(
@@ -272,16 +289,19 @@ def append(
 ) -> None:
     """Append rows to the log, which must end just before them. An empty log begins after the snapshot.
 
-    Or within it, if the rows reach its end: a write that failed may be repeated just after a snapshot has overtaken it.
+    It may also begin within the snapshot, if the rows reach the snapshot's end: a write that has failed may be repeated
+    just after a snapshot has overtaken it.
     """
-    follows = 0
+    first, _, _ = rows[0]
+    expected = 0
     for position, head in connection.execute("SELECT position, head FROM entries ORDER BY position DESC LIMIT 1"):
-        follows = position + _HEAD.unpack(head)[2]
-    if not follows:
-        follows = 1 + snapshot_end(connection)
-        end = rows[-1][0] + _HEAD.unpack(rows[-1][1])[2]
-        follows = rows[0][0] if rows[0][0] <= follows <= end else follows
-    check(rows[0][0] == follows, f"expected to store Raft log entry {follows} next, but got entry {rows[0][0]}")
+        expected = _end_of_row(position, head)
+    if not expected:
+        expected = 1 + snapshot_end(connection)
+        last_position, last_head, _ = rows[-1]
+        if first <= expected <= _end_of_row(last_position, last_head):
+            expected = first
+    check(first == expected, f"expected to store Raft log entry {expected} next, but got entry {first}")
     _INSERT.run(connection, rows)
 
 
@@ -309,10 +329,10 @@ def term_at(connection: sqlite3.Connection, index: int) -> int | None:
 
 def _row_before(connection: sqlite3.Connection, index: int) -> StoredEntries | None:
     """The last row that begins before this entry."""
-    for row in connection.execute(_BEFORE, (index,)).fetchall():
-        batch = _unpack_entries(*row)
+    for position, head, data in connection.execute(_BEFORE, (index,)).fetchall():
+        batch = _unpack_entries(position, head, data)
         if batch is None:
-            raise Unreadable(f"the Raft log entries from {row[0]} onwards have checksum mismatches")
+            raise Unreadable(f"the Raft log entries from {position} onwards have checksum mismatches")
         return batch
     return None
 
@@ -334,9 +354,9 @@ def read_entries(connection: sqlite3.Connection, after: int) -> list[StoredEntri
         raise Unreadable(
             f"the Raft log has checksum mismatches (rows: {len(damaged)}), the first at entry {damaged[0]}"
         )
-    if found and (found[0].first != after + 1 or any(one.end != later.first for one, later in pairwise(found))):
+    if found and (found[0].first != after + 1 or any(earlier.end != later.first for earlier, later in pairwise(found))):
         raise Unreadable("entries of the Raft log are missing")
-    if any(one.term > later.term for one, later in pairwise(found)):
+    if any(earlier.term > later.term for earlier, later in pairwise(found)):
         raise Unreadable("entries of the Raft log have lower terms than the entries before them")
     return found
 
@@ -346,10 +366,12 @@ def _add(found: list[StoredEntries], batch: StoredEntries, after: int) -> None:
     first, term, kind, payloads = batch
     if first <= after:
         batch = StoredEntries(after + 1, term, kind, payloads[after + 1 - first :])
-    if found and found[-1][1:3] == (term, kind) and found[-1].end == batch.first:
-        found[-1].payloads.extend(batch.payloads)
-    else:
-        found.append(batch)
+    if found:
+        last = found[-1]
+        if last.term == term and last.kind == kind and last.end == batch.first:
+            last.payloads.extend(batch.payloads)
+            return
+    found.append(batch)
 
 
 def _unpack_entries(position: int, head: object, data: object) -> StoredEntries | None:
@@ -431,14 +453,16 @@ def _unpack_hard_state(body: object, checksum: object) -> StoredHardState | None
 # crash the present one is still there, and the next snapshot deletes the unfinished one. This node's own snapshot and
 # the leader's may be written at the same time, so each has its own numbers, and their pieces never mix.
 
-MAX_PIECE_BYTES: Final = 1 << 20  # so that other writes never wait long for a piece
+# A piece is limited to this size, so that other writes never wait long for it.
+MAX_PIECE_BYTES: Final = 1 << 20
 SNAPSHOT_TABLES: Final = (
     "CREATE TABLE snapshot (number INTEGER PRIMARY KEY, head BLOB NOT NULL, checksum INTEGER NOT NULL)",
     "CREATE TABLE pieces (row INTEGER PRIMARY KEY, data BLOB NOT NULL, checksum INTEGER NOT NULL)",
 )
 Submit = Callable[[Callable[[sqlite3.Connection], None], Done[None] | None], None]
 
-_PIECE_BITS: Final = 24  # a piece's row has the snapshot's number in its upper bits, and the piece's number in these
+# A piece's row id has the piece's number in this many low bits, and the snapshot's number above them.
+_PIECE_BITS: Final = 24
 _COUNT: Final = "SELECT count(*) FROM pieces WHERE row >= ? AND row < ?"
 _DELETE_PIECES: Final = "DELETE FROM pieces WHERE row >= ? AND row < ?"
 _SNAPSHOT_HEAD: Final = struct.Struct("<QQQQ")
@@ -493,7 +517,8 @@ class SnapshotTable:
         """Replace a piece of the present snapshot with an equivalent one that refers to these values. Blocks."""
 
         def write(connection: sqlite3.Connection) -> None:
-            _insert(self._journal, {read_snapshot(connection)[0] << _PIECE_BITS | piece: data}, values, connection)
+            number, _ = read_snapshot(connection)
+            _insert(self._journal, {number << _PIECE_BITS | piece: data}, values, connection)
 
         self._journal.run(write)
 
@@ -539,8 +564,12 @@ class SnapshotTable:
             "a Raft snapshot was finished, but was never started or is missing chunks",
         )
         old, present = read_snapshot(connection)
-        begin = (0, 0) if present is None else (present.last_index, present.last_term)
-        if begin[0] > snapshot.last_index:
+        old_index = 0
+        old_term = 0
+        if present is not None:
+            old_index = present.last_index
+            old_term = present.last_term
+        if old_index > snapshot.last_index:
             _delete_pieces(connection, number)
             return
         head = (
@@ -552,7 +581,8 @@ class SnapshotTable:
         _delete_pieces(connection, old)
         # The present snapshot's last entry may be gone from the log. Keep the log if the new snapshot ends with the
         # same entry.
-        if begin != snapshot[:2] and term_at(connection, snapshot.last_index) != snapshot.last_term:
+        has_same_end = old_index == snapshot.last_index and old_term == snapshot.last_term
+        if not has_same_end and term_at(connection, snapshot.last_index) != snapshot.last_term:
             connection.execute("DELETE FROM entries")
 
     def _piece(self, connection: sqlite3.Connection, snapshot: StoredSnapshot, piece: int) -> bytes:
@@ -568,10 +598,11 @@ class SnapshotTable:
 def read_snapshot(connection: sqlite3.Connection) -> tuple[int, StoredSnapshot | None]:
     """The present snapshot with its number, or (0, None). Raises ``Unreadable``."""
     for number, head, checksum in connection.execute("SELECT number, head, checksum FROM snapshot").fetchall():
-        if not isinstance(head, bytes) or crc32(head) != checksum or _SNAPSHOT_HEAD.unpack_from(head)[0] != number:
-            raise Unreadable("the header of the Raft snapshot has a checksum mismatch")
-        _, index, term, pieces = _SNAPSHOT_HEAD.unpack_from(head)
-        return number, StoredSnapshot(index, term, head[_SNAPSHOT_HEAD.size :], pieces)
+        if isinstance(head, bytes) and crc32(head) == checksum:
+            stored_number, index, term, pieces = _SNAPSHOT_HEAD.unpack_from(head)
+            if stored_number == number:
+                return number, StoredSnapshot(index, term, head[_SNAPSHOT_HEAD.size :], pieces)
+        raise Unreadable("the header of the Raft snapshot has a checksum mismatch")
     return 0, None
 
 
@@ -597,7 +628,7 @@ def _delete_pieces(connection: sqlite3.Connection, number: int) -> None:
 
 
 def _rows_of(number: int) -> tuple[int, int]:
-    return number << _PIECE_BITS, number + 1 << _PIECE_BITS
+    return number << _PIECE_BITS, (number + 1) << _PIECE_BITS
 
 
 def _checksum(row: int, data: bytes) -> int:
@@ -609,7 +640,8 @@ def _checksum(row: int, data: bytes) -> int:
 # They are rows of ``pieces`` too, above those of all snapshots, which share them. The first one raises the file's
 # version, so that a release that would take references for empty values refuses the file.
 
-_VALUES: Final = 1 << 32  # a value's row is this plus its number
+# A value's row id is this offset plus its number.
+_VALUES: Final = 1 << 32
 _VERSION_WITH_VALUES: Final = 2
 _INSERT_PIECES: Final = BulkStatement("INSERT OR REPLACE INTO pieces VALUES ", "(?, ?, ?)")
 _DELETE_VALUES: Final = BulkStatement("DELETE FROM pieces WHERE row IN (", "?", ")")

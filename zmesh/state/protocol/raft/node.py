@@ -8,7 +8,7 @@ returns effects, and the driver carries them out in order.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ClassVar, Final
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple
 
 from zmesh.errors import check
 from zmesh.state.protocol.raft.leader import NEVER, ChangeResult, Leader
@@ -68,11 +68,14 @@ class Raft:
         self.state = RaftState(name, group_id, stored, settings, rng)
         self._snapshot_receiver = SnapshotReceiver(self.state)
         self._role: Follower | Candidate | Leader = Follower(self.state, now)
-        self._last_ticket = 0  # of the last read that arrived while this node was the leader
-        self._campaigned_at = NEVER  # when this node last asked for votes
-        self._yielded_term = 0  # the last term in which this node gave up a pre-vote for a rival
+        # The tickets of reads continue after this one when the node leads again.
+        self._last_ticket = 0
+        self._campaigned_at = NEVER
+        # This node last gave up a pre-vote for a rival in this term.
+        self._yielded_term = 0
         if self.state.configuration.electorate == (name,):
-            self._role.deadline = now  # there is no other voter to wait for
+            # A sole voter has no other leader to wait for.
+            self._role.deadline = now
         self._reported = RoleChanged(Role.FOLLOWER, self.state.term, "")
         self._reported_role: Follower | Candidate | Leader = self._role
 
@@ -401,12 +404,14 @@ class Raft:
         role = self._role
         if not message.is_pre_vote:
             state.slowdown.record(now, now - self._campaigned_at)
-        asked = state.term + 1 if message.is_pre_vote else state.term
-        if message.term > state.term and not (message.is_pre_vote and message.is_granted):
+        # Only a granted pre-vote has the next term.
+        is_granted_pre_vote = message.is_pre_vote and message.is_granted
+        expected_term = state.term + 1 if is_granted_pre_vote else state.term
+        if message.term > state.term and not is_granted_pre_vote:
             self.become_follower(now, message.term)
         elif not isinstance(role, Candidate) or role.is_pre_vote != message.is_pre_vote:
             return
-        elif message.term == (asked if message.is_granted else state.term):
+        elif message.term == expected_term:
             role.count_vote(sender, message.is_granted)
 
     def _handle_timeout_now(self, now: float, _sender: str, message: TimeoutNow) -> None:
@@ -490,11 +495,14 @@ class Follower:
         self.leader = leader
         self.deadline = 0.0
         self.state = state
-        self._round = 0  # the leader's last round
+        # Answers repeat the leader's latest round.
+        self._round = 0
         self._heard_at = NEVER
         self._timeout_s = 0.0
-        self._agreed = 0  # the log agrees with the leader's up to here; within a term this only grows
-        self._reported = 0  # the leader knows that the disk has the log up to here
+        # The log agrees with the leader's up to this index.
+        self._agreed = 0
+        # The leader was told that the disk has the log up to this index.
+        self._reported = 0
         self._must_answer = False
         self._may_skip_answer = False
         self._restart_timeout(now)
@@ -515,7 +523,8 @@ class Follower:
 
     def hears_leader(self, now: float) -> bool:
         """Whether to ignore candidates because there is a leader."""
-        return bool(self.leader) and now - self._heard_at < self.state.settings.election_timeout_s[0]
+        min_timeout_s, _ = self.state.settings.election_timeout_s
+        return bool(self.leader) and now - self._heard_at < min_timeout_s
 
     def lose_leader(self, now: float) -> None:
         """Prepare an early election: the leader's process seems to have ended. Its next message would cancel that."""
@@ -617,6 +626,14 @@ class Candidate:
         return not self.state.configuration.has_majority(lambda name: self.votes.get(name, True))
 
 
+class _SnapshotSource(NamedTuple):
+    """Identifies one transfer of a snapshot."""
+
+    sender: str
+    term: int
+    point: SnapshotPoint
+
+
 class SnapshotReceiver:
     """Receives the leader's snapshot piece by piece. The old snapshot and the log stay until all of it is on the disk.
 
@@ -625,11 +642,13 @@ class SnapshotReceiver:
     """
 
     def __init__(self, state: RaftState) -> None:
-        self.is_installing = False  # the log is about to be deleted: nothing may depend on it
+        # While this is true, the log is about to be deleted, and nothing may depend on it.
+        self.is_installing = False
         self.state = state
-        self._source: tuple[str, int, SnapshotPoint] | None = None  # sender, term, snapshot
-        self._next = 0
-        self._token = 0  # of the running write
+        self._source: _SnapshotSource | None = None
+        self._next_piece = 0
+        # This is the token of the running write, or 0.
+        self._token = 0
         self._round = 0
 
     def receive(self, sender: str, message: SnapshotPiece) -> None:
@@ -637,12 +656,12 @@ class SnapshotReceiver:
         self._round = message.round
         disk = self.state.disk
         if self._token or disk.retry_at is not None:
-            return  # the piece is answered when it is written, or sent again
-        source = (sender, message.term, message.point)
+            return  # The piece is answered once it is written, or else the leader sends it again.
+        source = _SnapshotSource(sender, message.term, message.point)
         if source != self._source:
             self._source = source
-            self._next = 0
-        if message.number != self._next:
+            self._next_piece = 0
+        if message.number != self._next_piece:
             self._answer()
             return
         effects = self.state.effects
@@ -660,10 +679,10 @@ class SnapshotReceiver:
             return None
         self._token = 0
         if not self.is_installing:
-            self._next += 1
+            self._next_piece += 1
             self._answer()
             return None
-        point = self._source[2]
+        point = self._source.point
         self.forget()
         self.state.restore(point)
         return point
@@ -672,11 +691,11 @@ class SnapshotReceiver:
         """Reset the transfer: the snapshot is installed, or a write has failed and it must be sent again."""
         self.is_installing = False
         self._source = None
-        self._next = 0
+        self._next_piece = 0
         self._token = 0
 
     def _answer(self) -> None:
         state = self.state
-        if self._source is not None and self._source[1] == state.term:
+        if self._source is not None and self._source.term == state.term:
             sender, _, point = self._source
-            state.send(sender, PieceStored(state.group_id, state.term, self._round, point.index, self._next))
+            state.send(sender, PieceStored(state.group_id, state.term, self._round, point.index, self._next_piece))

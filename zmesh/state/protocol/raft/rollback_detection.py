@@ -13,20 +13,20 @@ from msgspec import Meta
 
 from zmesh.state.protocol.raft.messages import MAX_MEMBERS, NodeName, Number
 
-MAX_STARTS: Final = 8  # in one history; a start counts only once the member has met another
+# A history has at most this many starts. A start counts only once the member has met another.
+MAX_STARTS: Final = 8
 
 
 class DiskPosition(NamedTuple):
     """How far a member's disk has come since one of its starts."""
 
-    start: Number  # greater than that of its earlier starts
+    start: Number  # Each start of a member has a higher number than its earlier ones.
     term: Number
-    entries: Number  # its log reaches this index
+    entries: Number  # The log reaches this index.
 
 
-History = Annotated[
-    tuple[DiskPosition, ...], Meta(min_length=1, max_length=MAX_STARTS)
-]  # the last starts, the oldest first
+# A history has one position for each of a member's last starts, the oldest first.
+History = Annotated[tuple[DiskPosition, ...], Meta(min_length=1, max_length=MAX_STARTS)]
 HistoryTable = Annotated[dict[NodeName, History], Meta(max_length=MAX_MEMBERS)]
 
 
@@ -35,7 +35,8 @@ def covers(history: History, position: DiskPosition) -> bool:
     if position.start < history[0].start:
         return True
     return any(
-        one.start == position.start and one.term >= position.term and one.entries >= position.entries for one in history
+        known.start == position.start and known.term >= position.term and known.entries >= position.entries
+        for known in history
     )
 
 
@@ -48,15 +49,21 @@ class RollbackDetector:
 
     def __init__(self, name: str, stored: Mapping[str, History], term: int, last_index: int) -> None:
         """``term`` and ``last_index`` are those on the disk at this start."""
-        self.version = 0  # grows with each change
-        self.has_new_start = False  # the caller resets it
+        # The version grows with each change of the table.
+        self.version = 0
+        # This is set when the table gains a start, and the caller resets it when it saves the table.
+        self.has_new_start = False
         self._name = name
         self._others = {other: history for other, history in stored.items() if other != name}
-        self._found = term, last_index
-        before = stored.get(name, ())
-        self.is_log_older = bool(before) and (before[-1].term > term or before[-1].entries > last_index)
-        # The last start may have come further than it has stored here, and have reported that to the others.
-        self._own = (*before[:-1], DiskPosition(before[-1].start, term, last_index)) if before else ()
+        self._term_at_start = term
+        self._index_at_start = last_index
+        self.is_log_older = False
+        self._own: History = ()
+        if history := stored.get(name):
+            *earlier, last = history
+            self.is_log_older = last.term > term or last.entries > last_index
+            # The last start may have come further than it has stored here, and have reported that to the others.
+            self._own = (*earlier, DiskPosition(last.start, term, last_index))
         self.has_begun = False
 
     def begin(self, start: int) -> None:
@@ -67,13 +74,18 @@ class RollbackDetector:
 
     def reached(self, term: int, index: int) -> None:
         """Record that the disk has this term, and the committed entries up to ``index``."""
-        last = self._own[-1] if self.has_begun else None
-        if last is not None and (term > last.term or index > last.entries):
-            self._own = (*self._own[:-1], DiskPosition(last.start, max(term, last.term), max(index, last.entries)))
+        if not self.has_begun:
+            return
+        *earlier, last = self._own
+        if term > last.term or index > last.entries:
+            self._own = (*earlier, DiskPosition(last.start, max(term, last.term), max(index, last.entries)))
             self.version += 1
 
     def table(self, *, with_own: bool) -> dict[str, History]:
-        return self._others | ({self._name: self._own} if with_own and self._own else {})
+        table = dict(self._others)
+        if with_own and self._own:
+            table[self._name] = self._own
+        return table
 
     def has_forgotten(self, table: Mapping[str, History]) -> bool:
         """Whether another member's table shows that this disk has lost something."""
@@ -82,7 +94,7 @@ class RollbackDetector:
         position = table[self._name][-1]
         if self._own:
             return not covers(self._own, position)
-        return position.term > self._found[0] or position.entries > self._found[1]
+        return position.term > self._term_at_start or position.entries > self._index_at_start
 
     def merge(self, sender: str, table: Mapping[str, History]) -> None:
         """Take the later histories. Of two that contradict each other keep the earlier: it proves the rollback."""

@@ -63,16 +63,21 @@ from zmesh.state.strong.client.watches import Check, WatchClient, nothing_refuse
 from zmesh.state.strong.store import REFUSED_RETRY, StrongMember, StrongStatus, StrongStore, unexpected
 from zmesh.state.strong.voters import ADDED, CHOICE_PREFIX, REMOVED, VOTERS_PREFIX, AvailableNode, VoterPlan, refusal_of
 
-SESSION_S: Final = 30.0  # how long the store keeps the session of a node that no longer renews it
+# The store keeps a node's session for this long after its last renewal.
+SESSION_S: Final = 30.0
 SESSION_RETRY_S: Final = 0.01
-FULL_SESSION_S: Final = 0.05  # between two checks whether the oldest command of a full session was answered
-IN_FLIGHT: Final = 1000  # running commands of one session; the store remembers the results of somewhat more
+# A full session is checked at this interval, until its oldest command is answered.
+FULL_SESSION_S: Final = 0.05
+# This many commands may run at once. The store remembers the results of somewhat more.
+IN_FLIGHT: Final = 1000
 # This many candidates enter the queues of locks at once. Otherwise a burst would take all its locks before the first
 # release gets a slot, and the node would have to renew and poll all their leases meanwhile.
 MAX_ENTERING: Final = 128
-ROUND_TRIPS: Final = 4  # that a default timeout allows for on a slow store: a redirect, a session, and a margin
+# On a slow store, a default timeout allows for this many round trips, including a redirect, a session and a margin.
+ROUND_TRIPS: Final = 4
 STATUS_RETRY_S: Final = 0.05
-STARTUP_S: Final = 25.0  # the most that is added to a default timeout while the store is starting
+# A default timeout is extended by at most this much while the store is starting.
+STARTUP_S: Final = 25.0
 
 
 class StrongClient(StrongStore):
@@ -96,7 +101,7 @@ class StrongClient(StrongStore):
         check: Check = nothing_refused,
         least_wait_s: float = 0.0,
         incidents: IncidentLog | None = None,
-        host_of: Callable[[str], str] = str,
+        host_of: Callable[[str], str] = lambda member: member,
     ) -> None:
         """``check`` raises ``Refused`` if the mesh's policy does not allow this node the transaction.
 
@@ -104,7 +109,8 @@ class StrongClient(StrongStore):
         """
         super().__init__(clock, incidents)
         self._check = check
-        self._new_rights = asyncio.Event()  # set and replaced when a policy or a role changes
+        # This event is set, and replaced by a new one, whenever a policy or a role changes.
+        self._new_rights = asyncio.Event()
         self._exists = exists
         self._host_of = host_of
         self._quorum_monitor = quorum_monitor
@@ -131,10 +137,12 @@ class StrongClient(StrongStore):
         return self._quorum_monitor.absence
 
     async def _fail_for_absence(self) -> None:
-        """Raises ``MinorityPartition``, unless the store is back after one tick of the loop."""
+        """Raise ``MinorityPartition``, unless the store is back after one iteration of the event loop."""
         self._requests.check_open()
-        self._requests.members()  # asks for a new store, which the owner of a restored authority may have allowed
-        await asyncio.sleep(0)  # a program that tries again in a loop must let the node find the store
+        # As a side effect, this asks for a new store, which the owner of a restored authority may have allowed.
+        self._requests.members()
+        # A program that retries in a loop must give the node a chance to find the store.
+        await asyncio.sleep(0)
         if absence := self.absence:
             raise unavailable(absence)
 
@@ -148,7 +156,8 @@ class StrongClient(StrongStore):
         if not isinstance(timeout_s, DefaultTimeout):
             return self._requests.deadline(timeout_s)
         timeout_s = max(timeout_s, ROUND_TRIPS * self._requests.latency_s)
-        if self._quorum_monitor.is_to_be_created:  # its first election and writes can be as slow as its creation
+        # A new store's first election and writes can be as slow as its creation.
+        if self._quorum_monitor.is_to_be_created:
             timeout_s = max(timeout_s, self._least_wait_s)
         return self._requests.deadline(timeout_s + self._quorum_monitor.relay_setup_s(), STARTUP_S)
 
@@ -173,7 +182,9 @@ class StrongClient(StrongStore):
         deadline = self._deadline(timeout_s)
         request = self._requests.submit(SubmitReads, encode_command(txn), deadline)
         data = await request.future
-        result = decode_result(await self._fetch(SubmitReads, request, deadline) if data.startswith(DEFERRED) else data)
+        if data.startswith(DEFERRED):
+            data = await self._fetch(SubmitReads, request, deadline)
+        result = decode_result(data)
         if isinstance(result, TxnDone):
             return result
         raise unexpected(result)
@@ -220,7 +231,8 @@ class StrongClient(StrongStore):
                 if not isinstance(result, CommandRefused) or result.reason is CommandRefusalReason.NO_LEASE:
                     return result
                 if result.reason is CommandRefusalReason.TOO_MANY_UNANSWERED and request.sent == 1:
-                    await asyncio.sleep(SESSION_RETRY_S)  # wait until an earlier command is answered
+                    # Wait until an earlier command is answered.
+                    await asyncio.sleep(SESSION_RETRY_S)
                     continue
                 session.end()
                 if request.sent > 1:
@@ -268,9 +280,10 @@ class StrongClient(StrongStore):
     async def _fetch(self, kind: Submit, request: GroupRequest, deadline: RequestDeadline) -> bytes:
         """Repeat a request whose result was deferred, as soon as there is room for the result."""
         deferred = request.future.result()
-        if not deferred[1:].isdigit():
+        size_digits = deferred.removeprefix(DEFERRED)
+        if not size_digits.isdigit():
             return deferred  # The caller cannot decode this, and reports the violation.
-        async with self._reserve(self._downloads, int(deferred[1:]), deadline):
+        async with self._reserve(self._downloads, int(size_digits), deadline):
             fetch = self._requests.submit(kind, request.data, deadline, has_large_result=True)
             data = await fetch.future
         request.sent += fetch.sent
@@ -285,8 +298,10 @@ class StrongClient(StrongStore):
             raise self._requests.timeout_error(is_sent=self._exists()) from None
 
     async def _open_session(self, deadline: RequestDeadline) -> _Session:
-        acquiring = self._opening.acquire()
-        await (self._within(deadline, acquiring) if self._opening.locked() else acquiring)
+        if self._opening.locked():
+            await self._within(deadline, self._opening.acquire())
+        else:
+            await self._opening.acquire()
         try:
             session = self._session
             if session is None or session.is_over:
@@ -327,7 +342,8 @@ class StrongClient(StrongStore):
         started_at = self._requests.store_started_at
         lease = await self._grant(ttl_s, deadline)
         if self._requests.store_started_at != started_at and self.clock() >= lease.renew_at:
-            lease = await self._grant(ttl_s, deadline)  # the wait for the store has used up much of the first lease
+            # The wait for the store has used up much of the first lease.
+            lease = await self._grant(ttl_s, deadline)
         self.held_leases.hold(lease, lost)
         return lease
 
@@ -360,13 +376,13 @@ class StrongClient(StrongStore):
         async def poll() -> bool:
             answers = await asyncio.gather(*map(self._status_of, self._requests.members()))
             found[:] = [answer for answer in answers if answer is not None]
-            return any(one.role == "leader" for one in found)
+            return any(status.role == "leader" for status in found)
 
         await _until(poll, min(timeout_s, max(ELECTION_S, self._least_wait_s)))
         if not found:
             silent = ", ".join(self._quorum_monitor.members_up())
             raise MinorityPartition(self.absence or f"no member of the Raft store responded in time: check {silent}")
-        return max(found, key=lambda one: (one.role == "leader", one.term, one.commit_index))
+        return max(found, key=lambda status: (status.role == "leader", status.term, status.commit_index))
 
     async def _find_store(self, timeout_s: float) -> bool:
         """Whether there is a store. Raises ``MinorityPartition`` if there is one, and no member is up.
@@ -392,24 +408,30 @@ class StrongClient(StrongStore):
         if not status.leader:
             self._quorum_monitor.hear(status.node_id, [voter.node_id for voter in status.voters])
             return replace(status, absence=self._quorum_monitor.explain())
-        try:  # a leader that was cut off may not have noticed it yet
+        # This read also proves that the store works. A leader that was cut off may not have noticed that yet.
+        try:
             items, _ = await self.items(VOTERS_PREFIX, timeout_s)
         except MinorityPartition as error:
             return replace(status, absence=self.absence or str(error))
         choices = VoterPlan.of(items).choices
-        added, removed = (tuple(name for name in choices if choices[name] is vote) for vote in (True, False))
+        added = tuple(name for name, vote in choices.items() if vote)
+        removed = tuple(name for name, vote in choices.items() if not vote)
         return replace(status, keys=max(0, status.keys - len(items)), added=added, removed=removed)
 
     async def set_voter(self, name: str, vote: bool | None, timeout_s: float) -> StrongStatus:
         status = await self._existing(timeout_s)
         key = f"{CHOICE_PREFIX}{name}"
-        choice = Delete(key) if vote is None else Put(key, ADDED if vote else REMOVED)
+        choice: Delete | Put = Delete(key)
+        if vote is not None:
+            choice = Put(key, ADDED if vote else REMOVED)
         self._check(Txn((), (choice,)))
-        voter_plan = VoterPlan.of((await self.items(VOTERS_PREFIX, timeout_s))[0])
+        items, _ = await self.items(VOTERS_PREFIX, timeout_s)
+        voter_plan = VoterPlan.of(items)
         nodes = self._candidates()
         names = [node.name for node in nodes] + [member.node_id for member in (*status.voters, *status.learners)]
         names += [*voter_plan.past_voters, *voter_plan.choices]
-        if not vote and name not in names and name not in [each.partition("/")[0] for each in names]:
+        machines = [known.partition("/")[0] for known in names]
+        if not vote and name not in names and name not in machines:
             raise UsageError(
                 f"there is no node {name!r} that can hold a replica of the Raft "
                 f"store{nearest(name, dict.fromkeys(names))}"
@@ -420,9 +442,13 @@ class StrongClient(StrongStore):
         after = voter_plan._replace(choices={**voter_plan.choices, name: bool(vote)})
 
         async def is_done() -> bool:
-            now = await self.status(timeout_s)
-            voters = [voter.node_id for voter in now.voters]
-            return now.role == "leader" and (name in voters if vote else not any(map(after.is_removed, voters)))
+            current = await self.status(timeout_s)
+            voters = [voter.node_id for voter in current.voters]
+            if current.role != "leader":
+                return False
+            if vote:
+                return name in voters
+            return not any(map(after.is_removed, voters))
 
         if vote is not None and not await _until(is_done, timeout_s):
             raise NetworkError(
@@ -446,7 +472,8 @@ class StrongClient(StrongStore):
                     del pending[name]
             hosts = map(self._host_of, pending)
             questions = [self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.SNAPSHOT)) for host in hosts]
-            await asyncio.gather(*questions)  # a member that is writing a snapshot already continues it
+            # A member that is already writing a snapshot continues it.
+            await asyncio.gather(*questions)
             return not pending
 
         if not await _until(poll, deadline - clock()):
@@ -464,19 +491,19 @@ class StrongClient(StrongStore):
             raise UsageError(f"{successor!r} is not a Raft voter, so it cannot become the leader (voters: {names})")
         if not before.leader:
             raise MinorityPartition(self._quorum_monitor.explain())
-        now = before
+        current = before
 
         async def has_taken_over() -> bool:
-            nonlocal now
-            now = await self.status(timeout_s)
-            return now.leader == successor
+            nonlocal current
+            current = await self.status(timeout_s)
+            return current.leader == successor
 
         if successor != before.leader:
             host = self._host_of(before.leader)
             await self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.TRANSFER, successor))
         if not await _until(has_taken_over, min(timeout_s, max(ELECTION_S, self._least_wait_s))):
             raise NetworkError(
-                f"{successor} did not become the leader (leader: {now.leader or 'none'}): check {successor}, and try "
+                f"{successor} did not become the leader (leader: {current.leader or 'none'}): check {successor}, and try "
                 "again"
             )
         return await self.report(timeout_s)
@@ -523,7 +550,7 @@ class StrongClient(StrongStore):
         return ""
 
     async def wait_after_refusal(self, last_s: float) -> float:
-        """The waits grow, since new rights end them. Only those that come with a new capability do not."""
+        """Back off after a refusal. A new policy or role ends the wait early, but a new capability does not."""
         wait_s = REFUSED_RETRY.longer(last_s)
         try:
             async with asyncio.timeout(wait_s):
@@ -547,7 +574,8 @@ class _Session:
     def __init__(self, lease: HeldLease) -> None:
         self.lease = lease
         self.is_over = False
-        self.open: dict[int, None] = {}  # numbers of the commands without an answer, in order
+        # These are the numbers of the unanswered commands, in order.
+        self.open: dict[int, None] = {}
         self.next = 1
 
     @property
@@ -579,20 +607,20 @@ def _upload_bytes(command: Txn | GrantLease | RevokeLease) -> int:
 def _status(node_id: str, description: GroupDescription) -> StrongStatus:
     leads = description.role == "leader"
     members = {
-        each.name: StrongMember(
-            node_id=each.name,
-            match_index=description.last_index if leads and each.name == description.leader else each.match,
-            silent_s=each.heard_s,
+        member.name: StrongMember(
+            node_id=member.name,
+            match_index=description.last_index if leads and member.name == description.leader else member.match,
+            silent_s=member.heard_s,
         )
-        for each in description.members
+        for member in description.members
     }
     return StrongStatus(
         node_id=description.leader if leads else node_id,
         role=description.role,
         term=description.term,
         leader=description.leader,
-        voters=tuple(members[each.name] for each in description.members if each.is_voter),
-        learners=tuple(members[each.name] for each in description.members if not each.is_voter),
+        voters=tuple(members[member.name] for member in description.members if member.is_voter),
+        learners=tuple(members[member.name] for member in description.members if not member.is_voter),
         first_index=description.first_index,
         last_index=description.last_index,
         commit_index=description.commit,

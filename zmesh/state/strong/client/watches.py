@@ -16,11 +16,13 @@ from zmesh.state.protocol.kv_codec import CancelWatch, KeyEvents, WatchBroken, W
 from zmesh.state.protocol.kv_store import KeyValue, Range, Read, Txn
 from zmesh.state.strong.store import ChangesGone
 
-BACKLOG: Final = 65_536  # how many changes a reader may be behind
-# The same limit in bytes, for the watches of users and clients.
+# A watch fails if its reader falls more than this many changes behind.
+BACKLOG: Final = 65_536
+# The watches of users and clients are also limited by the size of their unread values.
 BACKLOG_BYTES: Final = 64 * 1024 * 1024
 WATCH_RETRY_S: Final = 0.2
-CONFIRMATION: Final = Backoff(3.0, 60.0)  # for a member's first answer to a watch, which may hold many changes
+# A member has this long for its first answer to a watch, which may hold many changes.
+CONFIRMATION: Final = Backoff(3.0, 60.0)
 
 
 Check = Callable[[Txn], None]
@@ -52,9 +54,12 @@ class WatchClient:
         """
         self._pauses = pauses
         self._own = own
-        self._leaders: list[str] = []  # the nodes that claim to lead, the latest claim last
-        self._unconfirmed: dict[int, float] = {}  # by watch: until when its member must answer
-        self._asked: dict[str, None] = {}  # the members that may have watches
+        # These nodes claim to lead. The latest claim comes last.
+        self._leaders: list[str] = []
+        # Each watch without an answer maps to the time by which its member must answer.
+        self._unconfirmed: dict[int, float] = {}
+        # These members may be serving watches of this node.
+        self._asked: dict[str, None] = {}
         self._loop = loop
         self._send = send
         self._members = members
@@ -93,7 +98,10 @@ class WatchClient:
                 self._send(watch.node_id, CancelWatch(watch.number))
 
     async def _until_allowed(self, watch: _Watch) -> None:
-        """A new policy may be here before the member has it. Raises ``Refused`` unless the watch may pause."""
+        """Wait until the policy allows the watch. Raises ``Refused`` instead if the watch may not pause.
+
+        This node checks for itself, because it may get a new policy before the member does.
+        """
         while self._closed is None:
             try:
                 return self._check(Txn((), (watch.watched,)))
@@ -143,7 +151,9 @@ class WatchClient:
         if watch.prefers_leader and leader in members and leader != watch.tried_leader:
             watch.tried_leader = leader
             return leader
-        return self._own if watch.is_new and self._own in members else members[self._next_index % len(members)]
+        if watch.is_new and self._own in members:
+            return self._own
+        return members[self._next_index % len(members)]
 
     @property
     def _leader(self) -> str:
@@ -164,7 +174,7 @@ class WatchClient:
                 self._begin(watch.number)
 
     def _renumber(self, watch: _Watch) -> None:
-        """Changes that follow ignored ones may still be on their way, and must not be taken for the new beginning."""
+        """Give a watch a new number, so that changes still on their way cannot be taken for its new beginning."""
         del self._watches[watch.number]
         self._unconfirmed.pop(watch.number, None)
         watch.number = next(self._numbers)
@@ -187,7 +197,8 @@ class WatchClient:
         """Handle changes, or the end of a watch, from a member."""
         watch = self._watches.get(message.watch)
         if watch is None or watch.node_id != node_id:
-            if isinstance(message, KeyEvents):  # the watch has moved, and that member was not notified
+            # The watch has moved, and the member that still sends changes was not notified.
+            if isinstance(message, KeyEvents):
                 self._send(node_id, CancelWatch(message.watch))
                 if watch is not None and node_id not in watch.ignored:
                     watch.ignored += (node_id,)
@@ -249,7 +260,7 @@ class WatchClient:
                 self._begin(number, node_id)
 
     def reconcile(self) -> bool:
-        """Move watches away from members that are not listed, or have not answered. Returns whether some still must."""
+        """Move watches away from members that are gone or silent. Returns whether any still awaits its first answer."""
         if self._watches:
             members = self._members()
             now = self._loop.time()
@@ -280,16 +291,21 @@ class _Watch:
     def __init__(self, number: int, watched: Read, since: int, prefers_leader: bool) -> None:
         self.number = number
         self.prefers_leader = prefers_leader
-        self.tried_leader = ""  # until some member has accepted the watch
+        # This leader was asked, and is not preferred again until some member has accepted the watch.
+        self.tried_leader = ""
         self.watched = watched
-        self.ignored: tuple[str, ...] = ()  # members whose changes under this number came while it was elsewhere
-        self.searched: set[str] = set()  # the first member that lacked its changes, and those that were asked since
-        self.since = since  # the first revision that has not arrived
+        # These members have sent changes under this number while the watch was elsewhere.
+        self.ignored: tuple[str, ...] = ()
+        # Once a member has lacked the wanted changes, this lists that member and all that were asked since.
+        self.searched: set[str] = set()
+        # This is the first revision that has not arrived.
+        self.since = since
         self.node_id = ""
         self.changes: asyncio.Queue[list[KeyValue] | NetworkError] = asyncio.Queue()
         self.waiting = 0
         self.waiting_bytes = 0
-        self.may_pause = False  # whether it pauses, and does not fail, while the policy forbids it
+        # If this is true, the watch pauses instead of failing while the policy forbids it.
+        self.may_pause = False
         self.is_paused = False
         self.is_new = True
         self.attempt_s = CONFIRMATION.first_s
