@@ -11,7 +11,7 @@ MAX_STEPS: Final = 64  # This many steps are remembered. A machine usually has o
 
 
 class ForwardStep(NamedTuple):
-    noticed_at: float  # by the steady clock
+    noticed_at: float  # This time is on the steady clock.
     size_ms: int
 
 

@@ -47,10 +47,10 @@ def mqtt_hint(name: str) -> str | None:
 
 def overlaps(one: str, other: str) -> bool:
     """Whether some name matches both patterns."""
-    for tokens in zip(one.split("."), other.split("."), strict=False):
-        if REST in tokens:
+    for ours, theirs in zip(one.split("."), other.split("."), strict=False):
+        if REST in (ours, theirs):
             return True
-        if ONE not in tokens and tokens[0] != tokens[1]:
+        if ONE not in (ours, theirs) and ours != theirs:
             return False
     return one.count(".") == other.count(".")
 
@@ -75,7 +75,7 @@ def matches(pattern: str, name: str) -> bool:
             return False
         tokens = tokens[: len(wanted)]
     if ONE in wanted and len(wanted) == len(tokens):
-        wanted = [t if w == ONE else w for w, t in zip(wanted, tokens, strict=True)]
+        wanted = [token if expected == ONE else expected for expected, token in zip(wanted, tokens, strict=True)]
     return wanted == tokens
 
 
@@ -115,10 +115,15 @@ class WildcardIndex(Generic[Named]):
             return
         branch = self._root
         tokens = pattern.split(".")
-        rest = tokens.pop() if tokens[-1] == REST else None
+        matches_rest = tokens[-1] == REST
+        if matches_rest:
+            tokens.pop()
         for token in tokens:
             branch = branch.branches.setdefault(token, _TrieNode())
-        (branch.ends if rest is None else branch.rests)[value] = None
+        if matches_rest:
+            branch.rests[value] = None
+        else:
+            branch.ends[value] = None
 
     def discard(self, pattern: str, value: Named) -> bool:
         """Remove a value of a pattern, if it is there. Returns whether the pattern has no values left."""
@@ -153,10 +158,11 @@ class WildcardIndex(Generic[Named]):
         elif tokens == [REST]:
             branch.rests.pop(value, None)
         else:
-            following = branch.branches[tokens[0]]
-            self._remove(following, tokens[1:], value)
+            token, *remaining = tokens
+            following = branch.branches[token]
+            self._remove(following, remaining, value)
             if following.is_empty:
-                del branch.branches[tokens[0]]
+                del branch.branches[token]
 
 
 def _keys(token: str) -> tuple[str, ...]:

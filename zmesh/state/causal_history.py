@@ -20,7 +20,8 @@ from zmesh.state.protocol.crdt import MAX_VALUE_BYTES, SHARDS
 from zmesh.state.values import is_replica_id
 from zmesh.state.weak.access_check import WeakAccessCheck
 
-Vectors = dict[int, dict[str, int]]  # by shard, and then by replica id: the counter of the last write that was seen
+# Each shard has a version vector, which maps a replica id to the counter of its last write that was seen.
+Vectors = dict[int, dict[str, int]]
 
 
 class CausalPast:
@@ -84,7 +85,8 @@ class CausalPast:
 
         The archive of the replaced value is used again if possible, because replication then does not send it.
         """
-        for archive in archives[-1:]:
+        if archives:
+            archive = archives[-1]
             archived = CausalPast()
             archived.add(decode_archive(archive))
             causes = encode_causes(archived.add(self._seen))
@@ -146,9 +148,11 @@ class CausalAnnouncer:
                 call(vectors)
 
 
-CAUSES_BYTES: Final = 60_000  # the limit for the causal history in a value's head, whose length field has 16 bits
+# The causal history in a value's head has at most this size, because its length field has 16 bits.
+CAUSES_BYTES: Final = 60_000
 MAX_ARCHIVED_BYTES: Final = 64 * MAX_VALUE_BYTES  # No real history can be compressed that well.
-PART_BYTES: Final = FRAME_BYTES - 1  # leaves one byte of the frame for the service
+# One byte of each frame names the channel's service.
+PART_BYTES: Final = FRAME_BYTES - 1
 
 _Shard = Annotated[int, Meta(ge=0, lt=SHARDS)]
 _Index = Annotated[int, Meta(ge=0)]

@@ -17,7 +17,8 @@ from zmesh.messaging.outbox import Outbox
 from zmesh.messaging.protocol.frames import Kind, RecordGroup
 from zmesh.state.channel import Channel
 
-DELAY_S: Final = 1.0  # a node that stays longer must follow the voters, to know later whether it is in a minority
+# A node that runs for longer than this must follow the voters, to know later whether it is in a minority.
+DELAY_S: Final = 1.0
 
 
 def load_state() -> None:
@@ -38,7 +39,8 @@ class LazyStart:
 
     async def _wait(self) -> None:
         await asyncio.sleep(DELAY_S)
-        await in_thread(load_state)  # on a busy machine it would block the loop for seconds
+        # On a busy machine, the imports would block the event loop for seconds.
+        await in_thread(load_state)
         self._begin()
 
     def _receive(self, outbox: Outbox, group: RecordGroup, credit_bytes: int, credit_window: object) -> int:

@@ -26,9 +26,11 @@ from zmesh.state.weak.disk import is_id_of_disk, writer_of
 from zmesh.state.weak.store import WeakStore
 from zmesh.state.weak.usage import WHOLE_SHARD
 
-CHECK_S: Final = 0.5  # the interval between checks, while a write may be missing
+# While a write may be missing, the shards are checked at this interval.
+CHECK_S: Final = 0.5
 OVERDUE_S: Final = 4.0  # A write that is missing for so long is a problem, just before the first read times out.
-LOST_WRITE_S: Final = 30.0  # how long a writer without a disk may take to return
+# A writer without a disk has this long to return before its missing writes are given up.
+LOST_WRITE_S: Final = 30.0
 MAX_SKIPPED: Final = MAX_SUM // 2  # A writer that skipped beyond this counter could run out of dots.
 
 
@@ -124,7 +126,8 @@ class LostWrites:
         self._tasks = Tasks(runtime.incidents)
         self._watching: asyncio.Task[None] | None = None
         self._is_closed = False
-        self._awaited: dict[int, dict[str, _AwaitedWrite]] = {}  # by watched shard, and then by replica id
+        # The awaited writes are indexed by the number of the watched shard, and then by replica id.
+        self._awaited: dict[int, dict[str, _AwaitedWrite]] = {}
         self._dead_since: dict[str, float] = {}
         registry.table.on_change.append(self._member_changed)
         announcer.on_received.append(self.watch)
@@ -271,9 +274,10 @@ class LostWrites:
         if node.has_left or node.liveness is NodeStatus.ACTIVE:
             # The write is from an earlier process, or from an unknown node to which this one has passed its id.
             return is_long_missing
-        return (
-            node.liveness is NodeStatus.DISCONNECTED and now - self._dead_since.setdefault(writer, now) >= LOST_WRITE_S
-        )
+        if node.liveness is not NodeStatus.DISCONNECTED:
+            return False
+        dead_since = self._dead_since.setdefault(writer, now)
+        return now - dead_since >= LOST_WRITE_S
 
     def _absent_replicas(self, number: int) -> list[str]:
         """The nodes that are down, and that may return with writes to a shard that no other replica has got."""
@@ -285,7 +289,7 @@ class LostWrites:
         }
         if self._clock() < self._knows_absent_at:
             known = shard_map.epoch.nodes if shard_map.epoch else self._store.replicator.recovery.former_partners
-            absent |= {each.node: each for each in known if each.node not in self._members}
+            absent |= {candidate.node: candidate for candidate in known if candidate.node not in self._members}
         groups = shard_map.quorum_groups(number)
         if absent and shard_map.epoch is None:
             # Without an epoch, the shard map lists only nodes that are up.

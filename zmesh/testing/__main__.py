@@ -31,7 +31,8 @@ from zmesh.testing.trials import (
 )
 
 __all__ = ["main"]
-INTERRUPTED = 130  # as shells have it: 128 and the number of SIGINT
+# Shells report an interrupt with this exit status: 128 plus the number of SIGINT.
+INTERRUPTED = 130
 BAR_WIDTH = 30
 REDRAW_INTERVAL_S = 0.2
 
@@ -174,10 +175,11 @@ def _soak(arguments: argparse.Namespace) -> int:
     reports = []
     for subject in arguments.subjects:
         resolve(subject)
-        with _Bar(subject, arguments.seeds) as bar:
-            reports.append(soak(subject, _seeds(arguments), arguments.jobs, bar.ended))
-        print(soak_text(reports[-1]), flush=True)
-        if reports[-1].is_interrupted:
+        with _ProgressBar(subject, arguments.seeds) as bar:
+            report = soak(subject, _seeds(arguments), arguments.jobs, bar.ended)
+        reports.append(report)
+        print(soak_text(report), flush=True)
+        if report.is_interrupted:
             break
     if arguments.report is not None:
         write_soak(reports, arguments.report)
@@ -198,7 +200,7 @@ def _replay(arguments: argparse.Namespace) -> int:
     is_exact = True
     for subject in arguments.subjects:
         resolve(subject)
-        with _Bar(subject, arguments.replays) as bar:
+        with _ProgressBar(subject, arguments.replays) as bar:
             found = replay(subject, _seeds(arguments), arguments.replays, arguments.jobs, bar.step)
         for difference in found[:10]:
             print(f"{subject}: seed {difference.seed} differs with PYTHONHASHSEED={difference.hash_seed}")
@@ -214,8 +216,8 @@ def _digests(arguments: argparse.Namespace) -> int:
     return 0
 
 
-class _Bar:
-    """Progress on a terminal; failures at once, wherever the output goes."""
+class _ProgressBar:
+    """Draws a progress bar if the output is a terminal, and prints each failure at once in any case."""
 
     def __init__(self, name: str, total: int) -> None:
         self._name = name
@@ -232,7 +234,7 @@ class _Bar:
         self._clear()
 
     def ended(self, row: TrialRow) -> None:
-        """A trial has ended."""
+        """Count a finished trial, and print its failure if it has one."""
         if row.failure:
             self._failed += 1
             self._clear()
@@ -241,7 +243,7 @@ class _Bar:
         self.step()
 
     def step(self) -> None:
-        """One more is done."""
+        """Advance the bar by one."""
         self._done += 1
         now = time.monotonic()
         if self._is_terminal and now - self._drawn_at >= REDRAW_INTERVAL_S:

@@ -19,7 +19,8 @@ from msgspec.structs import replace
 from zmesh.base.public import exported_from
 from zmesh.errors import UsageError
 
-__tracebackhide__ = True  # pytest shows the frames of users' tests and programs, and not this module's
+# This makes pytest show the frames of users' tests and programs, and hide those of this module.
+__tracebackhide__ = True
 
 
 def require(condition: object, what: str) -> None:
@@ -126,7 +127,8 @@ class Conditions(Struct, frozen=True):
 
 LAN: Final = Conditions(Delay.uniform(0.0002, 0.002))
 """A network with delays of 0.2 to 2 ms, which loses nothing."""
-TROUBLING_LOSS: Final = 0.3  # of all messages: more than protocols must tolerate
+# Protocols need not tolerate the loss of more than this fraction of all messages.
+TROUBLING_LOSS: Final = 0.3
 EVERYONE: Final[tuple[str, ...] | None] = None
 """Selects all hosts as the sources or targets of a ``Rule``."""
 
@@ -198,12 +200,16 @@ def between(some: tuple[str, ...], others: tuple[str, ...], *, both_ways: bool =
 
 
 def _either(first: float, second: float) -> float:
-    return 1.0 - (1.0 - first) * (1.0 - second) if first and second else first or second
+    """The probability that at least one of two independent events happens."""
+    if not first or not second:
+        return first or second  # The formula would add a rounding error.
+    return 1.0 - (1.0 - first) * (1.0 - second)
 
 
 # -- disks -------------------------------------------------------------------------------------------------------------
 
-SECTOR_BYTES: Final = 512  # what a disk writes whole or not at all
+# A disk writes a sector either completely or not at all.
+SECTOR_BYTES: Final = 512
 
 
 @exported_from("zmesh.testing")
@@ -225,12 +231,15 @@ class DiskConditions(Struct):
 
 
 class _Inode(Struct):
+    """A file's content: ``data`` is what reads see, and ``durable`` is what survives a power failure."""
+
     data: bytearray = struct_field(default_factory=bytearray)
     durable: bytearray = struct_field(default_factory=bytearray)
-    unsynced: list[tuple[int, bytes | None]] = struct_field(default_factory=list)  # writes; None: a cut at that length
+    # Each unsynced change is ``(offset, data)``. With None for the data, it truncates the file at that offset.
+    unsynced: list[tuple[int, bytes | None]] = struct_field(default_factory=list)
 
     def apply(self, change: tuple[int, bytes | None]) -> None:
-        """A write or a cut reaches the disk."""
+        """Make a write or a truncation durable."""
         offset, data = change
         if data is None:
             del self.durable[offset:]
@@ -238,7 +247,8 @@ class _Inode(Struct):
             _write(self.durable, offset, data)
 
 
-_Change = dict[str, _Inode | None]  # names that lead to another file from then on, or to none, all at once
+# One atomic change of the directory maps names to their new files, or to None if they are removed.
+_Change = dict[str, _Inode | None]
 
 
 @exported_from("zmesh.testing")
@@ -255,10 +265,12 @@ class Disk:
         self.conditions = DiskConditions()
         """The disk's speed, capacity and error rates. Assign a new ``DiskConditions`` to change them."""
         self._rng = chance
-        self._spend = spend  # time of the process
+        # This callback charges the time of a sync to the process.
+        self._spend = spend
         self._entries: dict[str, _Inode] = {}
         self._durable_entries: dict[str, _Inode] = {}
-        self._changes: list[_Change] = []  # of the directory, since it was synced
+        # These changes of the directory have not been synced yet.
+        self._changes: list[_Change] = []
 
     # -- the directory -------------------------------------------------------------------------------------------------
 
@@ -296,7 +308,7 @@ class Disk:
     def power_off(self) -> None:
         """Lose what was not synced, or parts of it."""
         for inode in self._inodes():
-            self._reach(inode)
+            self._keep_some_writes(inode)
             inode.data = bytearray(inode.durable)
         kept = self._rng.randint(0, len(self._changes))
         for change in self._changes[:kept]:
@@ -351,7 +363,7 @@ class Disk:
         try:
             self._begin_sync()
         except OSError:
-            self._reach(inode)
+            self._keep_some_writes(inode)
             raise
         for change in inode.unsynced:
             inode.apply(change)
@@ -376,15 +388,17 @@ class Disk:
                 found.append(inode)
         return found
 
-    def _reach(self, inode: _Inode) -> None:
+    def _keep_some_writes(self, inode: _Inode) -> None:
         """Decide at random which unsynced writes reach the disk."""
         for change in inode.unsynced:
             if self._rng.random() < 0.5:
                 offset, data = change
-                inode.apply(change if data is None else (offset, data[: self._how_much(len(data))]))
+                if data is not None:
+                    data = data[: self._surviving_bytes(len(data))]
+                inode.apply((offset, data))
         inode.unsynced.clear()
 
-    def _how_much(self, length: int) -> int:
+    def _surviving_bytes(self, length: int) -> int:
         """How many bytes of a write reached the disk: all, some of its sectors, or any number."""
         if self._rng.random() >= self.conditions.torn:
             return length
@@ -450,13 +464,15 @@ def _apply(entries: dict[str, _Inode], change: _Change) -> None:
 
 def _write(content: bytearray, offset: int, data: bytes) -> None:
     if len(content) < offset:
-        content.extend(bytes(offset - len(content)))  # a hole reads as zeros
+        # A hole in a file reads as zeros.
+        content.extend(bytes(offset - len(content)))
     content[offset : offset + len(data)] = data
 
 
 # -- clocks ------------------------------------------------------------------------------------------------------------
 
-EPOCH_MS = 1_700_000_000_000  # true time 0 on a correct wall clock
+# A correct wall clock shows this when the simulation begins.
+EPOCH_MS = 1_700_000_000_000
 
 
 @exported_from("zmesh.testing")
@@ -471,9 +487,11 @@ class Clock:
     def __init__(self) -> None:
         """Internal. Only zmesh creates these objects."""
         self._rate = 1.0
-        self._since = 0.0  # true time of the last change of rate
-        self._origin = 0.0  # what the monotonic clock showed then
-        self._last = 0.0  # what has been read: rounding must not take it back
+        # The rate last changed at this true time, when the monotonic clock showed ``_origin``.
+        self._since = 0.0
+        self._origin = 0.0
+        # The last reading is kept, so that rounding cannot make the clock go back.
+        self._last = 0.0
         self._wall_error_s = 0.0
 
     @property

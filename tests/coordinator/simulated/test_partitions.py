@@ -12,7 +12,7 @@ import zmesh
 from zmesh.node import peer_cache
 from zmesh.node.peer_cache import SAVE_INTERVAL_S
 from zmesh.testing import Place, Simulation, direct
-from zmesh.testing.environment import control_plane as planes
+from zmesh.testing.environment import node as planes
 from zmesh.testing.simulation import program
 from zmesh.testing.world import LivenessFailure
 

@@ -63,9 +63,9 @@ async def converted(stored: AsyncGenerator[Any], convert: Callable[[Any], T]) ->
     """Convert the values of a watch. One bad write must not end all watches, so only a bad first value is an error."""
     is_first = True
     async with aclosing(stored):
-        async for each in stored:
+        async for stored_value in stored:
             try:
-                value = convert(each)
+                value = convert(stored_value)
             except UsageError as error:
                 if is_first:
                     raise
@@ -81,7 +81,7 @@ _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 _decode = msgspec.msgpack.Decoder(strict=False).decode
 PLAIN_DATA: Final = "None, bool, int, float, str, bytes, and lists and dicts of these, with strings as keys"
 _SCALARS: Final = frozenset({type(None), bool, int, float, str, bytes})
-# with their subclasses, since the decoded value is equal
+# Subclasses of these types are accepted too, because their decoded values compare equal.
 _EQUAL: Final = (int, float, str, bytes, bytearray, memoryview)
 
 
@@ -110,20 +110,24 @@ def _non_plain_part(value: object) -> object | None:
     while parts:
         part = parts.pop()
         if isinstance(part, list):
-            parts += [each for each in part if type(each) not in _SCALARS]
+            parts += [element for element in part if type(element) not in _SCALARS]
         elif isinstance(part, dict):
-            parts += [each for each in part.values() if type(each) not in _SCALARS]
+            parts += [element for element in part.values() if type(element) not in _SCALARS]
         elif part is not None and not isinstance(part, _EQUAL):
             return part
     return None
 
 
 def decode_value(data: bytes | int) -> Any:
-    """Raises ``UsageError`` for more than 1,024 levels, which only a writer with Python 3.12 or newer can encode."""
+    """Decode a stored value. A counter's number is returned as it is.
+
+    Raises ``UsageError`` for more than 1,024 levels of nesting, which only Python 3.12 or newer can encode.
+    """
     try:
         return _decode(data) if isinstance(data, bytes) else data
-    except RecursionError:  # the writer had fewer calls on its stack than this reader
-        import msgpack  # needs no stack, and is rarely used
+    except RecursionError:
+        # The writer had fewer calls on its stack than this reader. The decoder of msgpack does not use the stack.
+        import msgpack
 
         try:
             return msgpack.unpackb(data)

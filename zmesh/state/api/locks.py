@@ -19,7 +19,8 @@ logger = logging.getLogger("zmesh.strong")
 
 TTL_S: Final = 10.0
 IN_USE: Final = "this lock object is already held or being acquired: create a separate object for each holder"
-NAME_CHARS: Final = 100  # so that the whole key has 512 at most
+# This limit keeps a lock's whole key within the store's 512 characters.
+NAME_CHARS: Final = 100
 LOCK: Final = "~lock"
 LEADER: Final = "~leader"
 # What a lock stands for, by the parts of its prefix before and after the name.
@@ -33,13 +34,22 @@ HELD: Final = {
 
 def describe_lock(prefix: str) -> str:
     """What the lock with this prefix is called in messages, or "" if users do not know of it."""
+    # The appended slashes ensure that there are at least three parts.
     kind, name, part, *_ = f"{prefix}//".split("/")
-    return f"{HELD[kind, part]} {name!r}" if (kind, part) in HELD else ""
+    if (kind, part) not in HELD:
+        return ""
+    return f"{HELD[kind, part]} {name!r}"
 
 
 def process_label(node_id: str, pid: int) -> str:
-    """The end of a candidate's key, which names its process for those who wait. An election's value is the user's."""
-    return f" {pid}@{node_id.partition('/')[0]}" if pid else ""
+    """Return the suffix of a candidate's key, which names its process for those who wait.
+
+    The label is part of the key, because in an election the value belongs to the user.
+    """
+    if not pid:
+        return ""
+    machine, _, _ = node_id.partition("/")
+    return f" {pid}@{machine}"
 
 
 def checked_lock_name(name: object) -> str:
@@ -85,7 +95,7 @@ class LockBackend(Protocol):
     async def lost(self) -> None: ...
     async def acquire(self) -> None: ...
     async def release(self) -> bool:
-        """Returns False if the lock was lost before this call."""
+        """Release the lock. Returns False if it was lost before this call."""
 
 
 class LockProvider(Protocol):

@@ -126,7 +126,7 @@ class EtcdService:
         channel.listen(Service.STRONG, self._receive)
 
     def _receive(self, node_id: str, payload: bytes) -> None:
-        """Report a node that uses the Raft store, unless it only asks whether there is one, as ``zmesh doctor`` does."""
+        """Report a node that uses the Raft store, unless it only asks if there is one, as ``zmesh doctor`` does."""
         message = decode_strong(payload)
         if isinstance(message, DescribeGroup):
             self._channel.send(node_id, Service.STRONG, encode_strong(NotLeader(message.ticket, "", [])))

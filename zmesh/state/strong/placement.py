@@ -28,13 +28,15 @@ class ReplicaPlacement:
     """
 
     def __init__(self, records: Iterable[NodeRecord], access: AccessControl) -> None:
+        # ``up`` has the records of all live nodes, and ``nodes`` only those that are not clients.
         self.up: dict[str, NodeRecord] = {}
-        self.nodes: dict[str, NodeRecord] = {}  # the same without clients
+        self.nodes: dict[str, NodeRecord] = {}
         # These nodes announce a replica, the voters or a Raft group.
         self.involved: dict[str, NodeRecord] = {}
         self._access = access
         self._earlier_versions: set[str] = set()
-        self._by_machine: dict[str, dict[str, NodeRecord]] = {}  # by the name of a machine, and also by its id
+        # Each node is listed here twice: under its machine's name, and under its machine's id.
+        self._by_machine: dict[str, dict[str, NodeRecord]] = {}
         self.find_hosts()
         for record in records:
             self.update(record.node_id, record)
@@ -46,10 +48,11 @@ class ReplicaPlacement:
         _set_or_delete(self.up, node_id, record)
         _set_or_delete(self.nodes, node_id, node)
         self._earlier_versions.discard(node_id)
-        for machine in _machine_keys(before) if before is not None else ():
-            del self._by_machine[machine][node_id]
-            if not self._by_machine[machine]:
-                del self._by_machine[machine]
+        if before is not None:
+            for machine in _machine_keys(before):
+                del self._by_machine[machine][node_id]
+                if not self._by_machine[machine]:
+                    del self._by_machine[machine]
         if node is not None:
             if node.replicas is None:
                 self._earlier_versions.add(node_id)
@@ -78,7 +81,9 @@ class ReplicaPlacement:
                 if _may_list(record, member, access):
                     self.hosts[member] = (*self.hosts.get(member, ()), record.node_id)
         listed = map(self._record_as, self.hosts)
-        self._members = [each for each in listed if each.strong is StrongPart.MEMBER and not self._is_superseded(each)]
+        self._members = [
+            record for record in listed if record.strong is StrongPart.MEMBER and not self._is_superseded(record)
+        ]
 
     @property
     def has_earlier_versions(self) -> bool:
@@ -123,7 +128,7 @@ class ReplicaPlacement:
         backup creates an unrelated group, which a recovery of the original group does not replace.
         """
         group_id = record.strong_group
-        return any(not group_id or supersedes(each.strong_group, group_id) for each in self.recovered)
+        return any(not group_id or supersedes(reporter.strong_group, group_id) for reporter in self.recovered)
 
     def _record_as(self, member: str) -> NodeRecord:
         record = self.nodes[self.host_of(member)]
@@ -155,7 +160,7 @@ class ReplicaPlacement:
         """Return a membership record for each running replica, and each node that could start its own replica."""
         return [
             *map(self._record_as, self.hosts),
-            *(each for name, each in self.nodes.items() if name not in self.hosts),
+            *(record for name, record in self.nodes.items() if name not in self.hosts),
         ]
 
     def candidates(
@@ -210,7 +215,10 @@ class PlacementCache:
 
     def _node_changed(self, node_id: str) -> None:
         node = self._table.nodes.get(node_id)
-        self.current.update(node_id, node.record if node is not None and node.liveness is NodeStatus.ACTIVE else None)
+        record = None
+        if node is not None and node.liveness is NodeStatus.ACTIVE:
+            record = node.record
+        self.current.update(node_id, record)
         self.version += 1
 
     def _policy_changed(self) -> None:
@@ -255,7 +263,7 @@ def _may_list(record: NodeRecord, member: str, access: AccessControl) -> bool:
 
 def _with_count_of(record: NodeRecord, machine: Sequence[NodeRecord]) -> NodeRecord:
     """Return ``record`` with its ``voter_count`` raised to the highest value among the nodes in ``machine``."""
-    count = max(each.voter_count for each in machine)
+    count = max(node.voter_count for node in machine)
     return record if count == record.voter_count else replace(record, voter_count=count)
 
 

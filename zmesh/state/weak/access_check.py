@@ -55,7 +55,8 @@ class WeakAccessCheck:
         self._access = access
         self._clock = clock
         self._dots_of = dots_of
-        self._former: dict[str, float] = {}  # the hand-over deadline of each replica from before a policy change
+        # Each replica from before a policy change maps to the deadline for its hand-over.
+        self._former: dict[str, float] = {}
         # Maps each shard to this machine's writes to keys that it may no longer write.
         self._unwritable: dict[int, list[Dot]] = {}
 
@@ -104,7 +105,7 @@ class WeakAccessCheck:
         self._access.check(act, key)
 
     def check_prefix(self, prefix: str) -> None:
-        """Raises ``Refused`` if there is no key with this prefix that this node may read."""
+        """Raise ``Refused`` if there is no key with this prefix that this node may read."""
         self._access.check_below(Act.READ, prefix)
 
     def check_sealed(self, key: str, value: bytes | None) -> None:
@@ -154,10 +155,13 @@ class WeakAccessCheck:
         return self._own_part(node_id, message)
 
     def _own_part(self, node_id: str, message: Message) -> Message:
+        """Reduce a restricted node's message to the writes of its own machine, to keys that it may write."""
         machine = machine_of(node_id)
         if isinstance(message, Push):
             delta = self._admit_delta(node_id, message.shard, message.delta)
-            return replace(message, delta=delta, tickets=message.tickets if delta == message.delta else ())
+            # A push that was accepted only in part must not be acknowledged.
+            tickets = message.tickets if delta == message.delta else ()
+            return replace(message, delta=delta, tickets=tickets)
         if isinstance(message, Digest):
             shards = (replace(reported, context=_own_context(machine, reported.context)) for reported in message.shards)
             return replace(message, shards=tuple(shards))
@@ -194,7 +198,8 @@ class WeakAccessCheck:
 
 def _is_of(machine: str, replica_id: str) -> bool:
     """Whether a replica id belongs to a node of this machine, as "desk~1a2b" and "desk/cli-3~1a2b" belong to "desk"."""
-    return machine_of(replica_id.partition("~")[0]) == machine
+    node_id, _, _ = replica_id.partition("~")
+    return machine_of(node_id) == machine
 
 
 def _own_items(machine: str, items: tuple[CrdtItem, ...]) -> tuple[CrdtItem, ...]:

@@ -24,7 +24,7 @@ PRUNE_S: Final = 60.0
 
 class _RunningTtl(Struct, frozen=True, gc=False):
     key: str
-    ends_at_ms: int  # by the steady clock, which is the wall clock without its steps
+    ends_at_ms: int  # This time is on the steady clock, which is the wall clock without its steps.
     given_ms: int  # The item was written or received with this ``expires_ms``.
 
 
@@ -59,7 +59,7 @@ class ItemTtls:
         self._pruned_size = 0
 
     def open(self, copies: Mapping[int, ShardCopy]) -> None:
-        """``copies`` is a live view of this node's copies."""
+        """Start to work on ``copies``, which must be a live view of this node's copies."""
         self._copies = copies
 
     def __len__(self) -> int:

@@ -17,20 +17,24 @@ from msgspec.structs import replace
 from zmesh.state.protocol.anti_entropy_messages import Digest, Message, Push, ReadRequest
 from zmesh.state.protocol.placement import PlacementCandidate, majority, replicas_in
 
-MAX_PARTNERS: Final = 192  # 64 shards with 3 replicas each
-PARTNER_STARTS: Final = 8  # a partner that was absent for so many starts of this node counts as permanently gone
+# This many partners are remembered, which suffices for 64 shards with 3 replicas each.
+MAX_PARTNERS: Final = 192
+# A partner that was absent for this many starts of this node counts as permanently gone.
+PARTNER_STARTS: Final = 8
 # Fresh replica ids are rate-limited, because each stays in the contexts forever, and a program may restart constantly.
 FRESH_AT_ONCE: Final = 16
 FRESH_EVERY_MS: Final = 86_400_000
 
 OnDone = Callable[[Exception | None], None]
-Groups = Sequence[tuple[str, ...]]  # the replicas of a shard and, while it moves, its former replicas
+# A shard has one group of replicas. While it moves, its former replicas are a second group.
+Groups = Sequence[tuple[str, ...]]
 
 
 class MarkerDisk(Protocol):
     """Stores a ``DiskMarker`` together with the shards, so that it is rolled back whenever they are."""
 
-    marker: bytes  # the marker at the time of opening, or empty if there was none
+    # This is the marker at the time of opening. It is empty if there was none.
+    marker: bytes
 
     def write_marker(self, marker: bytes, on_done: OnDone) -> None:
         """Replace the marker, after all earlier writes."""
@@ -42,7 +46,8 @@ class DiskMarker(msgspec.Struct, array_like=True, frozen=True):
     serial: int = 0  # The serial grows as the file changes. The Raft store has the same value or a lower one.
     # Each partner comes with the number of times that this node has started since it last saw the partner.
     partners: tuple[tuple[PlacementCandidate, int], ...] = ()
-    fresh_until_ms: int = 0  # when the leaky bucket that limits fresh replica ids will be empty
+    # The leaky bucket that limits fresh replica ids will be empty at this time.
+    fresh_until_ms: int = 0
 
 
 class DiskHistory:
@@ -64,7 +69,9 @@ class DiskHistory:
         self.former = [candidate for candidate, starts in marker.partners if starts < PARTNER_STARTS]
         aged = tuple((candidate, starts + 1) for candidate, starts in marker.partners if starts < PARTNER_STARTS)
         self._marker = replace(marker, partners=aged)
-        self._witnessed = 0  # the serial that the Raft store had at the start
+        # The Raft store had this serial when the node started.
+        self._witnessed = 0
+        # This is true once the leaky bucket has been charged for this process's fresh replica id.
         self._is_fresh_paid = False
         if marker.partners:
             self._store()
@@ -84,20 +91,26 @@ class DiskHistory:
         serial = max(self._marker.serial, self._witnessed) + 1
         self._marker = replace(self._marker, serial=serial)
         stored: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._store(lambda error: None if stored.done() else stored.set_result(error is None))
+
+        def on_done(error: Exception | None) -> None:
+            if not stored.done():
+                stored.set_result(error is None)
+
+        self._store(on_done)
         return serial if await stored else 0
 
     # -- dots ----------------------------------------------------------------------------------------------------------
 
     def meet(self, candidates: Iterable[PlacementCandidate]) -> None:
         """Remember the nodes that may get this node's writes now."""
-        partners = dict(self._marker.partners)
-        if new := [
-            candidate for candidate in candidates if candidate.node != self._own and partners.get(candidate) != 0
-        ]:
-            latest = sorted((partners | dict.fromkeys(new, 0)).items(), key=lambda partner: partner[1])
-            self._marker = replace(self._marker, partners=tuple(latest[:MAX_PARTNERS]))
-            self._store()
+        absences = dict(self._marker.partners)
+        new = [candidate for candidate in candidates if candidate.node != self._own and absences.get(candidate) != 0]
+        if not new:
+            return
+        absences |= dict.fromkeys(new, 0)
+        most_recent = sorted(absences, key=lambda partner: absences[partner])[:MAX_PARTNERS]
+        self._marker = replace(self._marker, partners=tuple([(partner, absences[partner]) for partner in most_recent]))
+        self._store()
 
     def misses_replica(
         self, shard: int, candidates: Sequence[PlacementCandidate], *subsets: Sequence[PlacementCandidate]
@@ -157,8 +170,8 @@ class IncompleteShards:
         """Split a digest so that incomplete shards carry no epoch, and a new replica does not count them."""
         if not self._shards:
             return [digest]
-        whole = tuple(each for each in digest.shards if each.shard not in self)
-        lacking = tuple(each for each in digest.shards if each.shard in self)
+        whole = tuple(described for described in digest.shards if described.shard not in self)
+        lacking = tuple(described for described in digest.shards if described.shard in self)
         parts = (replace(digest, shards=whole), replace(digest, epoch=0, shards=lacking))
         return [part for part in parts if part.shards] or [digest]
 
@@ -171,12 +184,14 @@ class IncompleteShards:
     def awaited(self, shard: int, groups: Groups) -> list[str]:
         """Return the unsynchronised replicas of each group that the copy has not yet heard enough from."""
         if not any(self._own in group for group in groups):
-            return []  # if it becomes a replica, it gets the shard as any new one does
+            return []  # If this node becomes a replica, it gets the shard as any new one does.
         read = self._read.get(shard, {})
         awaited = dict[str, None]()
         for group in groups:
             others = [node for node in group if node != self._own]
-            if sum(node in read for node in others) < min(len(group) - majority(group) + 1, len(others)):
+            # Any set of this many replicas overlaps with every majority.
+            needed = min(len(group) - majority(group) + 1, len(others))
+            if sum(node in read for node in others) < needed:
                 awaited |= {node: None for node in others if node not in read}
         return list(awaited)
 

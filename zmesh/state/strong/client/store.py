@@ -503,8 +503,8 @@ class StrongClient(StrongStore):
             await self._ask(host, lambda ticket: ManageGroup(ticket, GroupAction.TRANSFER, successor))
         if not await _until(has_taken_over, min(timeout_s, max(ELECTION_S, self._least_wait_s))):
             raise NetworkError(
-                f"{successor} did not become the leader (leader: {current.leader or 'none'}): check {successor}, and try "
-                "again"
+                f"{successor} did not become the leader (leader: {current.leader or 'none'}): check {successor}, and "
+                "try again"
             )
         return await self.report(timeout_s)
 
